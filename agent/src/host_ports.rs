@@ -13,6 +13,7 @@ use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeCondition, PortConflict};
 use gantry_model::spec::{PortMode, Protocol};
+use gantry_model::system_ports::pod_port;
 use gantry_netplan::{Host, HostListener, NodeNetwork};
 use gantry_rpc::ServerPool;
 use imbl::OrdMap;
@@ -174,6 +175,8 @@ impl HostPorts {
             let is_here = local_addresses().contains(&server.ip());
             if is_here { everywhere(server.port()) } else { server }
         });
+        let for_pods = |server: SocketAddr| SocketAddr::new(server.ip(), pod_port(server.port()));
+        let servers = servers.flat_map(|server| [server, for_pods(server)]);
         let cluster_view = shared.cluster_view.load();
         let peers = cluster_view.peers.values();
         let agents = peers.map(|peer| SocketAddr::new(peer.address, peer.port));

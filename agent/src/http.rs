@@ -4,8 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Router;
+use gantry_rpc::limiter::Accounts;
 
 use crate::shared::Shared;
+
+/// Lets the listener's limits grow with the cluster, all of whose nodes may fetch an image at once.
+pub(crate) struct Peers(pub(crate) Arc<Shared>);
+
+impl Accounts for Peers {
+    fn nodes(&self) -> usize {
+        self.0.cluster_view.load().peers.len()
+    }
+}
 
 /// Returns the route table. Callers need no certificate to reach it.
 pub(crate) fn paths(shared: &Arc<Shared>) -> Router {

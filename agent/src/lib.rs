@@ -423,6 +423,7 @@ impl Agent {
         };
         let options = ServeOptions {
             paths: http::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
+            accounts: Some(Box::new(http::Peers(Arc::clone(&self.shared)))),
             ..ServeOptions::default()
         };
         let upgrade = UpgradeService {

@@ -9,6 +9,7 @@ use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resou
 use gantry_model::audit::AuditRecord;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_rpc::limiter::Share;
 use gantry_state::{Op, State, Transaction};
 
 tokio::task_local! {
@@ -40,6 +41,8 @@ pub struct Call {
     pub is_synchronized: bool,
     /// Whether the audit record has been committed.
     pub is_recorded: AtomicBool,
+    /// The memory and the turn of the authenticated user.
+    pub share: Share,
 }
 
 impl Call {
@@ -52,6 +55,12 @@ impl Call {
     #[must_use]
     pub fn current() -> Option<Arc<Self>> {
         CURRENT.try_with(Arc::clone).ok()
+    }
+
+    /// Returns the share of the current call, or one without a limit.
+    #[must_use]
+    pub fn current_share() -> Share {
+        Self::current().map(|call| call.share.clone()).unwrap_or_default()
     }
 
     /// Returns the caller with the groups that it has in `state`, for a call that stays open.

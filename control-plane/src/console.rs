@@ -34,6 +34,11 @@ pub fn paths(context: &Arc<Context>, files: Files, api: &Routes) -> Router {
     gantry_web::pages(Assets::Embedded(files)).merge(gantry_web::gateway(api, COOKIE_NAME.to_string()))
 }
 
+/// Returns the unverified token of a browser's session.
+pub fn session_token(headers: &hyper::HeaderMap) -> Option<SessionToken> {
+    SessionToken::parse(&gantry_web::session_secret(COOKIE_NAME, headers)?)
+}
+
 struct Api {
     context: Arc<Context>,
     router: Router,

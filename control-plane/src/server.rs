@@ -1,12 +1,13 @@
 //! The server process: identity, Raft log, listener and leadership.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, ErrorCode, ServerId};
+use gantry_model::{ApiError, ErrorCode, ServerId, system_ports};
 use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::access_server::AccessServer;
 use gantry_proto::api::backups_server::BackupsServer;
@@ -23,7 +24,7 @@ use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_raft::{Keyring, OpenError, Options, Replicated};
 use gantry_rpc::task;
-use gantry_rpc::{AgentRuntime, Channels, Credentials, ENROLL_BYTES_MAX, ServeOptions, WithLimits, systemd};
+use gantry_rpc::{AgentRuntime, Channels, Credentials, PodListener, ServeOptions, WithLimits, systemd};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
 use gantry_upgrade::Upgrader;
@@ -74,14 +75,9 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let Some(keys) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
-    let listener = TcpListener::bind(config.listen).await.map_err(|error| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            format!("address {}", config.listen),
-            format!("failed to listen: {error}"),
-        )
-        .hint("is another server running? choose another --listen")
-    })?;
+    let listener = bind(config.listen).await?;
+    let pod_port = system_ports::pod_port(config.listen.port());
+    let pod_listener = bind(SocketAddr::new(config.listen.ip(), pod_port)).await?;
     let has_run = has_run(&config, &keys)?;
     // Enrollment may block for minutes until the cluster is reachable.
     let Some(identity) = shutdown.run_until_cancelled(identity(&config, &keys)).await else {
@@ -156,6 +152,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
+            accounts: Some(Box::new(access::ServerAccounts(context.clone()))),
+            pods: Some(PodListener {
+                listener: pod_listener,
+                paths: crate::http::paths(&context).merge(kubernetes.clone()),
+            }),
             paths: crate::http::paths(&context)
                 .merge(console)
                 .merge(kubernetes)
@@ -213,6 +214,14 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     outcome
 }
 
+async fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
+    TcpListener::bind(address).await.map_err(|error| {
+        let reason = format!("failed to listen: {error}");
+        ApiError::new(ErrorCode::Unavailable, format!("address {address}"), reason)
+            .hint("is another server running? choose another --listen; a server also uses the fifth port after it")
+    })
+}
+
 /// Raft does not recover from a storage error in a running process, so the server exits and its supervisor restarts it.
 fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
     let object = format!("data directory {}", data_dir.display());
@@ -231,7 +240,7 @@ fn routes(
 ) -> Routes {
     let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
     let sessions = SessionService::new(context.clone(), udp_heartbeats);
-    let services = Routes::new(enrollment.max_decoding_message_size(ENROLL_BYTES_MAX))
+    let services = Routes::new(enrollment)
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(SummariesServer::new(SummariesService::new(context.clone())))

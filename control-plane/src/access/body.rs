@@ -5,10 +5,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt, stream};
-use gantry_rpc::{CALL_TIMEOUT, REQUEST_BYTES_MAX};
+use gantry_rpc::REQUEST_BYTES_MAX;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use hyper::HeaderMap;
 use hyper::body::Frame;
@@ -20,22 +20,23 @@ const HEADER_BYTES: usize = 5;
 /// Completes with the reason when the caller of an open call loses access.
 pub type AccessLost = Shared<BoxFuture<'static, Status>>;
 
-/// Returns the first message of a request, and a body that yields the same bytes as the original.
+/// Returns the first message of a request, and a body that yields the same bytes as the original. The limiter bounds its size and time.
 pub async fn peek(mut body: Body) -> Result<(Bytes, Body), Status> {
-    let mut buffer = BytesMut::new();
-    let reading = async {
-        loop {
-            if let Some(end) = message_end(&buffer)? {
-                return Ok::<usize, Status>(end);
-            }
-            let frame = body.frame().await.and_then(Result::ok);
-            let data = frame.and_then(|frame| frame.into_data().ok());
-            buffer.extend_from_slice(&data.ok_or_else(|| Status::invalid_argument("missing request message"))?);
+    let mut buffer = Bytes::new();
+    let end = loop {
+        if let Some(end) = message_end(&buffer)? {
+            break end;
         }
+        let frame = body.frame().await.and_then(Result::ok);
+        let data = frame.and_then(|frame| frame.into_data().ok());
+        let data = data.ok_or_else(|| Status::invalid_argument("missing request message"))?;
+        // The limiter passes whole messages, which need no copy.
+        buffer = if buffer.is_empty() {
+            data
+        } else {
+            [buffer, data].concat().into()
+        };
     };
-    let end = tokio::time::timeout(CALL_TIMEOUT, reading).await;
-    let end = end.map_err(|_| Status::deadline_exceeded("timed out waiting for the request message"))??;
-    let buffer = buffer.freeze();
     let message = buffer.slice(HEADER_BYTES..end);
     let first = stream::once(ready(Ok::<_, axum::Error>(Frame::data(buffer))));
     Ok((message, Body::new(StreamBody::new(first.chain(BodyStream::new(body))))))
@@ -50,6 +51,7 @@ fn message_end(buffer: &[u8]) -> Result<Option<usize>, Status> {
     if is_compressed != 0 {
         return Err(Status::unimplemented("compressed messages are not supported"));
     }
+    // The calls of `Manifests` do not pass the limiter.
     if length > REQUEST_BYTES_MAX {
         // The wording is tonic's, which `status::to_error` recognizes.
         return Err(Status::out_of_range(format!(

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use axum::response::Response;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_auth::{Attributes, Authorizer, Principal};
@@ -66,6 +67,7 @@ impl Layer {
                 identity,
                 requirement: requirement.clone(),
                 grant,
+                share: caller.share.clone(),
             };
             self.begin(admitted, &mut auditor).await
         };
@@ -109,8 +111,9 @@ impl HttpCall {
     }
 
     /// Takes the audited outcome from the status of the response, and returns the equivalent gRPC code.
-    pub fn finish(mut self, status: StatusCode) -> Code {
-        let code = code_of(status);
+    pub fn finish(mut self, response: &mut Response) -> Code {
+        let code = code_of(response.status());
+        self.auditor.mark_repeatable(response);
         self.auditor.finish(code);
         code
     }

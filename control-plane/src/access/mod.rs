@@ -2,8 +2,9 @@
 //! See `docs/design/access-control.md`.
 //!
 //! **Invariant:** a gRPC call reaches its handler only through an entry of `table`, and no body is read for an unauthenticated caller.
-//! Out of scope: keeping results inside the authorized namespace (`grpc`), and Pod Security (`Context::commit`).
+//! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`, which `accounts` serves), keeping results inside the authorized namespace (`grpc`), and Pod Security (`Context::commit`).
 
+mod accounts;
 mod body;
 mod grant;
 mod http;
@@ -26,11 +27,12 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use futures::FutureExt;
 use gantry_auth::resource::{REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
-use gantry_auth::{GROUP_MASTERS, Principal};
+use gantry_auth::{GROUP_MASTERS, Principal, verb};
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::Caller;
+use gantry_rpc::limiter::{Repeatable, Share};
 use gantry_rpc::status::from_error;
 use gantry_state::State;
 use gantry_telemetry::{SPAN_TARGET, continue_trace};
@@ -46,6 +48,7 @@ use grant::{Grant, OpenCall};
 use identity::{Credential, Identity};
 use table::{Method, Rule};
 
+pub use accounts::ServerAccounts;
 pub use http::{HttpCall, Refusal, token_holder};
 pub use identity::certified;
 pub use requests::{Impersonation, Requirement};
@@ -81,6 +84,7 @@ struct Admitted {
     identity: Identity,
     requirement: Requirement,
     grant: Grant,
+    share: Share,
 }
 
 async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, next: Next) -> Response {
@@ -100,7 +104,8 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
     let (env, label) = (&layer.context.env, Instruments::method(request.uri().path()));
     let (started_us, span) = (env.monotonic_us(), call_span(label, &request));
     let serving = Box::pin(layer.serve(method, &caller, (request, next), &mut auditor));
-    let response = serving.instrument(span.clone()).await.unwrap_or_else(Status::into_http);
+    let mut response = serving.instrument(span.clone()).await.unwrap_or_else(Status::into_http);
+    auditor.mark_repeatable(&mut response);
     // A call that fails before its first message has its status in the headers.
     let code = response.headers().get("grpc-status");
     let code = code.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
@@ -176,6 +181,7 @@ impl Layer {
             identity,
             requirement,
             grant,
+            share: caller.share.clone(),
         };
         self.run(&method, admitted, (request, next), auditor).await
     }
@@ -189,7 +195,6 @@ impl Layer {
     ) -> Result<(Credential, Identity), Status> {
         let credential = Credential::of(caller.peer.as_ref(), headers)?;
         let identity = self.authenticate(&credential).await?;
-        caller.authenticated.cancel();
         auditor.record.user.clone_from(&identity.principal.name);
         auditor.record.credential = credential.id();
         Ok((credential, identity))
@@ -273,6 +278,7 @@ impl Layer {
             replica: admitted.requirement.replica.clone(),
             is_synchronized: admitted.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),
+            share: admitted.share,
         });
         auditor.call = Some(call.clone());
         let open = OpenCall {
@@ -424,6 +430,14 @@ impl Auditor {
             self.context.audit_later(record);
         }
         Ok(())
+    }
+
+    /// Lets the limiter ask for a read again if its response does not fit. `Manifests.Apply` is only audited as a read.
+    fn mark_repeatable(&self, response: &mut Response) {
+        let has_read_verb = [verb::GET, verb::LIST, verb::WATCH].contains(&self.record.verb.as_str());
+        if has_read_verb || (self.audit == Audit::Read && !self.record.method.ends_with("Manifests/Apply")) {
+            response.extensions_mut().insert(Repeatable);
+        }
     }
 
     /// Takes the outcome from the status of the response.

@@ -111,7 +111,8 @@ impl Context {
         let members = self.raft.members();
         let addresses = members.servers.iter().map(|server| server.address.as_str());
         let advertised = addresses.filter_map(gantry_model::system_ports::port_of);
-        advertised.chain([self.listen_port]).collect()
+        let with_pod_port = |port| [port, gantry_model::system_ports::pod_port(port)];
+        advertised.chain([self.listen_port]).flat_map(with_pod_port).collect()
     }
 
     /// Returns the configured timing, or the defaults before the cluster is initialized.

@@ -9,15 +9,12 @@ use gantry_model::explain::Event;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, EventBatch, EventsRequest};
-use gantry_rpc::status::from_error;
 use gantry_rpc::task;
 use gantry_state::State;
 use prost::Message;
-use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
+use super::outbox::Outbox;
 use super::proxy::ResponseStream;
 use crate::context::Context;
 
@@ -53,22 +50,18 @@ pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
 
 /// Starts a watch.
 pub fn watch(context: &Arc<Context>, request: EventsRequest) -> ResponseStream<EventBatch> {
-    let (batches, receiver) = mpsc::channel(1);
+    let (batches, response) = Outbox::<EventBatch>::new(1);
     let context = context.clone();
     task::spawn(async move {
         if let Err(problem) = follow(&context, request, &batches).await {
-            let _ = batches.send(Err(from_error(&problem))).await;
+            batches.fail(&problem).await;
         }
     });
-    Box::pin(ReceiverStream::new(receiver))
+    response
 }
 
 /// Runs until the client disconnects or the server can no longer follow the cluster.
-async fn follow(
-    context: &Context,
-    mut request: EventsRequest,
-    batches: &mpsc::Sender<Result<EventBatch, Status>>,
-) -> Result<(), ApiError> {
+async fn follow(context: &Context, mut request: EventsRequest, batches: &Outbox<EventBatch>) -> Result<(), ApiError> {
     let mut applied = context.raft.revision();
     let mut running = context.raft.resource_history().subscribe(&[]);
     let mut checks = tokio::time::interval(QUORUM_CHECK_INTERVAL);
@@ -78,7 +71,7 @@ async fn follow(
         let batch = list(&context.raft.state(), &request);
         let has_more = batch.has_more;
         request.after_sequence = batch.last_sequence;
-        if !batch.events.is_empty() && batches.send(Ok(batch)).await.is_err() {
+        if !batch.events.is_empty() && !batches.send(batch).await? {
             return Ok(());
         }
         if has_more {

@@ -26,7 +26,7 @@ use crate::context::Context;
 use crate::find::{self, qualify};
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
-const RECORDS_MAX: usize = 256;
+const RECORDS_MAX: usize = 32;
 
 /// Streams that are opened concurrently.
 const OPENING_MAX: usize = 512;

@@ -18,6 +18,7 @@ mod logs;
 mod manifests;
 mod members;
 mod nodes;
+mod outbox;
 mod plan;
 mod proxy;
 mod relay;

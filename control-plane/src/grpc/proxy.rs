@@ -135,7 +135,7 @@ pub async fn port_forward(
     let node = node_of(&state, replica)?;
     start.replica = replica.id.to_string();
     // A few stalled streams would exhaust the flow control window of the shared connection.
-    let channel = context.channels.uncached(&node.address, Remote::Agent(node.id));
+    let channel = context.channels.user_channel(&node.address, Remote::Agent(node.id));
     let mut client = NodeAgentClient::new(channel).with_limits();
     let first = stream::iter([PortForwardInput {
         input: Some(port_forward_input::Input::Start(start)),

@@ -72,7 +72,7 @@ impl EngineRelay {
         let node = node.map_err(|problem| from_error(&problem))?;
         let (channels, agent) = (&self.context.channels, Remote::Agent(node.id));
         let channel = match call.replica.is_some() && BULK_STREAMS.contains(&method.as_str()) {
-            true => channels.uncached(&node.address, agent),
+            true => channels.user_channel(&node.address, agent),
             false => channels.channel(&node.address, agent),
         };
         let name = node.name.clone();

@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, EventType, WatchEvent};
+use gantry_rpc::limiter::Reservation;
 use gantry_rpc::status::{from_error, version_too_old};
 use gantry_rpc::task;
 use gantry_state::{Change, Key, Object};
-use tokio::sync::mpsc;
+use prost::Message;
 use tokio::time::MissedTickBehavior;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
+use super::outbox::Outbox;
 use super::proxy::ResponseStream;
 use super::selection::{Position, Selection};
 use super::views::{View, versioned};
@@ -39,7 +40,7 @@ struct Watch {
     version: u64,
     is_shared_only: bool,
     bookmark_interval: Duration,
-    events: mpsc::Sender<Result<WatchEvent, Status>>,
+    events: Outbox<WatchEvent>,
 }
 
 /// Starts a watch.
@@ -61,7 +62,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         0 => BOOKMARK_INTERVAL_MS_DEFAULT,
         requested => requested.clamp(BOOKMARK_INTERVAL_MS_MIN, BOOKMARK_INTERVAL_MS_MAX),
     };
-    let (events, receiver) = mpsc::channel(BATCH_MAX);
+    let (events, response) = Outbox::<WatchEvent>::new(BATCH_MAX);
     let mut watch = Watch {
         context: context.clone(),
         selection: selection.without_implicit(),
@@ -75,10 +76,10 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
         let ended = watch.run(initial).await;
         drop(watch);
         if let Err(status) = ended {
-            let _ = events.send(Err(status)).await;
+            events.fail_with(status).await;
         }
     });
-    Ok(Box::pin(ReceiverStream::new(receiver)))
+    Ok(response)
 }
 
 impl Watch {
@@ -104,9 +105,12 @@ impl Watch {
             let (changes, reached) = retained.ok_or_else(|| version_too_old(self.version))?;
             // The history is written just before the state is published.
             drop(applied.wait_for(|revision| *revision >= reached).await);
-            for event in self.events_of(&changes) {
+            let events = self.events_of(&changes);
+            let held = self.reserve(events.iter().map(Message::encoded_len).sum())?;
+            for event in events {
                 self.send(event).await?;
             }
+            drop(held);
             self.version = reached;
             if std::mem::take(&mut is_bookmark_due) {
                 self.send_bookmark().await?;
@@ -133,6 +137,7 @@ impl Watch {
         let (earlier, mut after) = (self.selection.undo(view)?, Position::default());
         loop {
             let page = self.selection.page(view, &earlier, &after, INITIAL_PAGE_SIZE);
+            let _held = self.reserve(page.resources.iter().map(|(_, resource)| resource.encoded_len()).sum())?;
             for (position, resource) in page.resources {
                 self.send(event(EventType::Added, resource)).await?;
                 after = position;
@@ -203,8 +208,13 @@ impl Watch {
     }
 
     async fn send(&self, event: WatchEvent) -> Result<(), Status> {
-        let sent = self.events.send(Ok(event)).await;
-        sent.map_err(|_| Status::cancelled("the client has disconnected"))
+        let is_connected = self.events.send(event).await.map_err(|error| from_error(&error))?;
+        let disconnected = || Status::cancelled("the client has disconnected");
+        is_connected.then_some(()).ok_or_else(disconnected)
+    }
+
+    fn reserve(&self, encoded_bytes: usize) -> Result<Reservation, Status> {
+        self.events.reserve(encoded_bytes).map_err(|error| from_error(&error))
     }
 }
 

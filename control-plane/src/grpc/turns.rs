@@ -42,14 +42,6 @@ impl Turns {
         }
     }
 
-    /// Returns `None` if a limit is reached.
-    pub fn try_acquire(&self, user: &str) -> Option<Turn> {
-        Some(Turn {
-            _own: self.own(user).try_acquire_owned().ok()?,
-            _shared: self.shared.clone().try_acquire_owned().ok()?,
-        })
-    }
-
     fn own(&self, user: &str) -> Arc<Semaphore> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -73,8 +65,8 @@ mod tests {
         let running = turns.acquire("alice").await;
         let mut waiting = Box::pin(turns.acquire("alice"));
         assert!(waiting.as_mut().now_or_never().is_none());
-        let other = turns.try_acquire("bob");
-        assert!(other.is_some() && turns.try_acquire("carol").is_none());
+        let other = turns.acquire("bob").now_or_never();
+        assert!(other.is_some() && turns.acquire("carol").now_or_never().is_none());
         drop(running);
         assert!(waiting.now_or_never().is_some());
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::format::Format;
 use super::input::is_dry_run;
-use super::read::respond;
+use super::read::{Page, respond};
 use super::request::{Request, cost_of, read_body};
 use super::response::{self, invalid_options};
 use super::selection::Selection;
@@ -55,7 +55,7 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
 
 /// Deletes the selected objects one after the other, and returns them. It stops at the first error.
 pub async fn collection(request: &Request, body: Body) -> Result<Response, Status> {
-    let (resource, selection) = (request.resource(), Selection::of(request)?);
+    let selection = Selection::of(request)?;
     if request.query.integer("limit")?.is_some_and(|limit| limit > 0) || !request.query.text("continue").is_empty() {
         return Err(Status::bad_request(
             "limit and continue are not supported when deleting a collection",
@@ -68,20 +68,29 @@ pub async fn collection(request: &Request, body: Body) -> Result<Response, Statu
         ));
     }
     let state = request.linearizable().await?;
-    let (mut list, field) = Format::Object.list(resource);
-    list.set("metadata.resourceVersion", version::encode(state.revision()));
-    let select = || Ok(selection.take(&mut selection.cursor(state, &ObjectKey::default()), usize::MAX));
-    let mut items = Vec::new();
-    for object in request.compute(Cost::High, select).await? {
+    let select = || {
+        let mut selected = Vec::new();
+        let mut cursor = selection.cursor(state.clone(), &ObjectKey::default());
+        selection.visit(&mut cursor, usize::MAX, |object| {
+            selected.push((ObjectKey::of(&object), object.text("metadata.uid").to_string()));
+            true
+        });
+        Ok((selected, selection.cursor(state, &ObjectKey::default())))
+    };
+    let (selected, cursor) = request.compute(Cost::High, select).await?;
+    // The response shows the objects as they were, and is rendered while the client reads it.
+    let page = Page::new(request, selection, cursor, Format::Object)?;
+    for (key, uid) in selected {
         // An object that has replaced a selected one may not match.
-        deletion.preconditions.set("uid", object.text("metadata.uid"));
-        match deletion.run(request, &ObjectKey::of(&object)).await {
-            Err(status) if status.code != 404 && !status.message.contains(UID_MISMATCH) => return Err(status),
-            _ => items.push(Format::Object.item(resource, object, 0)),
+        deletion.preconditions.set("uid", uid);
+        if let Err(status) = deletion.run(request, &key).await
+            && status.code != 404
+            && !status.message.contains(UID_MISMATCH)
+        {
+            return Err(status);
         }
     }
-    list.set(field, items);
-    Ok(response::json(200, &list))
+    Ok(page.into_response())
 }
 
 /// Deletes a pod unless a disruption budget forbids it.
@@ -229,6 +238,7 @@ async fn decode_body(request: &Request, body: Body, (api_version, kind): (&str, 
         let schemas = Schemas::of_kind(api_version, kind).expect("the kind is built in");
         let unknown = normalize(schemas.root(), &mut value)?;
         request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
+        request.hold(&value)?;
         Ok(value)
     };
     request.compute(cost_of(&bytes), decode).await

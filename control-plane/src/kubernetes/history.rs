@@ -18,20 +18,29 @@ use crate::context::Context;
 /// Encoded size of the events after which [`events_after`] returns.
 const STEP_BYTES: usize = 1 << 20;
 
-/// The events of one transaction.
-pub struct Batch {
-    pub revision: u64,
-    pub events: Vec<Event>,
+/// The index from which the cluster's own events follow those of a transaction.
+const RECORDED_INDEX: usize = usize::MAX / 2;
+
+/// A position in the events of a type. It can lie within a transaction, whose events may be too large to exist at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Mark {
+    revision: u64,
+    index: usize,
 }
 
 /// The change of one object.
 pub struct Event {
+    /// The position just after it.
+    pub mark: Mark,
     pub key: ObjectKey,
     /// `None` if it was created.
     pub before: Option<Encoded>,
     /// `None` if it was deleted.
     pub after: Option<Encoded>,
 }
+
+/// Consecutive events, and the position that they lead to.
+pub type Events = (Vec<Arc<Event>>, Mark);
 
 /// An object with the version of its event.
 pub struct Encoded {
@@ -41,13 +50,25 @@ pub struct Encoded {
     parsed: OnceLock<Value>,
 }
 
-impl Batch {
+impl Mark {
+    /// Returns the position after all events of a revision.
+    pub const fn end_of(revision: u64) -> Self {
+        Self {
+            revision,
+            index: usize::MAX,
+        }
+    }
+
+    /// Returns the revision, unless the position is within it.
+    pub fn revision(self) -> Option<u64> {
+        (self.index == usize::MAX).then_some(self.revision)
+    }
+}
+
+impl Event {
     /// Returns the size of the encoded objects.
     pub fn bytes(&self) -> usize {
-        let objects = self
-            .events
-            .iter()
-            .flat_map(|event| event.before.iter().chain(&event.after));
+        let objects = self.before.iter().chain(&self.after);
         objects.map(|object| object.json.len()).sum()
     }
 }
@@ -129,67 +150,127 @@ pub fn rewind(
     Ok((state, changes))
 }
 
-/// Returns the first events between `revision` and `state`, and the revision that they lead to.
-pub fn events_after(
-    context: &Context,
-    resource: &ResourceType,
-    state: &State,
-    revision: u64,
-) -> Result<(Vec<Arc<Batch>>, u64), Status> {
-    if state.revision() <= revision {
-        return Ok((Vec::new(), revision));
+/// Returns the first events between `mark` and `state`.
+pub fn events_after(context: &Context, resource: &ResourceType, state: &State, mark: Mark) -> Result<Events, Status> {
+    let end = Mark::end_of(state.revision());
+    if end <= mark {
+        return Ok((Vec::new(), mark));
     }
+    let revision = mark.revision().unwrap_or(mark.revision.saturating_sub(1));
     let (mut after, changes) = rewind(context, resource, state.clone(), revision)?;
-    Ok(offload(changes.len(), || {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+    let mut comparison = Comparison::new(resource, mark);
+    let cut = offload(changes.len(), || {
         for transaction in changes.chunk_by(|left, right| left.revision == right.revision) {
-            if bytes >= STEP_BYTES {
-                return (batches, after.revision());
+            if comparison.bytes >= STEP_BYTES {
+                return Some(Mark::end_of(after.revision()));
             }
             let before = after.clone();
             after.replay(transaction);
             let affected = |change: &Change| handler::of(resource).affected(&before, &after, resource, change);
             let entries: Vec<Entry> = transaction.iter().flat_map(affected).collect();
-            let batch = offload(entries.len(), || compare(resource, Some(&before), &after, entries));
-            bytes += batch.bytes();
-            batches.extend((!batch.events.is_empty()).then(|| Arc::new(batch)));
+            let cut = offload(entries.len(), || comparison.compare(Some(&before), &after, entries));
+            if cut.is_some() {
+                return cut;
+            }
         }
-        (batches, state.revision())
-    }))
+        None
+    });
+    Ok((comparison.events, cut.unwrap_or(end)))
 }
 
-/// Returns the events of the entries between two states. Without `before`, they are all new.
-pub fn compare(resource: &ResourceType, before: Option<&State>, after: &State, mut entries: Vec<Entry>) -> Batch {
-    entries.sort_unstable();
-    entries.dedup();
-    let (revision, partial) = (after.revision(), version::encode_partial(after.revision()));
-    let event = |(key, before, after): (ObjectKey, Option<Value>, Option<Value>), version: &str| Event {
-        key,
-        before: before.map(|object| Encoded::new(resource, object, version)),
-        after: after.map(|object| Encoded::new(resource, object, version)),
+/// Returns the creations of entries that are not in the history, as the last events of `state`.
+pub fn creations(resource: &ResourceType, state: &State, entries: Vec<Entry>) -> Vec<Arc<Event>> {
+    let mut comparison = Comparison {
+        first_index: RECORDED_INDEX,
+        bytes_max: usize::MAX,
+        ..Comparison::new(resource, Mark::end_of(0))
     };
-    // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
-    let (mut events, mut last) = (Vec::new(), None);
-    let handler = handler::of(resource);
-    let mut render_before = before.map(|state| handler.renderer(state, resource));
-    let mut render_after = handler.renderer(after, resource);
-    for same in entries.chunk_by(|left, right| left.key == right.key) {
-        let old = render_before.as_mut().and_then(|render| same.iter().find_map(render));
-        let new = same.iter().find_map(&mut render_after);
-        let steps = match (old.map(|old| old.value), new.map(|new| new.value)) {
-            (old, new) if old == new => continue,
-            (Some(old), Some(new)) if old.at("metadata.uid") != new.at("metadata.uid") => {
-                vec![(Some(old), None), (None, Some(new))]
-            }
-            step => vec![step],
-        };
-        for (old, new) in steps {
-            let earlier = last.replace((same[0].key.clone(), old, new));
-            events.extend(earlier.map(|earlier| event(earlier, &partial)));
+    comparison.compare(None, state, entries);
+    comparison.events
+}
+
+/// Collects the events after a position.
+struct Comparison<'a> {
+    resource: &'a ResourceType,
+    start: Mark,
+    first_index: usize,
+    bytes_max: usize,
+    events: Vec<Arc<Event>>,
+    bytes: usize,
+}
+
+/// An event that is not yet encoded.
+type Difference = (Mark, ObjectKey, Option<Value>, Option<Value>);
+
+impl<'a> Comparison<'a> {
+    const fn new(resource: &'a ResourceType, start: Mark) -> Self {
+        Self {
+            resource,
+            start,
+            first_index: 0,
+            bytes_max: STEP_BYTES,
+            events: Vec::new(),
+            bytes: 0,
         }
     }
-    events.extend(last.map(|last| event(last, &version::encode(revision))));
-    Batch { revision, events }
+
+    /// Adds the events of the entries between two states. Without `before`, they are all new. Returns where it has stopped if they
+    /// are too large.
+    fn compare(&mut self, before: Option<&State>, after: &State, mut entries: Vec<Entry>) -> Option<Mark> {
+        entries.sort_unstable();
+        entries.dedup();
+        let resource = self.resource;
+        let revision = after.revision();
+        let partial = version::encode_partial(revision);
+        // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
+        let mut last: Option<Difference> = None;
+        let handler = handler::of(resource);
+        let mut render_before = before.map(|state| handler.renderer(state, resource));
+        let mut render_after = handler.renderer(after, resource);
+        for (position, same) in entries.chunk_by(|left, right| left.key == right.key).enumerate() {
+            // An object that is replaced has two events.
+            let index = self.first_index + 2 * position;
+            let marks = [index, index + 1].map(|index| Mark { revision, index });
+            if marks[1] <= self.start {
+                continue;
+            }
+            let old = render_before.as_mut().and_then(|render| same.iter().find_map(render));
+            let new = same.iter().find_map(&mut render_after);
+            let steps = match (old.map(|old| old.value), new.map(|new| new.value)) {
+                (old, new) if old == new => continue,
+                (Some(old), Some(new)) if old.at("metadata.uid") != new.at("metadata.uid") => {
+                    vec![(Some(old), None), (None, Some(new))]
+                }
+                step => vec![step],
+            };
+            for (mark, (old, new)) in marks.into_iter().zip(steps) {
+                if mark > self.start
+                    && let Some(earlier) = last.replace((mark, same[0].key.clone(), old, new))
+                {
+                    let reached = earlier.0;
+                    self.push(earlier, &partial);
+                    if self.bytes >= self.bytes_max {
+                        return Some(reached);
+                    }
+                }
+            }
+        }
+        if let Some(last) = last {
+            self.push(last, &version::encode(revision));
+        }
+        None
+    }
+
+    fn push(&mut self, (mark, key, before, after): Difference, version: &str) {
+        let event = Event {
+            mark,
+            key,
+            before: before.map(|object| Encoded::new(self.resource, object, version)),
+            after: after.map(|object| Encoded::new(self.resource, object, version)),
+        };
+        self.bytes += event.bytes();
+        self.events.push(Arc::new(event));
+    }
 }
 
 /// Runs work on `count` objects. If they are many, another thread takes over the async worker.

@@ -11,7 +11,8 @@ use gantry_state::State;
 use tokio::sync::watch;
 
 use super::catalog::Served;
-use super::history::{self, Batch};
+use super::history::{self, Event, Events, Mark};
+use super::selection::CHUNK_BYTES;
 use crate::context::Context;
 
 /// Encoded size of the events that a log keeps besides the newest ones.
@@ -25,12 +26,11 @@ pub struct Hubs(Mutex<BTreeMap<(String, String), Weak<Hub>>>);
 pub struct Hub(watch::Receiver<Log>);
 
 /// The recent events of a type.
-#[derive(Default)]
 pub struct Log {
-    /// The log has all events after this revision and up to `reached`.
-    start: u64,
-    reached: u64,
-    batches: VecDeque<Arc<Batch>>,
+    /// The log has all events after this position and up to `reached`.
+    start: Mark,
+    reached: Mark,
+    events: VecDeque<Arc<Event>>,
     bytes: usize,
 }
 
@@ -62,39 +62,53 @@ impl Hub {
 }
 
 impl Log {
-    fn starting_at(revision: u64) -> Self {
+    const fn starting_at(revision: u64) -> Self {
         Self {
-            start: revision,
-            reached: revision,
-            ..Self::default()
+            start: Mark::end_of(revision),
+            reached: Mark::end_of(revision),
+            events: VecDeque::new(),
+            bytes: 0,
         }
     }
 
-    /// Returns the events after a revision, and the revision that they lead to; `None` if the log starts later.
-    pub fn after(&self, revision: u64) -> Option<(Vec<Arc<Batch>>, u64)> {
-        let first = self.batches.partition_point(|batch| batch.revision <= revision);
-        (revision >= self.start).then(|| {
-            (
-                self.batches.range(first..).cloned().collect(),
-                self.reached.max(revision),
-            )
-        })
+    /// Returns about one chunk of the events after a position; `None` if the log starts later.
+    pub fn after(&self, mark: Mark) -> Option<Events> {
+        if mark < self.start {
+            return None;
+        }
+        let first = self.events.partition_point(|event| event.mark <= mark);
+        let mut events: Vec<Arc<Event>> = Vec::new();
+        let mut bytes = 0;
+        for event in self.events.range(first..) {
+            if bytes >= CHUNK_BYTES {
+                let reached = events.last().map_or(mark, |last| last.mark);
+                return Some((events, reached));
+            }
+            bytes += event.bytes();
+            events.push(event.clone());
+        }
+        Some((events, self.reached.max(mark)))
+    }
+
+    /// Returns whether the log has events after a position.
+    pub fn continues(&self, mark: Mark) -> bool {
+        self.events.back().is_some_and(|last| last.mark > mark)
     }
 
     /// Returns whether there are new events.
-    fn append(&mut self, batches: Vec<Arc<Batch>>, reached: u64) -> bool {
+    fn append(&mut self, events: Vec<Arc<Event>>, reached: Mark) -> bool {
         self.reached = reached;
-        if batches.is_empty() {
+        if events.is_empty() {
             return false;
         }
         while self.bytes > LOG_BYTES_MAX
-            && let Some(oldest) = self.batches.pop_front()
+            && let Some(oldest) = self.events.pop_front()
         {
             self.bytes -= oldest.bytes();
-            self.start = oldest.revision;
+            self.start = oldest.mark;
         }
-        self.bytes += batches.iter().map(|batch| batch.bytes()).sum::<usize>();
-        self.batches.extend(batches);
+        self.bytes += events.iter().map(|event| event.bytes()).sum::<usize>();
+        self.events.extend(events);
         true
     }
 }
@@ -129,19 +143,17 @@ fn advance(
     log: &watch::Sender<Log>,
     sequence: &mut Option<u64>,
 ) -> bool {
-    let revision = log.borrow().reached;
-    let Ok((mut batches, reached)) = history::events_after(context, &served.resource, state, revision) else {
+    let mark = log.borrow().reached;
+    let Ok((mut changes, reached)) = history::events_after(context, &served.resource, state, mark) else {
         log.send_replace(Log::starting_at(state.revision()));
         return true;
     };
-    let is_complete = reached >= state.revision();
+    let is_complete = reached >= Mark::end_of(state.revision());
     if let Some(sequence) = sequence.as_mut().filter(|_| is_complete) {
         let recorded = events::since(state, std::mem::replace(sequence, last_event(state)));
-        batches.extend(
-            (!recorded.is_empty()).then(|| Arc::new(history::compare(&served.resource, None, state, recorded))),
-        );
+        changes.extend(history::creations(&served.resource, state, recorded));
     }
-    log.send_if_modified(|log| log.append(batches, reached));
+    log.send_if_modified(|log| log.append(changes, reached));
     is_complete
 }
 

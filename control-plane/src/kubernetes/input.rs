@@ -50,9 +50,10 @@ impl Input {
         check_options(request, content).map_err(|cause| invalid_options(options, cause))?;
         let body = match content {
             Content::Object => decode::body(request.header(CONTENT_TYPE), body)?,
-            Content::Apply => decode::json(body).or_else(|_| decode::yaml(body))?,
+            Content::Apply => decode::yaml(body)?,
             Content::JsonPatch | Content::MergePatch | Content::StrategicPatch => decode::json(body)?,
         };
+        request.hold(&body.value)?;
         let product = request.header(USER_AGENT).split('/').next().unwrap_or_default();
         let name = match request.query.text("fieldManager") {
             "" => product.get(..MANAGER_BYTES_MAX).unwrap_or(product),

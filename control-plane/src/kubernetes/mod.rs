@@ -110,8 +110,8 @@ impl Api {
             }
         };
         let response = admitted.call.clone().scope(handling).await;
-        let response = response.unwrap_or_else(|status| response::error(&status));
-        let code = admitted.finish(response.status());
+        let mut response = response.unwrap_or_else(|status| response::error(&status));
+        let code = admitted.finish(&mut response);
         let elapsed_us = self.context.env.monotonic_us().saturating_sub(started_us);
         self.context.instruments.record_call("kubernetes", code, elapsed_us);
         Ok(response)
@@ -135,6 +135,7 @@ impl Api {
             query,
             headers: http.headers().clone(),
             warnings: Default::default(),
+            memory: admitted.call.share.empty_reservation().into(),
         };
         let response = self.dispatch(&request, admitted, http).await;
         let response = response.unwrap_or_else(|status| response::error(&status));

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::stream;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{ObjectKey, version};
+use gantry_rpc::limiter::Reservation;
 use serde_json::{Value, json};
 
 use super::cursors::Cursors;
@@ -65,16 +66,11 @@ pub async fn list(request: &Request, cursors: &Cursors) -> Result<Response, Stat
     };
     let cursor = request.compute(Cost::of_caller(), open).await?;
     let page = Page {
-        selection,
-        cursor,
-        format,
-        now_ms: request.context.env.now().millis(),
         room: limit.unwrap_or(usize::MAX),
-        last: None,
         cursors: cursors.clone(),
+        ..Page::new(request, selection, cursor, format)?
     };
-    let head = page.head();
-    Ok(response::stream(stream::unfold(Some((page, head)), step)))
+    Ok(page.into_response())
 }
 
 /// An incomplete page, and the bytes that its next part starts with.
@@ -140,9 +136,10 @@ fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, Ob
 }
 
 /// A page that is being written. Its metadata follows its items, because it depends on them.
-struct Page {
+pub struct Page {
     selection: Selection,
     cursor: Cursor,
+    _memory: Reservation,
     format: Format,
     now_ms: u64,
     /// How many more items it may have.
@@ -153,6 +150,26 @@ struct Page {
 }
 
 impl Page {
+    /// Creates a page of all remaining objects, or fails with 429.
+    pub fn new(request: &Request, selection: Selection, cursor: Cursor, format: Format) -> Result<Self, Status> {
+        Ok(Self {
+            _memory: cursor.reserve(request)?,
+            selection,
+            cursor,
+            format,
+            now_ms: request.context.env.now().millis(),
+            room: usize::MAX,
+            last: None,
+            cursors: Cursors::default(),
+        })
+    }
+
+    /// Returns the response that renders the page.
+    pub fn into_response(self) -> Response {
+        let head = self.head();
+        response::stream(stream::unfold(Some((self, head)), step))
+    }
+
     /// Returns the text before the first item.
     fn head(&self) -> Vec<u8> {
         let ((list, field), mut buffer) = (self.format.list(&self.selection.served.resource), Vec::new());

@@ -8,11 +8,12 @@ use gantry_auth::Authorizer;
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_kube_translate::{Object, ObjectKey, operations};
 use gantry_model::panic::contain;
-use gantry_rpc::CALL_TIMEOUT;
+use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::BodyExt;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
+use serde_json::Value;
 
 use super::catalog::Served;
 use super::permissions::{forbidden, permission};
@@ -22,8 +23,8 @@ use super::webhooks::Webhooks;
 use crate::call::Call;
 use crate::context::{Context, Cost};
 
-/// Maximum size of a request body, as in kube-apiserver.
-const BODY_BYTES_MAX: usize = 3 << 20;
+/// A write has about this many copies of its object: the body, the old and the new one.
+const COPIES: usize = 3;
 
 /// A request without its body.
 pub struct Request {
@@ -36,6 +37,8 @@ pub struct Request {
     pub headers: HeaderMap,
     /// The warnings for the response, which an error also gets.
     pub warnings: Mutex<Vec<String>>,
+    /// Covers the largest object that the request has decoded.
+    pub memory: Mutex<Reservation>,
 }
 
 impl Request {
@@ -61,6 +64,12 @@ impl Request {
     /// Removes and returns the warnings.
     pub fn take_warnings(&self) -> Vec<String> {
         std::mem::take(&mut *self.warnings.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Counts an object that the request keeps while it waits, or fails with 429.
+    pub fn hold(&self, object: &Value) -> Result<(), Status> {
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        memory.grow_to(COPIES * memory_bytes(object)).map_err(cluster_error)
     }
 
     /// Returns a state that includes every acknowledged write.
@@ -91,17 +100,26 @@ impl Request {
     }
 }
 
-/// Reads a body within the limits on its size and duration.
+/// Reads a body. The limiter bounds its size and time, and reports those errors itself.
 pub async fn read_body(body: Body) -> Result<Bytes, Status> {
-    match tokio::time::timeout(CALL_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let message = format!("Request entity too large: limit is {BODY_BYTES_MAX}");
-            Err(Status::new(413, "RequestEntityTooLarge", message))
-        }
-        Ok(Err(error)) => Err(Status::bad_request(format!("failed to read the request body: {error}"))),
-        Err(_) => Err(Status::new(504, "Timeout", "timed out waiting for the request body")),
+    match body.collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) => Err(Status::bad_request(format!("failed to read the request body: {error}"))),
     }
+}
+
+/// Estimates the memory of a decoded value.
+fn memory_bytes(value: &Value) -> usize {
+    let content: usize = match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(memory_bytes).sum(),
+        Value::Object(fields) => fields
+            .iter()
+            .map(|(name, field)| name.len() + memory_bytes(field))
+            .sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    };
+    size_of::<Value>() + content
 }
 
 /// Returns the cost of processing a body. Up to 64 KiB take a few milliseconds, unless they are crafted not to.

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_rpc::limiter::OVERLOADED_CAUSE;
+use gantry_rpc::status::is_overloaded;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WARNING};
 use serde_json::Value;
@@ -109,6 +111,13 @@ pub fn cluster_error(error: impl Into<ApiError>) -> Status {
         ErrorCode::NotFound => Status::new(404, "NotFound", message),
         ErrorCode::Conflict | ErrorCode::AlreadyExists => Status::new(409, "Conflict", message),
         ErrorCode::Denied => Status::new(403, "Forbidden", message),
+        ErrorCode::Exhausted if is_overloaded(&problem) => {
+            let mut status = retryable(Status::new(429, "TooManyRequests", message));
+            status
+                .details
+                .set("causes", serde_json::json!([{"reason": OVERLOADED_CAUSE}]));
+            status
+        }
         ErrorCode::Exhausted => retryable(Status::new(429, "TooManyRequests", message)),
         ErrorCode::Unavailable => retryable(Status::new(503, "ServiceUnavailable", message)),
         ErrorCode::Timeout => Status::new(504, "Timeout", message),

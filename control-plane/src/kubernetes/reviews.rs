@@ -1,5 +1,7 @@
 //! Access reviews and token reviews. They store nothing, and return the submitted object with a status.
 
+use std::collections::BTreeSet;
+
 use axum::body::Body;
 use axum::response::Response;
 use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, Principal, Scope};
@@ -17,6 +19,9 @@ use super::{response, tokens};
 
 /// The paths other than those of objects that every user may get, with everything below them.
 const OPEN_PATHS: [&str; 7] = ["/api", "/apis", "/healthz", "/livez", "/openapi", "/readyz", "/version"];
+
+/// The verbs, groups, resources and names that a rules review lists before it is marked as incomplete. The role `edit` has some 300.
+const RULE_ITEMS_MAX: usize = 10_000;
 
 /// Answers a review.
 pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
@@ -110,16 +115,25 @@ fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) ->
         encoded.set_or_omit("resourceNames", rule.resource_names.clone());
         encoded
     };
-    let mut rules: Vec<Value> = authorizer
-        .rules(principal, &Scope::of(namespace))
-        .into_iter()
-        .map(encode)
-        .collect();
+    let mut rules: Vec<Value> = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut items = 0;
+    for rule in authorizer.rules(principal, &Scope::of(namespace)) {
+        let lists = [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names];
+        if !seen.insert(lists) {
+            continue;
+        }
+        items += lists.iter().map(|list| list.len()).sum::<usize>();
+        if items > RULE_ITEMS_MAX {
+            break;
+        }
+        rules.push(encode(rule));
+    }
     if principal.is_in(GROUP_MASTERS) {
         rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
     }
     let paths = json!({"verbs": ["get"], "nonResourceURLs": OPEN_PATHS});
-    json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": false})
+    json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": items > RULE_ITEMS_MAX})
 }
 
 /// Returns a principal as a `UserInfo`.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use gantry_kube_objects::Status;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector};
 use gantry_kube_translate::{Entry, Object, ObjectKey, handler, operations};
+use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
 use serde_json::Value;
 
@@ -12,10 +13,13 @@ use super::catalog::Served;
 use super::cursors::Position;
 use super::format::Format;
 use super::request::Request;
-use super::response::append;
+use super::response::{append, cluster_error};
 
 /// Number of objects that are rendered before the task yields. A pod takes about 30 µs.
 pub const BATCH_MAX: usize = 64;
+
+/// Size at which objects or events are passed to the connection.
+pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// The selectors of a request.
 pub struct Selection {
@@ -73,16 +77,22 @@ impl Selection {
         Cursor { state, entries }
     }
 
-    /// Advances by up to `count` candidates, and returns the selected objects among them.
-    pub fn take(&self, cursor: &mut Cursor, count: usize) -> Vec<Value> {
-        let (resource, state) = (&self.served.resource, &cursor.state);
+    /// Advances by up to `count` candidates, and passes the selected objects among them to `visit` while that returns `true`.
+    pub fn visit(&self, cursor: &mut Cursor, count: usize, mut visit: impl FnMut(Value) -> bool) {
+        let resource = &self.served.resource;
+        let state = &cursor.state;
         let mut render = handler::of(resource).renderer(state, resource);
         let candidates = cursor.entries.by_ref().take(count);
         let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
-        candidates.filter_map(|entry| self.select(render(&entry)?)).collect()
+        for object in candidates.filter_map(|entry| self.select(render(&entry)?)) {
+            if !visit(object) {
+                break;
+            }
+        }
     }
 
-    /// Like [`Self::take`], but returns the keys of the objects and their JSON as items of a list.
+    /// Advances by up to `count` candidates or about [`CHUNK_BYTES`], and returns the keys of the selected objects and their JSON as
+    /// items of a list.
     pub fn take_items(
         &self,
         cursor: &mut Cursor,
@@ -106,7 +116,16 @@ impl Selection {
             })?;
             Some((entry.key, json))
         };
-        cursor.entries.by_ref().take(count).filter_map(item).collect()
+        let mut items = Vec::new();
+        let mut bytes = 0;
+        for (key, json) in cursor.entries.by_ref().take(count).filter_map(item) {
+            bytes += json.len();
+            items.push((key, json));
+            if bytes >= CHUNK_BYTES {
+                break;
+            }
+        }
+        items
     }
 
     /// Returns whether the selectors match a candidate, if that is known without rendering it.
@@ -126,6 +145,13 @@ impl Selection {
 }
 
 impl Cursor {
+    /// Counts the candidates against the caller's share, or fails with 429.
+    pub fn reserve(&self, request: &Request) -> Result<Reservation, Status> {
+        let bytes = |entry: &Entry| size_of::<Entry>() + entry.key.namespace.len() + entry.key.name.len();
+        let total = self.entries.as_slice().iter().map(bytes).sum();
+        request.call.share.reserve(total).map_err(cluster_error)
+    }
+
     /// Returns the number of candidates that are left.
     pub fn remaining(&self) -> usize {
         self.entries.len()

@@ -16,15 +16,16 @@ use futures::stream;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_kube_translate::{ObjectKey, version};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_rpc::limiter::Reservation;
 use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, Sleep};
 
 use super::format::Format;
-use super::history::{self, Batch, Encoded, Event};
+use super::history::{self, Encoded, Event, Mark};
 use super::hub::{Hub, Hubs, Log};
 use super::request::Request;
 use super::response::{self, append, cluster_error, invalid_options};
-use super::selection::{BATCH_MAX, Cursor, Selection};
+use super::selection::{BATCH_MAX, CHUNK_BYTES, Cursor, Selection};
 use crate::context::{Context, Cost};
 
 /// Interval of bookmarks, and of the check that this server has a quorum.
@@ -33,23 +34,22 @@ const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 /// Duration of a watch without `timeoutSeconds`. kube-apiserver takes between half of this and all of it.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// Size at which events are passed to the connection.
-const CHUNK_BYTES: usize = 64 << 10;
-
 struct Watch {
     context: Arc<Context>,
     selection: Selection,
     format: Format,
-    /// Every selected change up to this revision has been sent or is in `pending`.
-    revision: u64,
+    /// Every selected change up to this position has been sent.
+    sent: Mark,
+    /// The position that `pending` leads to.
+    fetched: Mark,
     /// The rest of the initial state.
     initial: Option<Cursor>,
     /// Whether a bookmark follows the initial state.
     marks_initial_end: bool,
     sends_bookmarks: bool,
-    pending: VecDeque<Arc<Batch>>,
-    /// The number of handled events of the first pending batch.
-    handled: usize,
+    pending: VecDeque<Arc<Event>>,
+    /// Covers `initial` or `pending`.
+    memory: Reservation,
     /// The revision of the type's definition when the watch started.
     defined_at: u64,
     log: tokio::sync::watch::Receiver<Log>,
@@ -73,9 +73,12 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     let state = history::not_older_than(request, requested).await?;
     let (mut revision, defined_at) = (state.revision(), request.served.defined_at(&state));
     let mut initial = None;
+    let mut memory = request.call.share.empty_reservation();
     if sends_initial.unwrap_or(requested.is_none()) {
         let open = || Ok(selection.cursor(state, &ObjectKey::default()));
-        initial = Some(request.compute(Cost::of_caller(), open).await?);
+        let cursor = request.compute(Cost::of_caller(), open).await?;
+        memory = cursor.reserve(request)?;
+        initial = Some(cursor);
     } else {
         revision = requested.unwrap_or(revision);
     }
@@ -88,12 +91,13 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         context: request.context.clone(),
         selection,
         format,
-        revision,
+        sent: Mark::end_of(revision),
+        fetched: Mark::end_of(revision),
         initial,
         marks_initial_end: sends_initial == Some(true),
         sends_bookmarks: query.is_true("allowWatchBookmarks"),
         pending: VecDeque::new(),
-        handled: 0,
+        memory,
         defined_at,
         log,
         _hub: hub,
@@ -148,7 +152,10 @@ impl Watch {
             () = &mut self.timeout => return Ok(false),
             _ = self.bookmarks.tick() => return self.bookmark(buffer).await,
             changed = self.log.changed() => match changed {
-                Ok(()) => self.fetch().await?,
+                Ok(()) => {
+                    self.fetch().await?;
+                    self.write_pending(buffer);
+                }
                 Err(_) => return Ok(false),
             },
         }
@@ -157,57 +164,61 @@ impl Watch {
 
     /// Moves the next events to `pending`. If more may be available at once, the log stays marked as changed.
     async fn fetch(&mut self) -> Result<(), Status> {
-        let cached = self.log.borrow_and_update().after(self.revision);
-        let (batches, reached) = match cached {
+        let cached = self.log.borrow_and_update().after(self.sent);
+        let is_cached = cached.is_some();
+        let (events, reached) = match cached {
             Some(cached) => cached,
             None => {
-                self.log.mark_changed();
-                let (context, resource, revision) = (&*self.context, &self.selection.served.resource, self.revision);
-                let read = || {
-                    Ok(history::events_after(
-                        context,
-                        resource,
-                        &context.raft.state(),
-                        revision,
-                    ))
-                };
-                context
-                    .isolation
-                    .run(Cost::of_caller(), read)
-                    .await
-                    .map_err(cluster_error)??
+                let context = &*self.context;
+                let resource = &self.selection.served.resource;
+                let sent = self.sent;
+                let read = || Ok(history::events_after(context, resource, &context.raft.state(), sent));
+                let events = context.isolation.run(Cost::of_caller(), read).await;
+                events.map_err(cluster_error)??
             }
         };
-        self.pending.extend(batches);
-        self.revision = reached;
+        if !is_cached || self.log.borrow().continues(reached) {
+            self.log.mark_changed();
+        }
+        self.pending.extend(events);
+        self.fetched = reached;
         Ok(())
     }
 
     fn write_initial(&mut self, buffer: &mut Vec<u8>) {
         let Some(mut cursor) = self.initial.take() else { return };
-        for object in self.selection.take(&mut cursor, BATCH_MAX) {
+        self.selection.visit(&mut cursor, BATCH_MAX, |object| {
             self.write_object(buffer, "ADDED", object);
-        }
+            buffer.len() < CHUNK_BYTES
+        });
         if cursor.remaining() > 0 {
             self.initial = Some(cursor);
-        } else if self.marks_initial_end {
-            let mut bookmark = self.bookmark_object();
+            return;
+        }
+        self.memory.clear();
+        if let Some(revision) = self.sent.revision().filter(|_| self.marks_initial_end) {
+            let mut bookmark = self.bookmark_object(revision);
             bookmark.set("metadata.annotations", json!({"k8s.io/initial-events-end": "true"}));
             self.write_object(buffer, "BOOKMARK", bookmark);
         }
     }
 
+    /// Writes one chunk. The rest is dropped and fetched again if the caller's share has no room for it.
     fn write_pending(&mut self, buffer: &mut Vec<u8>) {
         while buffer.len() < CHUNK_BYTES
-            && let Some(batch) = self.pending.front()
+            && let Some(event) = self.pending.pop_front()
         {
-            if let Some(event) = batch.events.get(self.handled) {
-                self.write_change(buffer, event);
-                self.handled += 1;
-            } else {
-                self.pending.pop_front();
-                self.handled = 0;
-            }
+            self.write_change(buffer, &event);
+            self.sent = event.mark;
+        }
+        if self.pending.is_empty() {
+            self.sent = self.fetched;
+        }
+        let bytes = self.pending.iter().map(|event| event.bytes()).sum();
+        if self.memory.resize(bytes).is_err() {
+            self.pending.clear();
+            self.memory.clear();
+            self.log.mark_changed();
         }
     }
 
@@ -250,19 +261,24 @@ impl Watch {
         let history = self.context.raft.resource_history();
         // The history is written just before the state is published.
         let published = *self.context.raft.revision().borrow();
-        if let Some((changes, reached)) = history.after(&history::topics(&served.resource), self.revision, 1)
+        let Some(mut revision) = self.sent.revision() else {
+            return Ok(true);
+        };
+        if let Some((changes, reached)) = history.after(&history::topics(&served.resource), revision, 1)
             && changes.is_empty()
         {
-            self.revision = self.revision.max(reached.min(published));
+            revision = revision.max(reached.min(published));
+            self.sent = Mark::end_of(revision);
         }
         if self.sends_bookmarks {
-            self.write_object(buffer, "BOOKMARK", self.bookmark_object());
+            self.write_object(buffer, "BOOKMARK", self.bookmark_object(revision));
         }
         Ok(true)
     }
 
-    fn bookmark_object(&self) -> Value {
-        let (resource, version) = (&self.selection.served.resource, version::encode(self.revision));
+    fn bookmark_object(&self, revision: u64) -> Value {
+        let resource = &self.selection.served.resource;
+        let version = version::encode(revision);
         json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": {"resourceVersion": version}})
     }
 }

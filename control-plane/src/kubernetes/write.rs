@@ -60,6 +60,9 @@ pub async fn serve(request: &Request, body: Body) -> Result<Response, Status> {
 async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<(u16, Value)>, Status> {
     let (resource, subresource) = (request.resource(), request.target.subresource.as_str());
     let (state, old) = current(request, input).await?;
+    if let Some(old) = &old {
+        request.hold(&old.value)?;
+    }
     let live = old.clone().map(|old| request.served.present(old));
     let mut new = request.compute(cost, || input.object(request, live.as_ref())).await?;
     place(request, &mut new)?;

@@ -72,6 +72,12 @@ impl Registry {
     }
 }
 
+/// Returns the holder of the registry credential in the headers, if it is valid.
+pub(crate) fn credential_holder(context: &Context, headers: &hyper::HeaderMap) -> Option<String> {
+    let access = auth::login(context, &gantry_registry_server::login(headers)?).ok()??;
+    Some(access.principal)
+}
+
 /// Rewrites a reference whose registry is one of the cluster's servers to the cluster image name. Returns `None` for
 /// other references.
 pub(crate) fn resolve_cluster_reference(context: &Context, text: &str) -> Option<String> {

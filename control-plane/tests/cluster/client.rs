@@ -147,6 +147,16 @@ impl Cluster {
         }
     }
 
+    /// Like [`Self::admin`], for another port of the first server.
+    pub fn admin_at(&self, port: u16) -> Client {
+        let address = format!("{}:{port}", self.servers[0].address.ip());
+        let credentials = Credentials::new(self.report.admin.clone()).expect("usable credentials");
+        Client {
+            channel: ServerPool::new(vec![address.clone()], credentials).channel(&address),
+            bearer: None,
+        }
+    }
+
     pub fn anonymous(&self) -> Client {
         let ca = self.report.admin.ca_digest().expect("a valid CA");
         Client {

@@ -1,6 +1,7 @@
 //! The Kubernetes API over HTTP, against real Raft.
 
 mod accounts;
+mod limits;
 
 use bytes::Bytes;
 use gantry_kube_objects::Json;

@@ -9,17 +9,17 @@ use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::{self, ClusterStatusReply, Freshness};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
 use super::index::Index;
 use super::reader::Reader;
 use crate::call::Call;
 use crate::context::Context;
+use crate::grpc::outbox::Outbox;
 use crate::grpc::proxy::ResponseStream;
-use crate::grpc::turns::{Turn, Turns};
+use crate::grpc::turns::Turns;
 use crate::grpc::{members, wire};
 
 /// Interval at which a stream checks the quorum and repeats its result.
@@ -36,11 +36,8 @@ const PAUSE_MAX: DurationMs = DurationMs::secs(5);
 /// A result of this age is computed again even if the state is the same, because certificates expire.
 const AGE_MAX: DurationMs = DurationMs::secs(300);
 
-/// Open streams of one user on a server. Each keeps its last result.
-const STREAMS_PER_USER_MAX: usize = 256;
-
 /// The message of a stream.
-pub trait Summary: Clone + PartialEq + Send + Sync + 'static {
+pub trait Summary: prost::Message + Clone + PartialEq + Send + Sync + 'static {
     /// Whether it includes the status of the servers.
     const HAS_CLUSTER: bool = false;
 
@@ -78,7 +75,6 @@ pub struct Streams {
     index: Arc<Mutex<Index>>,
     /// Users take turns at the index, however many streams each has.
     computations: Arc<Turns>,
-    slots: Arc<Turns>,
 }
 
 type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
@@ -87,7 +83,6 @@ type Query<T> = Arc<dyn Fn(&Reader<'_>) -> Result<T, ApiError> + Send + Sync>;
 struct Stream<T> {
     shared: Streams,
     call: Arc<Call>,
-    _slot: Turn,
     query: Query<T>,
     has_quorum: bool,
     cluster: Option<ClusterStatusReply>,
@@ -105,29 +100,22 @@ impl Streams {
             context,
             index: Arc::default(),
             computations: Arc::new(Turns::per_user(1)),
-            slots: Arc::new(Turns::per_user(STREAMS_PER_USER_MAX)),
         }
     }
 
     /// Starts a stream for the current call.
     ///
     /// # Errors
-    /// Fails if the caller has too many streams, or if the first computation fails.
+    /// Fails if the first computation fails.
     pub async fn open<R: Send + Sync + 'static, T: Summary>(
         &self,
         request: R,
         query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
     ) -> Result<Response<ResponseStream<T>>, Status> {
         let call = wire::caller().map_err(|problem| from_error(&problem))?;
-        let Some(slot) = self.slots.try_acquire(&call.authenticated) else {
-            let reason = format!("the limit is {STREAMS_PER_USER_MAX} per user and server");
-            let problem = ApiError::new(ErrorCode::Exhausted, "summary streams", reason);
-            return Err(from_error(&problem.hint("close a tab of the console")));
-        };
         let mut stream = Stream {
             shared: self.clone(),
             call,
-            _slot: slot,
             query: Arc::new(move |reader: &Reader<'_>| query(reader, &request)),
             has_quorum: false,
             cluster: None,
@@ -139,24 +127,23 @@ impl Streams {
         // This also waits until the server has applied the caller's earlier writes.
         stream.check_quorum().await;
         let first = stream.compute().await.map_err(|problem| from_error(&problem))?;
-        let (sender, receiver) = mpsc::channel(1);
+        let (sender, messages) = Outbox::<T>::new(1);
         task::spawn(async move {
             let ended = tokio::select! {
                 () = sender.closed() => Ok(()),
                 ended = stream.run(first, &sender) => ended,
             };
             if let Err(problem) = ended {
-                let _ = sender.send(Err(from_error(&problem))).await;
+                sender.fail(&problem).await;
             }
         });
-        let messages: ResponseStream<T> = Box::pin(ReceiverStream::new(receiver));
         Ok(Response::new(messages))
     }
 }
 
 impl<T: Summary> Stream<T> {
     /// Runs until the client disconnects, the query fails or the server stops.
-    async fn run(&mut self, mut result: T, sender: &mpsc::Sender<Result<T, Status>>) -> Result<(), ApiError> {
+    async fn run(&mut self, mut result: T, sender: &Outbox<T>) -> Result<(), ApiError> {
         let context = self.shared.context.clone();
         let mut running = context.raft.resource_history().subscribe(&[]);
         let mut heartbeats = tokio::time::interval(HEARTBEAT_INTERVAL);
@@ -164,7 +151,8 @@ impl<T: Summary> Stream<T> {
         heartbeats.reset();
         let mut is_due = true;
         loop {
-            if is_due && sender.send(Ok(self.stamped(&result))).await.is_err() {
+            let _kept = sender.reserve(result.encoded_len())?;
+            if is_due && !sender.send(self.stamped(&result)).await? {
                 return Ok(());
             }
             let is_heartbeat = tokio::select! {

@@ -139,7 +139,7 @@ impl<'a> Pod<'a> {
         check_exec(&self.state, replica, options, self.request.call.has_host_access).map_err(cluster_error)?;
         let (node, channels) = (self.node(replica)?, &self.request.context.channels);
         Ok(Entrance {
-            channel: channels.uncached(&node.address, Remote::Agent(node.id)),
+            channel: channels.user_channel(&node.address, Remote::Agent(node.id)),
             replica: format!("{}/{}", replica.namespace, replica.id),
         })
     }

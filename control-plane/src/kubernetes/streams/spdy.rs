@@ -7,8 +7,6 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::{Decompress, FlushDecompress};
 
-use super::upgrade::MESSAGE_BYTES_MAX;
-
 /// The first two bytes of a control frame: the control bit and the version.
 const CONTROL: u16 = 0x8003;
 const SYN_STREAM: u16 = 1;
@@ -23,6 +21,9 @@ const PREFIX_BYTES: usize = 8;
 
 /// Maximum size of the decompressed headers of a stream. Those of kubectl take about 70 bytes.
 const HEADER_BYTES_MAX: usize = 4 << 10;
+
+/// Maximum size of a frame. client-go sends 32 KiB.
+const FRAME_BYTES_MAX: usize = 256 << 10;
 
 /// The compression dictionary (SPDY/3, section 2.6.10.1) starts with these words, each after its length, and ends with the text.
 const DICTIONARY_WORDS: &str = "\
@@ -96,7 +97,7 @@ impl Codec {
             return Ok(None);
         };
         let (head, flags, length) = (prefix.get_u32(), prefix.get_u8(), prefix.get_uint(3) as usize);
-        if length > MESSAGE_BYTES_MAX {
+        if length > FRAME_BYTES_MAX {
             return Err(Malformed);
         }
         if self.buffer.len() < PREFIX_BYTES + length {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::Request as HttpRequest;
@@ -9,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt, future};
 use gantry_kube_objects::Status;
+use gantry_rpc::limiter::Reservation;
 use gantry_rpc::task;
 use hyper::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -20,17 +22,22 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
-use tokio_util::io::ReaderStream;
+use tokio_util::io::{InspectReader, ReaderStream};
+use tokio_util::sync::CancellationToken;
 
 use super::QUEUE_MAX;
 use super::channels::{Connection, Framing};
+use crate::call::Call;
 use crate::kubernetes::response::retryable;
 
 /// Upgraded connections of one server. Each holds two file descriptors, and the listener no longer counts it.
 const SESSIONS_MAX: usize = 1024;
 
-/// Maximum size of a WebSocket message or a SPDY frame. kubectl sends 32 KiB; libraries send what their caller writes at once.
-pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a WebSocket message. kubectl sends 32 KiB; libraries send what their caller writes at once.
+const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// What a WebSocket queues for its client: more than any output of an agent, which has at most 256 KiB.
+const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
 
 /// The size of reads, and of the messages to an agent.
 pub const CHUNK_BYTES: usize = 32 << 10;
@@ -139,13 +146,14 @@ impl Upgrade {
             upgraded,
             permit,
         } = self;
+        let memory = Call::current_share().empty_reservation();
         task::spawn(async move {
             let Ok(socket) = upgraded.await else { return };
             let (received, incoming) = mpsc::channel(1);
             let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
             let running = task::spawn(session(Connection::new(framing, incoming, outgoing)));
             match is_websocket {
-                true => transfer_messages(TokioIo::new(socket), received, to_send).await,
+                true => transfer_messages(TokioIo::new(socket), memory, received, to_send).await,
                 false => transfer_bytes(TokioIo::new(socket), received, to_send).await,
             }
             running.abort();
@@ -155,22 +163,33 @@ impl Upgrade {
     }
 }
 
+/// `memory` grows to the largest message so far, because the read buffer does. The session ends if that does not fit.
 async fn transfer_messages(
     socket: TokioIo<Upgraded>,
+    mut memory: Reservation,
     received: mpsc::Sender<Bytes>,
     mut to_send: mpsc::Receiver<Bytes>,
 ) {
     let config = WebSocketConfig::default()
         .read_buffer_size(CHUNK_BYTES)
         // Replies to pings accumulate there while the client does not read.
-        .max_write_buffer_size(MESSAGE_BYTES_MAX)
+        .max_write_buffer_size(WRITE_BUFFER_BYTES_MAX)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
+    let message_bytes = &AtomicUsize::new(0);
+    let exhausted = CancellationToken::new();
+    let socket = InspectReader::new(socket, |data: &[u8]| {
+        let bytes = message_bytes.fetch_add(data.len(), Ordering::Relaxed) + data.len();
+        if memory.grow_to(2 * bytes).is_err() {
+            exhausted.cancel();
+        }
+    });
     let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let (mut sink, mut stream) = socket.split();
     let reading = async move {
         while let Some(Ok(message)) = stream.next().await {
             if message.is_binary() || message.is_text() {
+                message_bytes.store(0, Ordering::Relaxed);
                 // What arrives after the session has ended is discarded.
                 drop(received.send(message.into_data()).await);
             }
@@ -186,7 +205,7 @@ async fn transfer_messages(
             sink.send(message).await?;
         }
     };
-    run_both(reading, writing).await;
+    exhausted.run_until_cancelled(run_both(reading, writing)).await;
 }
 
 fn normal_closure() -> CloseFrame {

@@ -186,7 +186,7 @@ async fn refresh_servers(config: &Config, pool: &ServerPool) -> Result<(), ApiEr
 
 /// Returns whether an error concerns the server rather than the request.
 fn is_transient(problem: &ApiError) -> bool {
-    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) || status::is_overloaded(problem)
 }
 
 /// Returns the next message of a watch, or `None` if it can be resumed on another connection.

@@ -12,7 +12,7 @@ pub mod session;
 pub use convert::{Convert, DecodeError, parse_id};
 pub use frames::{FrameDecoder, decode_frame, encode_frames};
 pub use parts::Reassembler;
-pub use schema::RequestType;
+pub use schema::MethodType;
 
 pub use generated::api::v1 as api;
 pub use generated::internal::v1 as internal;

@@ -1,4 +1,4 @@
-//! Finds unknown fields in encoded requests, using the embedded descriptors.
+//! Finds unknown fields in encoded requests and estimates their decoded size, using the embedded descriptors.
 //!
 //! Protobuf decoders skip unknown fields. In a request, such a field is a feature that this binary lacks, and ignoring it would run
 //! something other than what was requested, perhaps without a security option.
@@ -15,14 +15,23 @@ use crate::{DecodeError, FILE_DESCRIPTOR_SET};
 /// The decoder rejects messages that are nested deeper.
 const DEPTH_MAX: usize = 100;
 
+/// What a field takes in a decoded structure: the size of `Bytes`, which is the largest apart from a nested message.
+const FIELD_BYTES: usize = 32;
+
 static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::load);
 
 #[derive(Default)]
 struct Schema {
     /// By full name with a leading dot.
     messages: BTreeMap<String, MessageType>,
-    /// The request type of each method, by path.
-    requests: BTreeMap<String, String>,
+    /// By path.
+    methods: BTreeMap<String, Method>,
+}
+
+struct Method {
+    request: String,
+    has_request_stream: bool,
+    has_response_stream: bool,
 }
 
 struct MessageType {
@@ -46,7 +55,12 @@ impl Schema {
             for service in &file.service {
                 for method in &service.method {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                    schema.requests.insert(path, method.input_type().to_string());
+                    let described = Method {
+                        request: method.input_type().to_string(),
+                        has_request_stream: method.client_streaming(),
+                        has_response_stream: method.server_streaming(),
+                    };
+                    schema.methods.insert(path, described);
                 }
             }
         }
@@ -74,15 +88,38 @@ impl Schema {
     }
 }
 
-/// The request type of a method.
+/// The definition of a method.
 #[derive(Clone, Copy)]
-pub struct RequestType(&'static MessageType);
+pub struct MethodType {
+    method: &'static Method,
+    request: &'static MessageType,
+}
 
-impl RequestType {
-    /// Returns the request type of a path such as `/gantry.api.v1.Cluster/Apply`, or `None` if `proto/` has no such method.
+impl MethodType {
+    /// Returns the definition for a path such as `/gantry.api.v1.Cluster/Apply`, or `None` if `proto/` has no such method.
     #[must_use]
     pub fn of(path: &str) -> Option<Self> {
-        SCHEMA.messages.get(SCHEMA.requests.get(path)?).map(Self)
+        let method = SCHEMA.methods.get(path)?;
+        let request = SCHEMA.messages.get(&method.request)?;
+        Some(Self { method, request })
+    }
+
+    /// Returns whether a call can have several request messages.
+    #[must_use]
+    pub const fn has_request_stream(self) -> bool {
+        self.method.has_request_stream
+    }
+
+    /// Returns whether a call can have several response messages.
+    #[must_use]
+    pub const fn has_response_stream(self) -> bool {
+        self.method.has_response_stream
+    }
+
+    /// Estimates the bytes that a request takes when it is decoded, apart from the content of its strings.
+    #[must_use]
+    pub fn structure_bytes(self, encoded: &[u8]) -> usize {
+        self.request.structure_bytes(encoded, 0)
     }
 
     /// Checks that an encoded request has only known fields. A malformed one is left for the decoder to reject.
@@ -90,11 +127,22 @@ impl RequestType {
     /// # Errors
     /// The path of the message that has an unknown field, and the field's number.
     pub fn check(self, encoded: &[u8]) -> Result<(), DecodeError> {
-        self.0.check(encoded, 0)
+        self.request.check(encoded, 0)
     }
 }
 
 impl MessageType {
+    fn structure_bytes(&self, encoded: &[u8], depth: usize) -> usize {
+        let of_field = |(number, content): (u64, &[u8])| {
+            let field = self.fields.get(&number)?;
+            match field.message.as_ref().and_then(|name| SCHEMA.messages.get(name)) {
+                Some(nested) if depth < DEPTH_MAX => Some(nested.structure_bytes(content, depth + 1)),
+                _ => field.is_repeated.then_some(FIELD_BYTES),
+            }
+        };
+        FIELD_BYTES * self.fields.len() + fields(encoded).filter_map(of_field).sum::<usize>()
+    }
+
     fn check(&self, encoded: &[u8], depth: usize) -> Result<(), DecodeError> {
         if depth > DEPTH_MAX {
             return Err(DecodeError::new("is nested too deeply"));
@@ -168,7 +216,7 @@ mod tests {
     }
 
     fn check(encoded: &[u8]) -> Result<(), String> {
-        let request = RequestType::of("/gantry.internal.v1.Raft/Append").unwrap();
+        let request = MethodType::of("/gantry.internal.v1.Raft/Append").unwrap();
         request.check(encoded).map_err(|error| error.to_string())
     }
 
@@ -190,7 +238,7 @@ mod tests {
     #[test]
     fn every_method_has_a_request_type() {
         for path in crate::METHOD_PATHS {
-            assert!(RequestType::of(path).is_some(), "{path}");
+            assert!(MethodType::of(path).is_some(), "{path}");
         }
     }
 }

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use crate::Revocations;
+use crate::limiter::Share;
 use crate::status::{self, Rejection};
 
 /// The only gRPC method that needs no certificate.
@@ -26,8 +27,8 @@ pub struct Caller {
     pub remote: SocketAddr,
     /// Cancelled when the connection closes.
     pub closed: CancellationToken,
-    /// Cancelled by the access layer when a request has a valid bearer token, so that anonymous clients cannot evict the connection.
-    pub authenticated: CancellationToken,
+    /// The memory that the request counts against.
+    pub share: Share,
 }
 
 impl Caller {

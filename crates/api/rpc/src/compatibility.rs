@@ -13,7 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::RequestType;
+use gantry_proto::MethodType;
 use hyper::body::Frame;
 use tonic::service::Routes;
 
@@ -40,14 +40,14 @@ async fn intercept(State(versions): State<VersionRange>, request: Request, next:
         return from_error(&problem).into_http();
     }
     let path = request.uri().path();
-    let Some(request_type) = is_checked(path).then(|| RequestType::of(path)).flatten() else {
+    let Some(method) = is_checked(path).then(|| MethodType::of(path)).flatten() else {
         return next.run(request).await;
     };
     let rejection = Arc::new(OnceLock::new());
     let request = request.map(|body| {
         Body::new(CheckedBody {
             body,
-            messages: Messages::new(request_type),
+            messages: Messages::new(method),
             rejection: rejection.clone(),
         })
     });
@@ -69,7 +69,7 @@ fn check_client(versions: VersionRange, request: &Request) -> Result<(), ApiErro
 
 /// Splits a request body into messages and checks them.
 struct Messages {
-    request_type: RequestType,
+    method: MethodType,
     /// The start of an incomplete message.
     pending: Vec<u8>,
     /// Set after a compressed or oversized message, at which the decoder fails the call.
@@ -77,9 +77,9 @@ struct Messages {
 }
 
 impl Messages {
-    const fn new(request_type: RequestType) -> Self {
+    const fn new(method: MethodType) -> Self {
         Self {
-            request_type,
+            method,
             pending: Vec::new(),
             is_abandoned: false,
         }
@@ -90,17 +90,22 @@ impl Messages {
         if self.is_abandoned {
             return Ok(());
         }
-        self.pending.extend_from_slice(data);
+        // The limiter passes whole messages, which need no copy.
+        let mut joined = std::mem::take(&mut self.pending);
+        let data = if joined.is_empty() {
+            data
+        } else {
+            joined.extend_from_slice(data);
+            joined.as_slice()
+        };
         let mut start = 0;
-        while let Some((&[is_compressed, length @ ..], rest)) =
-            self.pending[start..].split_first_chunk::<HEADER_BYTES>()
-        {
+        while let Some((&[is_compressed, length @ ..], rest)) = data[start..].split_first_chunk::<HEADER_BYTES>() {
             let length = u32::from_be_bytes(length) as usize;
             self.is_abandoned = is_compressed != 0 || length > REQUEST_BYTES_MAX;
             let Some(message) = rest.get(..length).filter(|_| !self.is_abandoned) else {
                 break;
             };
-            self.request_type.check(message).map_err(|error| {
+            self.method.check(message).map_err(|error| {
                 let object = if error.path.is_empty() {
                     "request"
                 } else {
@@ -111,7 +116,10 @@ impl Messages {
             })?;
             start += HEADER_BYTES + length;
         }
-        self.pending.drain(..start);
+        self.pending = match start {
+            0 if !joined.is_empty() => joined,
+            _ => data[start..].to_vec(),
+        };
         Ok(())
     }
 }
@@ -156,7 +164,7 @@ mod tests {
         // An empty message, and one with the varint field 2047.
         const SENT: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0, 3, 0xf8, 0x7f, 1];
         for size in 1..=SENT.len() {
-            let mut messages = Messages::new(RequestType::of("/gantry.api.v1.Resources/Get").unwrap());
+            let mut messages = Messages::new(MethodType::of("/gantry.api.v1.Resources/Get").unwrap());
             let mut results: Vec<_> = SENT.chunks(size).map(|chunk| messages.push(chunk)).collect();
             let last = results.pop().unwrap().unwrap_err();
             assert_eq!(last.reason, "unknown field number 2047");

@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, RELAY_CONNECTION_WINDOW_BYTES,
-    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES,
+    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, USER_STREAM_WINDOW_BYTES,
 };
 use crate::liveness::MonitoredStream;
 use crate::{Credentials, CredentialsError, Revocations, tls};
@@ -220,6 +220,17 @@ impl Channels {
             revocations,
             move || config(),
         )
+    }
+
+    /// Like [`Channels::uncached`], for streams that are passed on to a user, who may stop reading them.
+    #[must_use]
+    pub fn user_channel(&self, address: &str, remote: Remote) -> Channel {
+        let config = self.config.clone();
+        let endpoint = endpoint()
+            .initial_stream_window_size(USER_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(4 * USER_STREAM_WINDOW_BYTES);
+        let name = remote.certificate_name();
+        lazy(endpoint, address, &name, self.revocations.clone(), move || config())
     }
 
     /// Like [`Channels::uncached`], but accepts a revoked server, in order to report the revocation to it. Its replies must not be trusted.

@@ -106,7 +106,7 @@ async fn send(servers: &[String], mut request: EnrollRequest, policy: RetryPolic
     request.token = token.to_string();
     policy
         .retry(
-            |problem| problem.code == ErrorCode::Unavailable,
+            |error| error.code == ErrorCode::Unavailable || crate::status::is_overloaded(error),
             || enroll_once(servers, &token, &request),
         )
         .await

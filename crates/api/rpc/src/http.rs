@@ -5,8 +5,25 @@
 
 use axum::Router;
 use axum::routing::get;
-use hyper::header::CONTENT_TYPE;
-use hyper::{Request, StatusCode};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Request, StatusCode};
+
+/// All paths share the console's origin, and some return what users or containers have written.
+const SECURITY_HEADERS: [(&str, &str); 6] = [
+    ("x-content-type-options", "nosniff"),
+    ("content-security-policy", "default-src 'none'; frame-ancestors 'none'"),
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Adds the headers that keep a browser from running, embedding or storing a response, unless its handler has set them.
+pub fn add_security_headers(headers: &mut HeaderMap) {
+    for (name, value) in SECURITY_HEADERS {
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
+    }
+}
 
 /// Returns a router with `/healthz`, which succeeds while the process serves requests, and `/readyz`, which fails with 503 and
 /// the reason that `ready` returns. Other paths are 404.
@@ -32,10 +49,13 @@ where
 /// Returns whether a request is for the plain HTTP paths. gRPC reports its errors with status 200, which a load balancer would take
 /// for success.
 pub(crate) fn is_plain<B>(request: &Request<B>) -> bool {
-    let content_type = request.headers().get(CONTENT_TYPE);
+    !is_grpc(request.headers()) && !is_registry(request.uri().path())
+}
+
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(CONTENT_TYPE);
     let variant = content_type.and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
-    let is_grpc = variant.is_some_and(|variant| !variant.starts_with(b"-web"));
-    !is_grpc && !is_registry(request.uri().path())
+    variant.is_some_and(|variant| !variant.starts_with(b"-web"))
 }
 
 pub(crate) fn is_registry(path: &str) -> bool {

@@ -12,12 +12,15 @@ mod bearer;
 mod caller;
 mod compatibility;
 mod connect;
+mod connection_table;
 mod credentials;
 pub mod diagnostics;
 mod enroll;
 pub mod http;
+pub mod limiter;
 mod limits;
 mod liveness;
+mod paced;
 mod pool;
 pub mod renewal;
 mod retry;
@@ -29,7 +32,6 @@ pub mod systemd;
 pub mod task;
 mod tls;
 pub mod udp_heartbeat;
-mod unauthenticated;
 mod version;
 
 pub use agent_runtime::AgentRuntime;
@@ -40,11 +42,11 @@ pub use connect::{Channels, ConnectFailure, Remote};
 pub use credentials::{Credentials, CredentialsError};
 pub use enroll::{Enrolled, enroll, enroll_again, enroll_channel, enroll_with_secret};
 pub use limits::{
-    CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, ENROLL_BYTES_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
-    REPLY_BYTES_MAX, REQUEST_BYTES_MAX, WithLimits,
+    CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, REPLY_BYTES_MAX,
+    REQUEST_BYTES_MAX, WithLimits,
 };
 pub use pool::{Idempotency, ServerPool};
 pub use retry::RetryPolicy;
 pub use revocations::Revocations;
-pub use server::{ServeOptions, serve, serve_with_options};
+pub use server::{PodListener, ServeOptions, serve, serve_with_options};
 pub use version::supported_versions;

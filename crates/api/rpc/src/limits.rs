@@ -4,12 +4,47 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 
-/// Maximum request size. A manifest with all its configs and secrets (at most 1 MiB each) fits many times over, and
-/// a server that receives many at once stays within its memory.
+/// Maximum size of a request message. A manifest with all its configs and secrets (at most 1 MiB each) fits many times over.
 pub const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-/// Largest enrolment request, which needs no certificate. A token, a P-256 signing request and a host name take under 1 KiB.
-pub const ENROLL_BYTES_MAX: usize = 16 << 10;
+/// Largest message of a route that needs no credential, or that is unknown. An enrolment takes under 1 KiB, or 3 KiB with a previous
+/// certificate.
+pub(crate) const SMALL_MESSAGE_BYTES_MAX: usize = 16 << 10;
+
+/// Largest body of the Kubernetes API, as in kube-apiserver.
+pub(crate) const DOCUMENT_BYTES_MAX: usize = 3 << 20;
+
+/// Largest image manifest: what the OCI distribution specification requires a registry to accept.
+pub(crate) const MANIFEST_BYTES_MAX: usize = 4 << 20;
+
+/// What a request counts as apart from its messages: its head and its task.
+pub(crate) const REQUEST_BYTES: usize = 16 << 10;
+
+/// What a stream to or from a node counts as: a flow control window, the queues on the way, and often a connection.
+pub(crate) const RELAY_BYTES: usize = 512 << 10;
+
+/// Time for a request's body, or for the first message of its stream, in addition to [`transfer_time`].
+pub(crate) const READ_TIMEOUT: Duration = CALL_TIMEOUT;
+
+/// Time for a later message once it has started, and between the parts of an upload. Another stream may hold the connection's window.
+pub(crate) const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time until a response starts. The slowest handler lists the snapshots of a volume for up to 300 s.
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(360);
+
+/// Time for a client to read a part of a response, in addition to [`transfer_time`].
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a refused client is asked to wait. `Retry-After` has no shorter delay.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The limits on users and connections grow by their base value for each this many nodes, whose pods are clients too.
+pub(crate) const NODES_PER_SCALE_STEP: usize = 16;
+
+/// Returns the time that the slowest supported link, of 64 KiB/s, takes for this many bytes.
+pub(crate) const fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs((bytes >> 16) as u64)
+}
 
 /// Largest reply: all replicas of a large cluster in one list (100,000 of about 2 KiB).
 pub const REPLY_BYTES_MAX: usize = 256 << 20;
@@ -77,16 +112,36 @@ pub(crate) const HANDSHAKES_MAX: usize = 256;
 /// Concurrent agent handshakes from one address; the other permits stay available to other addresses.
 pub(crate) const HANDSHAKES_PER_ADDRESS_MAX: usize = HANDSHAKES_MAX / 2;
 
-/// Established connections without a valid certificate or bearer token: enrolments and registry clients.
-pub(crate) const ANONYMOUS_MAX: usize = 1024;
+/// Established connections without a valid credential, at 50 to 130 KiB each: enrolments, health checks and browsers.
+pub(crate) const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
 
-/// Concurrent requests on a connection without a certificate; RFC 9113 (6.5.2) recommends at least 100. Kubernetes clients open
-/// another connection when they reach it.
-pub(crate) const ANONYMOUS_STREAMS_MAX: u32 = 100;
+/// Established connections of users other than admins.
+pub(crate) const USER_CONNECTIONS_MAX: usize = 512;
 
-/// Maximum number of connections with an incomplete handshake, at about 5 KiB each. After a failover all agents connect
-/// at once, and users must not wait behind the slow ones.
+/// Concurrent requests on a connection without the certificate of a member or an admin; RFC 9113 (6.5.2) recommends at least 100.
+/// Kubernetes clients open another connection when they reach it.
+pub(crate) const SMALL_STREAMS_MAX: u32 = 100;
+
+/// HTTP/2 flow control window of a stream on such a connection: 1 Gbit/s with 1 ms of latency.
+pub(crate) const SMALL_STREAM_WINDOW_BYTES: u32 = 128 << 10;
+
+/// HTTP/2 flow control window of such a connection.
+pub(crate) const SMALL_CONNECTION_WINDOW_BYTES: u32 = 4 * SMALL_STREAM_WINDOW_BYTES;
+
+/// What such a connection queues for one response, and so the largest head of an HTTP/1.1 request. A URL can have 64 KiB.
+pub(crate) const SMALL_BUFFER_BYTES: usize = 80 << 10;
+
+/// The encrypted bytes that such a connection queues: two TLS records.
+pub(crate) const SMALL_TLS_BUFFER_BYTES: usize = 32 << 10;
+
+/// Connections with an incomplete handshake, at 5 to 64 KiB each.
+pub(crate) const PENDING_HANDSHAKES_BASE: usize = 512;
+
+/// The same for a large cluster. After a failover all agents connect at once, and users must not wait behind the slow ones.
 pub(crate) const PENDING_HANDSHAKES_MAX: usize = 16_384;
+
+/// HTTP/2 flow control window of a user's stream from a node, which a server buffers while the user does not read.
+pub(crate) const USER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// Maximum concurrent calls on one connection. A whole machine shares one connection, including its log streams.
 pub(crate) const STREAMS_MAX: u32 = 4096;

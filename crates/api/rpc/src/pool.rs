@@ -7,6 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode};
+use tokio::time::error::Elapsed;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
@@ -21,6 +22,9 @@ const ROUNDS_MAX: usize = 12;
 
 /// No round starts later than this, because a server that is waiting for a leader responds late and a user is waiting.
 const ROUNDS_MS_MAX: u64 = 5_000;
+
+/// How often a call is repeated while the server refuses it with a retry delay, as in client-go.
+const REFUSALS_MAX: usize = 10;
 
 /// Whether a call may safely reach the cluster twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +123,7 @@ impl ServerPool {
             }
             let mut should_retry = false;
             for (index, address) in self.in_order() {
-                match tokio::time::timeout(CALL_TIMEOUT, call(self.channel(&address))).await {
+                match self.call_at(&address, &call).await {
                     Ok(Ok(response)) => {
                         self.inner.preferred.store(index, Ordering::Relaxed);
                         return Ok(response.into_inner());
@@ -147,6 +151,28 @@ impl ServerPool {
             }
         }
         Err(sent_by_server.unwrap_or(last))
+    }
+
+    /// Calls one server, again after each refusal with a retry delay. A refused call has had no effect.
+    async fn call_at<T, F, Fut>(&self, address: &str, call: &F) -> Result<Result<Response<T>, Status>, Elapsed>
+    where
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut refusals = 0;
+        loop {
+            let delay = {
+                let result = tokio::time::timeout(CALL_TIMEOUT, call(self.channel(address))).await?;
+                match result.as_ref().err().and_then(status::retry_delay) {
+                    Some(delay) if refusals < REFUSALS_MAX => delay.min(CALL_TIMEOUT),
+                    Some(_) | None => return Ok(result),
+                }
+            };
+            refusals += 1;
+            // Calls that were refused together must not return together.
+            let jitter = Duration::from_millis(System.random_below(250));
+            tokio::time::sleep(delay + jitter).await;
+        }
     }
 
     /// Returns a channel to a currently reachable server, for calls whose input can be sent only once.

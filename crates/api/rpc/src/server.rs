@@ -3,12 +3,17 @@
 //! Members and the CLI use HTTP/2; browsers, registry and Kubernetes clients may use HTTP/1.1. Both get the same routes, the same
 //! [`Caller`] and the same connection lifecycle.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
+use axum::response::Response;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_pki::Peer;
@@ -25,20 +30,22 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
-use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
+use crate::connection_table::{ConnectionTable, Slot};
+use crate::limiter::{Accounts, Connection, Limiter, Share, anonymous_account};
 use crate::limits::{
-    ANONYMOUS_MAX, ANONYMOUS_STREAMS_MAX, CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX,
-    HANDSHAKE_PERMIT_MAX, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_MAX,
-    RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, REPLACED_GRACE, REVOKED_AGE_MAX, REVOKED_GRACE,
-    SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, STREAM_WINDOW_BYTES, STREAMS_MAX,
+    CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_PERMIT_MAX,
+    HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_BASE,
+    PENDING_HANDSHAKES_MAX, RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, REPLACED_GRACE, REVOKED_AGE_MAX,
+    REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_CONNECTION_WINDOW_BYTES,
+    SMALL_STREAM_WINDOW_BYTES, SMALL_STREAMS_MAX, SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX,
 };
+use crate::paced::PacedStream;
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
-use crate::unauthenticated::{ConnectionTable, Slot};
 use crate::{AgentRuntime, Caller, Credentials};
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted until others are closed.
@@ -49,10 +56,21 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 pub struct ServeOptions {
     /// Runs agents' calls, and the tasks that they spawn.
     pub agent_runtime: Option<AgentRuntime>,
-    /// The routes authenticate every gRPC call themselves, so they also receive those of anonymous and revoked callers. Such
-    /// connections count as unauthenticated until [`Caller::authenticated`] is cancelled.
+    /// The routes authenticate every gRPC call themselves, so they also receive those of anonymous and revoked callers.
     pub has_access_layer: bool,
     /// The plain HTTP paths; see [`crate::http`].
+    pub paths: axum::Router,
+    /// Without them, every caller but a member or an admin is limited by its address.
+    pub accounts: Option<Box<dyn Accounts>>,
+    /// A second listener, under the same limits.
+    pub pods: Option<PodListener>,
+}
+
+/// The listener that the API address of pods leads to.
+pub struct PodListener {
+    /// The socket.
+    pub listener: TcpListener,
+    /// All that it serves, whatever the request's protocol or credential. They are plain HTTP paths.
     pub paths: axum::Router,
 }
 
@@ -60,7 +78,8 @@ pub struct ServeOptions {
 struct Shared {
     has_access_layer: bool,
     credentials: Credentials,
-    router: axum::Router,
+    /// gRPC and the registry; `None` on the listener for pods.
+    router: Option<axum::Router>,
     paths: axum::Router,
     /// Starts a graceful shutdown: no new calls, but running calls may finish.
     shutdown: CancellationToken,
@@ -68,13 +87,47 @@ struct Shared {
     abort: CancellationToken,
     connections: TaskTracker,
     agent_runtime: Option<Arc<AgentRuntime>>,
-    /// Established connections without a valid certificate.
-    anonymous: ConnectionTable,
-    /// Those that have left `anonymous` by presenting a valid bearer token.
-    bearers: ConnectionTable,
+    limiter: Arc<Limiter>,
+    handshaking: ConnectionTable,
 }
 
 impl Shared {
+    /// Accepts connections until shutdown.
+    async fn accept_all(&self, listener: TcpListener) {
+        // A client that finds the default backlog of 128 full only retries after a whole second.
+        if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
+            tracing::debug!(%error, "failed to increase the listen backlog");
+        }
+        let handshakes_max = pending_handshakes_max();
+        let kind = if self.router.is_some() { "client" } else { "pod" };
+        while let Some((stream, remote)) = self.shutdown.run_until_cancelled(accept(&listener)).await {
+            let capacity = handshakes_max.min(PENDING_HANDSHAKES_BASE * self.limiter.scale());
+            let account = anonymous_account(kind, remote.ip());
+            let slot = self.handshaking.insert(account, capacity, CancellationToken::new());
+            let evicted = slot.evicted.clone();
+            self.spawn(&Handle::current(), evicted, receive(stream, remote, slot, self.clone()));
+        }
+    }
+
+    /// Passes a request to its router, unless the caller is rejected.
+    fn route(&self, caller: &Caller, request: Request<Body>) -> BoxFuture<'static, Response> {
+        let revocations = self.credentials.revocations();
+        let (router, rejection) = match self.router.as_ref().filter(|_| !crate::http::is_plain(&request)) {
+            Some(router) => (
+                router,
+                caller.rejection(request.uri().path(), revocations, self.has_access_layer),
+            ),
+            None => (&self.paths, caller.plain_rejection(revocations)),
+        };
+        let Some(rejection) = rejection else {
+            let routed = router.clone().oneshot(request);
+            return routed
+                .map(|result| result.unwrap_or_else(|never| match never {}))
+                .boxed();
+        };
+        std::future::ready(rejection).boxed()
+    }
+
     fn spawn(
         &self,
         runtime: &Handle,
@@ -104,34 +157,36 @@ pub async fn serve_with_options(
     options: ServeOptions,
     shutdown: CancellationToken,
 ) {
-    // A client that finds the default backlog of 128 full only retries after a whole second.
-    if let Err(error) = listen(&listener, Backlog::MAXALLOWABLE) {
-        tracing::debug!(%error, "failed to increase the listen backlog");
-    }
     let connections = TaskTracker::new();
+    let revocations = credentials.revocations().clone();
+    let limiter = Limiter::new(options.accounts, revocations, pending_handshakes_max() / 2);
     let shared = Shared {
         connections: connections.clone(),
         agent_runtime: options.agent_runtime.map(Arc::new),
         has_access_layer: options.has_access_layer,
-        anonymous: ConnectionTable::new((pending_handshakes_max() / 2).min(ANONYMOUS_MAX)),
-        bearers: ConnectionTable::new(pending_handshakes_max() / 2),
+        limiter: Arc::new(limiter),
+        handshaking: ConnectionTable::default(),
         credentials,
-        router: routes.prepare().into_axum_router(),
+        router: Some(routes.prepare().into_axum_router()),
         paths: options.paths,
         shutdown,
         abort: CancellationToken::new(),
     };
-    let handshaking = ConnectionTable::new(pending_handshakes_max());
-    while let Some((stream, remote)) = shared.shutdown.run_until_cancelled(accept(&listener)).await {
-        let slot = handshaking.insert(remote.ip());
-        let evicted = slot.evicted.clone();
-        shared.spawn(
-            &Handle::current(),
-            evicted,
-            receive(stream, remote, slot, shared.clone()),
-        );
-    }
-    drop(listener);
+    let pods = options.pods;
+    let accepting_pods = async {
+        let Some(PodListener { listener, paths }) = pods else {
+            return;
+        };
+        let for_pods = Shared {
+            router: None,
+            paths,
+            agent_runtime: None,
+            ..shared.clone()
+        };
+        for_pods.accept_all(listener).await;
+    };
+    let maintaining = shared.shutdown.run_until_cancelled(shared.limiter.maintain());
+    tokio::join!(shared.accept_all(listener), accepting_pods, maintaining);
     connections.close();
     if tokio::time::timeout(SHUTDOWN_GRACE, connections.wait()).await.is_err() {
         tracing::debug!(connections = connections.len(), "aborting connections");
@@ -220,8 +275,10 @@ async fn connection(
         }
     };
     let stream = Box::new(Box::pin(handshake(remote, finished)).await?);
+    let anonymous = slot.account.clone();
     drop(slot);
-    let caller = caller(&stream, remote)?;
+    let caller = caller(&stream, remote, shared.limiter.share(anonymous.clone()))?;
+    let established = shared.limiter.connect(&caller, anonymous);
     let _closed = caller.closed.clone().drop_guard();
     let age_max = age_max(&caller);
     let retired = async {
@@ -237,42 +294,31 @@ async fn connection(
         }
     };
     let configure: fn() -> http2::Builder<TokioExecutor> = match caller.peer.as_ref().map(|peer| peer.role) {
+        _ if !established.is_reserved() => small_builder,
         Some(Role::Server) if is_on_agent_runtime => relay_builder,
-        Some(_) => || builder(STREAMS_MAX),
-        None => || builder(ANONYMOUS_STREAMS_MAX),
+        Some(_) | None => builder,
     };
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
-    let authenticated = caller.authenticated.clone();
     tokio::select! {
-        () = serve_connection(stream, caller, configure, &shared, retired) => {}
-        reason = until_aborted(id, remote, authenticated, &shared) => tracing::debug!(%remote, reason, "connection aborted"),
+        () = serve_connection(stream, (caller, established.clone()), configure, &shared, retired) => {}
+        () = established.abort.cancelled() => tracing::debug!(%remote, "connection closed by the limiter"),
+        () = until_revoked(id, &shared) => tracing::debug!(%remote, "connection of a revoked identity closed"),
     }
+    established.release_slot();
     Some(())
 }
 
-/// Completes when a connection must be closed along with its running streams, and returns the reason.
-async fn until_aborted(
-    id: Option<String>,
-    remote: SocketAddr,
-    authenticated: CancellationToken,
-    shared: &Shared,
-) -> &'static str {
+/// Completes when a connection must be closed along with its running streams, because its certificate is revoked.
+async fn until_revoked(id: Option<String>, shared: &Shared) {
     let revocations = shared.credentials.revocations();
-    if let Some(id) = id.as_ref().filter(|id| !revocations.contains(id)) {
-        revocations.revoked(id).await;
-        tokio::time::sleep(REVOKED_GRACE).await;
-        return "revoked";
+    match id {
+        Some(id) if revocations.contains(&id) => tokio::time::sleep(REVOKED_AGE_MAX).await,
+        Some(id) => {
+            revocations.revoked(&id).await;
+            tokio::time::sleep(REVOKED_GRACE).await;
+        }
+        None => std::future::pending().await,
     }
-    let slot = shared.anonymous.insert(remote.ip());
-    tokio::select! {
-        () = slot.evicted.cancelled() => return "evicted",
-        () = tokio::time::sleep(REVOKED_AGE_MAX), if id.is_some() => return "revoked",
-        () = authenticated.cancelled(), if id.is_none() => {}
-    }
-    drop(slot);
-    let slot = shared.bearers.insert(remote.ip());
-    slot.evicted.cancelled().await;
-    "evicted"
 }
 
 /// Runs one step of a handshake with a timeout.
@@ -296,7 +342,7 @@ async fn handshake<T>(remote: SocketAddr, step: impl Future<Output = io::Result<
 }
 
 /// Identifies the caller. Rejects a CA-signed certificate that names no member, since Gantry cannot have issued it.
-fn caller(stream: &TlsStream<TcpStream>, remote: SocketAddr) -> Option<Caller> {
+fn caller(stream: &TlsStream<TcpStream>, remote: SocketAddr, share: Share) -> Option<Caller> {
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let peer = match certificate.map(|certificate| Peer::from_der(certificate)).transpose() {
         Ok(peer) => peer,
@@ -310,7 +356,7 @@ fn caller(stream: &TlsStream<TcpStream>, remote: SocketAddr) -> Option<Caller> {
         peer,
         remote,
         closed,
-        authenticated: CancellationToken::new(),
+        share,
     })
 }
 
@@ -324,36 +370,33 @@ fn age_max(caller: &Caller) -> Duration {
 }
 
 async fn serve_connection(
-    stream: Box<TlsStream<TcpStream>>,
-    caller: Caller,
+    mut stream: Box<TlsStream<TcpStream>>,
+    (caller, established): (Caller, Arc<Connection>),
     builder: fn() -> http2::Builder<TokioExecutor>,
     shared: &Shared,
     retired: impl Future<Output = &'static str>,
 ) {
     let remote = caller.remote;
     let speaks_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
-    let (router, revocations) = (shared.router.clone(), shared.credentials.revocations().clone());
-    let (paths, has_access_layer) = (shared.paths.clone(), shared.has_access_layer);
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        let (router, rejection) = match crate::http::is_plain(&request) {
-            true => (&paths, caller.plain_rejection(&revocations)),
-            false => (
-                &router,
-                caller.rejection(request.uri().path(), &revocations, has_access_layer),
-            ),
-        };
-        if let Some(rejection) = rejection {
-            return Either::Left(std::future::ready(Ok(rejection)));
-        }
-        request.extensions_mut().insert(caller.clone());
-        Either::Right(router.clone().oneshot(request))
+    let mut builder_http1 = builder_http1();
+    if !established.is_reserved() {
+        stream.get_mut().1.set_buffer_limit(Some(SMALL_TLS_BUFFER_BYTES));
+        builder_http1.max_buf_size(SMALL_BUFFER_BYTES);
+    }
+    let stream = TokioIo::new(PacedStream::new(stream, established.clone()));
+    let shared = shared.clone();
+    let service = service_fn(move |request: Request<Incoming>| {
+        let route = |request| shared.route(&caller, request);
+        let response = shared
+            .limiter
+            .serve(&established, &caller, request.map(Body::new), route);
+        response.map(Ok::<Response, Infallible>)
     });
-    let stream = TokioIo::new(stream);
     if speaks_http2 {
         let connection = pin!(builder().serve_connection(stream, service));
         until_retired(remote, connection, http2::Connection::graceful_shutdown, retired).await;
     } else {
-        let connection = pin!(builder_http1().serve_connection(stream, service).with_upgrades());
+        let connection = pin!(builder_http1.serve_connection(stream, service).with_upgrades());
         until_retired(
             remote,
             connection,
@@ -391,23 +434,38 @@ fn builder_http1() -> http1::Builder {
     builder
 }
 
-fn builder(streams: u32) -> http2::Builder<TokioExecutor> {
+/// Returns the builder for the connection of a member or an admin.
+fn builder() -> http2::Builder<TokioExecutor> {
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_concurrent_streams(streams)
+        .max_concurrent_streams(STREAMS_MAX)
         .max_frame_size(FRAME_BYTES_MAX)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
     builder
 }
 
+/// Returns the builder for any other connection. hyper cannot widen its windows once a request has authenticated.
+fn small_builder() -> http2::Builder<TokioExecutor> {
+    /// The smallest that RFC 9113 (4.2) allows.
+    const FRAME_BYTES: u32 = 16 << 10;
+    let mut builder = builder();
+    builder
+        .max_concurrent_streams(SMALL_STREAMS_MAX)
+        .max_frame_size(FRAME_BYTES)
+        .max_send_buf_size(SMALL_BUFFER_BYTES)
+        .initial_stream_window_size(SMALL_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(SMALL_CONNECTION_WINDOW_BYTES);
+    builder
+}
+
 /// Returns the builder for a follower's connection with relayed sessions. Resets are not limited, because they come from many agents
 /// and closing the connection would end the sessions of all others.
 fn relay_builder() -> http2::Builder<TokioExecutor> {
-    let mut builder = builder(STREAMS_MAX);
+    let mut builder = builder();
     builder
         .initial_stream_window_size(RELAY_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(RELAY_CONNECTION_WINDOW_BYTES)

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::error::Error;
+use std::time::Duration;
 
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode};
@@ -13,6 +14,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::ConnectFailure;
+use crate::limits::RETRY_DELAY;
 
 /// The domain of every `ErrorInfo`.
 const ERROR_DOMAIN: &str = "gantry";
@@ -32,6 +34,9 @@ const REASONS: [(ErrorCode, &str); 9] = [
 
 /// The reason of [`version_too_old`].
 const TOO_OLD: &str = "is too old";
+
+/// The reason of [`overloaded`].
+const OVERLOADED: &str = "has too many requests or too much data in flight";
 
 /// The trailer that carries a [`Rejection`].
 const REJECTION_TRAILER: &str = "gantry-rejection";
@@ -139,6 +144,24 @@ pub fn is_version_too_old(problem: &ApiError) -> bool {
     problem.code == ErrorCode::Invalid && problem.reason == TOO_OLD
 }
 
+/// Returns the error for a request that had no effect and should be repeated later. Its status has a `RetryInfo`.
+#[must_use]
+pub fn overloaded(caller: &str) -> ApiError {
+    ApiError::new(ErrorCode::Exhausted, caller, OVERLOADED).hint("try again, or keep fewer requests and streams open")
+}
+
+/// Returns whether an error was made by [`overloaded`].
+#[must_use]
+pub fn is_overloaded(error: &ApiError) -> bool {
+    error.code == ErrorCode::Exhausted && error.reason == OVERLOADED
+}
+
+/// Returns the time after which the server asks for a refused request again.
+#[must_use]
+pub fn retry_delay(status: &Status) -> Option<Duration> {
+    status.get_details_retry_info()?.retry_delay
+}
+
 /// Returns the status for a caller without credentials.
 #[must_use]
 pub fn no_certificate() -> Status {
@@ -204,6 +227,9 @@ fn with_reason(grpc_code: Code, reason: &str, problem: &ApiError) -> Status {
     let mut metadata = HashMap::from([("object".to_string(), object.clone()), ("hint".to_string(), hint)]);
     metadata.retain(|_, text| !text.is_empty());
     let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
+    if is_overloaded(problem) {
+        details.set_retry_info(Some(RETRY_DELAY));
+    }
     for (path, reason) in &problem.fields {
         details.add_bad_request_violation(
             truncate_text(path, OBJECT_BYTES_MAX),

@@ -38,13 +38,6 @@ const NONCE_PLACEHOLDER: &str = "__CSP_NONCE__";
 /// The policy of every file but the page. It applies if a browser opens such a file as a document.
 const FILE_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 
-const SECURITY_HEADERS: [(&str, &str); 4] = [
-    ("x-content-type-options", "nosniff"),
-    ("referrer-policy", "same-origin"),
-    ("cross-origin-opener-policy", "same-origin"),
-    ("cross-origin-resource-policy", "same-origin"),
-];
-
 /// The embedded files that have been decompressed, by the address of their content. Responses share them, because any client can
 /// leave thousands of responses unread.
 static DECOMPRESSED: Mutex<BTreeMap<usize, Bytes>> = Mutex::new(BTreeMap::new());
@@ -91,15 +84,15 @@ async fn serve(State(assets): State<Assets>, uri: Uri, headers: HeaderMap) -> Re
     };
     let mut response = match content {
         Some(content) => file(path, content),
-        None if path.starts_with(HASHED_DIR) => return (SECURITY_HEADERS, StatusCode::NOT_FOUND).into_response(),
+        None if path.starts_with(HASHED_DIR) => return StatusCode::NOT_FOUND.into_response(),
         // Every other path is a view, which the page selects itself.
-        None => return (SECURITY_HEADERS, page(assets.plain(INDEX).await)).into_response(),
+        None => return page(assets.plain(INDEX).await),
     };
     if is_compressed {
         let gzip = HeaderValue::from_static("gzip");
         response.headers_mut().insert(CONTENT_ENCODING, gzip);
     }
-    (SECURITY_HEADERS, response).into_response()
+    response
 }
 
 impl Assets {

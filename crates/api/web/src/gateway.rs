@@ -18,7 +18,7 @@ use gantry_rpc::status::from_error;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SET_COOKIE, TE};
 use hyper::http::Extensions;
 use hyper::http::request::Parts;
-use hyper::{Method, StatusCode, Uri, Version};
+use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
 use prost::Message as _;
 use serde_json::json;
 use tonic::Status;
@@ -77,6 +77,12 @@ pub fn gateway(backend: Arc<dyn Backend>, cookie_name: String) -> Router {
         cookie: Cookie::named(cookie_name),
         terminals: Terminals::default(),
     }))
+}
+
+/// Returns the unverified secret in the cookie of a request for a [`gateway()`], in order to attribute the request to a user.
+#[must_use]
+pub fn session_secret(cookie_name: &str, headers: &HeaderMap) -> Option<String> {
+    Cookie::named(cookie_name.to_string()).open(headers)
 }
 
 fn is_public(path: &str) -> bool {

@@ -16,5 +16,5 @@ mod session;
 mod terminal;
 
 pub use assets::{Assets, Files, pages};
-pub use gateway::{Backend, gateway};
+pub use gateway::{Backend, gateway, session_secret};
 pub use proxy::Proxy;

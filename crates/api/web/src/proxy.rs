@@ -153,7 +153,9 @@ async fn serve_connection(socket: TcpStream, router: Router, has_session: HasSes
                 let text = "error: unexpected host name\nhint: open the console by its IP address or as localhost\n";
                 return Ok((StatusCode::MISDIRECTED_REQUEST, text).into_response());
             }
-            router.oneshot(request).await
+            let mut response = router.oneshot(request).await?;
+            gantry_rpc::http::add_security_headers(response.headers_mut());
+            Ok::<_, std::convert::Infallible>(response)
         }
     });
     // With a timer, hyper closes a connection that sends no request for 30 s.

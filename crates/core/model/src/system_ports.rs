@@ -10,6 +10,18 @@ pub const AGENT_PORT: u16 = 7601;
 pub const VXLAN_PORT: u16 = 7602;
 /// UDP ports of the two WireGuard links.
 pub const WIREGUARD_PORTS: [u16; 2] = [7603, 7604];
+/// Default TCP port on which a server serves only the Kubernetes API, for pods.
+pub const POD_PORT: u16 = pod_port(SERVER_PORT);
+
+/// Returns the port for pods of the server with this port. It is the first that follows the other ports of a default installation.
+#[must_use]
+pub const fn pod_port(server_port: u16) -> u16 {
+    const OFFSET: u16 = 5;
+    match server_port.checked_add(OFFSET) {
+        Some(port) => port,
+        None => server_port - OFFSET,
+    }
+}
 
 /// What a server's port is used for, as shown in errors.
 pub const SERVER_USE: &str = "servers";
@@ -21,7 +33,11 @@ pub const AGENT_USE: &str = "agents";
 #[must_use]
 pub const fn fixed(protocol: Protocol) -> &'static [(u16, &'static str)] {
     match protocol {
-        Protocol::Tcp => &[(SERVER_PORT, SERVER_USE), (AGENT_PORT, AGENT_USE)],
+        Protocol::Tcp => &[
+            (SERVER_PORT, SERVER_USE),
+            (AGENT_PORT, AGENT_USE),
+            (POD_PORT, SERVER_USE),
+        ],
         Protocol::Udp => &[
             (SERVER_PORT, SERVER_USE),
             (AGENT_PORT, AGENT_USE),

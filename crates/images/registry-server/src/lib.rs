@@ -33,7 +33,7 @@ pub use backend::{
     Backend, ByteStream, IssuedToken, Manifest, ManifestTarget, Referrer, Repository, StoredManifest, UploadChunk,
 };
 pub use error::{Code, RegistryError};
-pub use serve::router;
+pub use serve::{login, router};
 pub use token::parse_scopes;
 
 /// Maximum manifest size: the minimum that registries must accept (OCI distribution specification, "Pushing

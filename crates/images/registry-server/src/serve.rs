@@ -179,7 +179,9 @@ fn host(request: &Request) -> String {
     if is_host { host } else { String::new() }
 }
 
-pub(crate) fn login(headers: &HeaderMap) -> Option<Login> {
+/// Returns the unverified credential in the `Authorization` header.
+#[must_use]
+pub fn login(headers: &HeaderMap) -> Option<Login> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, rest) = value.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

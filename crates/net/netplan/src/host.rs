@@ -3,8 +3,8 @@
 //! **Invariant:** a connection to a local address on which a host program listens is never translated or refused. The kernel looks
 //! the socket up for each connection that arrives on an interface, so this holds as soon as the program listens, also without an
 //! agent. It cannot do so for connections from the node itself, or while the program restarts: [`Host::listeners`] covers those.
-//! **Invariant:** a container with a network namespace of its own cannot connect to a control port, except for a pod through the API
-//! address.
+//! **Invariant:** a container with a network namespace of its own cannot connect to a control port, except that a pod reaches a
+//! server's port for pods through the API address.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, SocketAddrV4};
@@ -63,9 +63,11 @@ impl Host {
         [SERVER_PORT, AGENT_PORT].contains(&port)
     }
 
-    /// Returns the rules that translate the API address for pods and for processes of the node.
+    /// Returns the rules that translate the API address for pods and for processes of the node. It leads to the server's port for pods,
+    /// which serves only the Kubernetes API.
     pub(crate) fn api_rules(&self) -> Vec<String> {
         let rules = |server: SocketAddrV4| {
+            let server = SocketAddrV4::new(*server.ip(), system_ports::pod_port(server.port()));
             let sources = [
                 format!("ip saddr @{}", members_set(POD_NETWORK)),
                 "fib saddr type local".to_string(),

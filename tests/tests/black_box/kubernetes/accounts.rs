@@ -44,6 +44,11 @@ fn a_pod_has_the_roles_of_its_account_until_it_is_deleted() {
     assert!(refusal.contains("system:serviceaccount:default:default"), "{refusal}");
     let _ = kubectl("create rolebinding view --clusterrole=view --serviceaccount=default:default").ok();
     assert_eq!(inside("/kubectl get pods -o name").ok().trim(), "pod/client");
+    // The API address leads to no other route of the server.
+    for path in ["/v2/", "/ui/", "/metrics"] {
+        let error = inside(&format!("/kubectl get --raw {path}")).fails_with(1);
+        assert!(error.contains("NotFound"), "{path}: {error}");
+    }
 
     let token = inside("cat /var/run/secrets/kubernetes.io/serviceaccount/token").ok();
     let review = format!("{{apiVersion: authentication.k8s.io/v1, kind: TokenReview, spec: {{token: {token}}}}}");

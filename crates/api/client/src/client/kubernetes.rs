@@ -6,7 +6,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::SERVER_NAME;
-use gantry_rpc::Idempotency;
+use gantry_rpc::limiter::OVERLOADED_CAUSE;
+use gantry_rpc::{Idempotency, status};
 use http_body_util::{BodyExt as _, Full, Limited};
 use serde_json::{Value, json};
 use tonic::body::Body;
@@ -69,7 +70,7 @@ impl KubernetesResponse {
     /// Reads an HTTP response.
     ///
     /// # Errors
-    /// Fails if the body is incomplete or too large, or the server is unavailable.
+    /// Fails if the body is incomplete or too large, or the server is unavailable or asks for the request again.
     pub async fn read(response: http::Response<Body>) -> Result<Self, Status> {
         let (head, body) = response.into_parts();
         let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
@@ -77,6 +78,9 @@ impl KubernetesResponse {
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
         if head.status == http::StatusCode::SERVICE_UNAVAILABLE {
             return Err(Status::unavailable(body["message"].as_str().unwrap_or_default()));
+        }
+        if body["details"]["causes"][0]["reason"] == OVERLOADED_CAUSE {
+            return Err(status::from_error(&status::overloaded("this client")));
         }
         let warnings = head.headers.get_all(http::header::WARNING).iter();
         Ok(Self {

@@ -178,7 +178,7 @@ async fn oversized_message_error_has_both_sizes() {
         let status = client.enroll(request).await.expect_err("too large");
         let problem = status::to_error(&status, "server");
         assert_eq!(problem.code, ErrorCode::Exhausted, "{problem}");
-        assert!(problem.reason.contains("larger than the limit of 16 MiB"), "{problem}");
+        assert!(problem.reason.contains("larger than the limit of 16 KiB"), "{problem}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use gantry_model::ByteSize;
 use gantry_model::object::Role;
-use gantry_model::system_ports::{AGENT_PORT, SERVER_PORT, VXLAN_PORT, WIREGUARD_PORTS};
+use gantry_model::system_ports::{AGENT_PORT, SERVER_PORT, VXLAN_PORT, WIREGUARD_PORTS, pod_port};
 
 use super::ssh::Reply;
 
@@ -116,6 +116,8 @@ fn ports(facts: &Reply, role: Role) -> Vec<String> {
     let mut needed = vec![("tcp", port), ("udp", port)];
     if role == Role::Agent {
         needed.extend([VXLAN_PORT, WIREGUARD_PORTS[0], WIREGUARD_PORTS[1]].map(|port| ("udp", port)));
+    } else {
+        needed.push(("tcp", pod_port(port)));
     }
     needed.retain(|(protocol, port)| {
         facts

@@ -1,0 +1,376 @@
+//! Counts the memory that requests hold, for each account and for each class of accounts.
+//!
+//! **Invariant:** classes do not borrow from each other, so users can take nothing from members and admins.
+//! **Invariant:** the last quarter of a class's pool goes only to accounts that hold little, so floods leave room for ordinary requests.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex, Weak};
+
+use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::lock;
+use crate::status;
+
+/// An account holds little if it has at most this fraction of its pool.
+const SMALL_ACCOUNT_DIVISOR: usize = 64;
+
+/// An account gets this much even from a full pool: enough for an enrolment or a health check. Connection limits bound the sum.
+const GUARANTEED_BYTES: usize = 160 << 10;
+
+/// Streams pause while this fraction of a limit is unsent.
+const UNSENT_DIVISOR: usize = 8;
+
+/// Unsent refusals of one account and of one class, at about 3 KiB each. Beyond them, connections are closed without a response.
+const REFUSALS_PER_ACCOUNT_MAX: usize = 512;
+const REFUSALS_MAX: usize = 2048;
+
+/// A group of accounts that share one pool of memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Class {
+    /// Addresses without a valid credential.
+    Anonymous,
+    /// Users, the service accounts of a namespace, and registry tokens.
+    User,
+    /// Users who can stop the servers anyway.
+    Admin,
+    /// Nodes.
+    Agent,
+    /// Servers, and so Raft.
+    Server,
+}
+
+/// Who pays for a request.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Account {
+    pub(crate) class: Class,
+    name: Arc<str>,
+}
+
+impl Account {
+    /// Creates an account. Errors show its name, such as `user alice`.
+    #[must_use]
+    pub fn new(class: Class, name: &str) -> Self {
+        Self {
+            class,
+            name: name.into(),
+        }
+    }
+}
+
+/// The limits of a class in bytes.
+#[derive(Clone, Copy)]
+struct Limits {
+    pool: usize,
+    account: usize,
+}
+
+impl Class {
+    /// The first two pools and the connections' buffers make up the 128 MiB that a flood may add to a server. One user can send the
+    /// largest message, which counts twice.
+    const fn limits(self, scale: usize) -> Limits {
+        let mebibyte = scale << 20;
+        match self {
+            Self::Anonymous => Limits {
+                pool: 16 << 20,
+                account: 4 << 20,
+            },
+            Self::User => Limits {
+                pool: 64 * mebibyte,
+                account: 34 * mebibyte,
+            },
+            Self::Admin => Limits {
+                pool: 2048 * mebibyte,
+                account: 1024 * mebibyte,
+            },
+            Self::Agent => Limits {
+                pool: 1024 * mebibyte,
+                account: 128 << 20,
+            },
+            Self::Server => Limits {
+                pool: usize::MAX,
+                account: usize::MAX,
+            },
+        }
+    }
+}
+
+#[derive(Default)]
+struct Usage {
+    /// All bytes, including the unsent ones.
+    bytes: AtomicUsize,
+    /// The bytes of responses that wait for the client.
+    unsent: AtomicUsize,
+    refusals: AtomicUsize,
+}
+
+/// The accounts of one process.
+#[derive(Default)]
+pub(super) struct Ledger {
+    scale: AtomicUsize,
+    /// By class.
+    pools: [Usage; 5],
+    balances: Mutex<HashMap<Account, Weak<Balance>>>,
+    deadlines: Mutex<HashMap<u64, WriteDeadline>>,
+    next_deadline: AtomicU64,
+}
+
+/// When a part of a response must have been sent.
+pub(super) struct WriteDeadline {
+    /// A monotonic time.
+    pub(super) due: DurationMs,
+    /// Whether it applies only while the account's other streams have to wait.
+    pub(super) may_pause: bool,
+    pub(super) share: Share,
+    /// Closes the connection, because HTTP/2 offers no way to discard data that is already queued.
+    pub(super) abort: CancellationToken,
+}
+
+struct Balance {
+    ledger: Arc<Ledger>,
+    account: Account,
+    usage: Usage,
+    /// Wakes the next stream that waits for room.
+    sent: Notify,
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// An account's part of the memory. The default belongs to no listener and has no limit.
+#[derive(Clone)]
+pub struct Share(Arc<Balance>);
+
+/// Bytes that count against a share until this is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    share: Share,
+    bytes: usize,
+}
+
+/// A part of a response that counts against a share until this is dropped.
+pub(super) struct Unsent {
+    share: Share,
+    bytes: usize,
+    deadline: u64,
+}
+
+/// A refusal that counts against a share until this is dropped.
+pub(super) struct UnsentRefusal(Share);
+
+impl Ledger {
+    pub(super) fn scale(&self) -> usize {
+        self.scale.load(Relaxed).max(1)
+    }
+
+    pub(super) fn set_scale(&self, scale: usize) {
+        self.scale.store(scale, Relaxed);
+    }
+
+    pub(super) fn share(self: &Arc<Self>, account: Account) -> Share {
+        let mut balances = lock(&self.balances);
+        if let Some(balance) = balances.get(&account).and_then(Weak::upgrade) {
+            return Share(balance);
+        }
+        let balance = Arc::new(Balance {
+            ledger: self.clone(),
+            account: account.clone(),
+            usage: Usage::default(),
+            sent: Notify::new(),
+            turn: tokio::sync::Mutex::new(()),
+        });
+        balances.insert(account, Arc::downgrade(&balance));
+        Share(balance)
+    }
+
+    /// Closes the connections that have missed a write deadline, and forgets idle accounts.
+    pub(super) fn sweep(&self, now: DurationMs) {
+        lock(&self.balances).retain(|_, balance| balance.strong_count() > 0);
+        for deadline in lock(&self.deadlines).values() {
+            if deadline.due <= now && !(deadline.may_pause && deadline.share.has_room()) {
+                deadline.abort.cancel();
+            }
+        }
+    }
+}
+
+impl Share {
+    /// Counts memory that a request holds.
+    ///
+    /// # Errors
+    /// See [`Reservation::resize`].
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, ApiError> {
+        let mut reservation = self.empty_reservation();
+        reservation.resize(bytes)?;
+        Ok(reservation)
+    }
+
+    /// Returns a reservation of no bytes.
+    #[must_use]
+    pub fn empty_reservation(&self) -> Reservation {
+        Reservation {
+            share: self.clone(),
+            bytes: 0,
+        }
+    }
+
+    /// Waits until no other request of the account has its turn for an expensive computation. Cancel-safe.
+    pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0.turn.lock().await
+    }
+
+    pub(super) fn account(&self) -> &Account {
+        &self.0.account
+    }
+
+    /// Returns the error for a request that does not fit now.
+    pub(super) fn overloaded(&self) -> ApiError {
+        status::overloaded(&self.0.account.name)
+    }
+
+    /// Returns whether a response that already exists may wait for the client. An account can always receive one, whatever its size.
+    pub(super) fn admits_response(&self, bytes: usize) -> bool {
+        let is_first = self.0.usage.unsent.load(Relaxed) == 0;
+        is_first || self.reserve(bytes).is_ok()
+    }
+
+    /// Returns whether a stream may produce more.
+    pub(super) fn has_room(&self) -> bool {
+        let limits = self.limits();
+        let [own, pool] = self.usages().map(|usage| usage.unsent.load(Relaxed));
+        let is_small = own < limits.pool / SMALL_ACCOUNT_DIVISOR / UNSENT_DIVISOR;
+        is_small || (own < limits.account / UNSENT_DIVISOR && pool < limits.pool / UNSENT_DIVISOR)
+    }
+
+    /// Waits for [`Self::has_room`]. An account without room has unsent data of its own, whose departure wakes it.
+    pub(super) async fn until_room(self) {
+        while !self.has_room() {
+            self.0.sent.notified().await;
+        }
+        self.0.sent.notify_one();
+    }
+
+    /// Counts a refusal; `None` if too many are unsent.
+    pub(super) fn count_refusal(&self) -> Option<UnsentRefusal> {
+        let [own, pool] = self.usages().map(|usage| usage.refusals.fetch_add(1, Relaxed));
+        let counted = UnsentRefusal(self.clone());
+        (own == 0 || (own < REFUSALS_PER_ACCOUNT_MAX && pool < REFUSALS_MAX)).then_some(counted)
+    }
+
+    fn limits(&self) -> Limits {
+        self.0.account.class.limits(self.0.ledger.scale())
+    }
+
+    /// Returns the usage of the account and that of its class.
+    fn usages(&self) -> [&Usage; 2] {
+        [&self.0.usage, &self.0.ledger.pools[self.0.account.class as usize]]
+    }
+
+    /// Returns whether the account and its class are still within their limits.
+    fn add(&self, bytes: usize) -> bool {
+        let limits = self.limits();
+        let [own, pool] = self.usages().map(|usage| usage.bytes.fetch_add(bytes, Relaxed) + bytes);
+        match own <= limits.pool / SMALL_ACCOUNT_DIVISOR {
+            true => pool <= limits.pool || own <= GUARANTEED_BYTES,
+            false => own <= limits.account && pool <= limits.pool / 4 * 3,
+        }
+    }
+
+    fn subtract(&self, bytes: usize) {
+        for usage in self.usages() {
+            usage.bytes.fetch_sub(bytes, Relaxed);
+        }
+    }
+}
+
+impl Default for Share {
+    fn default() -> Self {
+        Arc::<Ledger>::default().share(Account::new(Class::Server, "this server"))
+    }
+}
+
+impl fmt::Debug for Share {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_tuple("Share").field(&self.0.account).finish()
+    }
+}
+
+impl Reservation {
+    /// Changes the number of bytes. Shrinking always succeeds.
+    ///
+    /// # Errors
+    /// [`status::overloaded`] if the bytes do not fit now, and [`ErrorCode::Invalid`] if they never will. The reservation is then unchanged.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+        let limit = self.share.limits().account;
+        if bytes <= self.bytes {
+            self.share.subtract(self.bytes - bytes);
+        } else if bytes > limit {
+            let [needed, limit] = [bytes, limit].map(|bytes| ByteSize(bytes as u64));
+            let reason = format!("needs {needed} of memory, but the limit per caller is {limit}");
+            return Err(ApiError::new(ErrorCode::Invalid, "request", reason).hint("split it into several"));
+        } else if !self.share.add(bytes - self.bytes) {
+            self.share.subtract(bytes - self.bytes);
+            return Err(self.share.overloaded());
+        }
+        self.bytes = bytes;
+        Ok(())
+    }
+
+    /// Releases all bytes.
+    pub fn clear(&mut self) {
+        self.share.subtract(std::mem::take(&mut self.bytes));
+    }
+
+    /// Like [`Self::resize`], but never shrinks.
+    ///
+    /// # Errors
+    /// See [`Self::resize`].
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.resize(bytes.max(self.bytes))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+impl Unsent {
+    /// Counts bytes that already exist, whether they fit or not.
+    pub(super) fn new(bytes: usize, deadline: WriteDeadline) -> Self {
+        let share = deadline.share.clone();
+        for usage in share.usages() {
+            usage.bytes.fetch_add(bytes, Relaxed);
+            usage.unsent.fetch_add(bytes, Relaxed);
+        }
+        let number = share.0.ledger.next_deadline.fetch_add(1, Relaxed);
+        lock(&share.0.ledger.deadlines).insert(number, deadline);
+        Self {
+            share,
+            bytes,
+            deadline: number,
+        }
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        lock(&self.share.0.ledger.deadlines).remove(&self.deadline);
+        self.share.subtract(self.bytes);
+        for usage in self.share.usages() {
+            usage.unsent.fetch_sub(self.bytes, Relaxed);
+        }
+        self.share.0.sent.notify_one();
+    }
+}
+
+impl Drop for UnsentRefusal {
+    fn drop(&mut self) {
+        for usage in self.0.usages() {
+            usage.refusals.fetch_sub(1, Relaxed);
+        }
+    }
+}

@@ -2,10 +2,13 @@
 //!
 //! **Invariant:** a task without a call has no exemption, so a handler that moves a write to another task cannot weaken admission.
 
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
+use gantry_leader::admission::{Decision, pulls};
+use gantry_leader::image_access;
 use gantry_model::audit::AuditRecord;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
@@ -76,11 +79,32 @@ impl Call {
         }
     }
 
-    /// Returns whether the caller may change the image tags that all namespaces share.
+    /// Returns whether the caller has a permission.
     #[must_use]
-    pub fn may_move_tags(&self, state: &State) -> bool {
-        let update = Attributes::new(verb::UPDATE, resource::IMAGES, Scope::Cluster);
-        self.principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&self.principal, &update)
+    pub fn may(&self, state: &State, verb: &str, resource: &str, scope: Scope) -> bool {
+        let permission = Attributes::new(verb, resource, scope);
+        self.principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&self.principal, &permission)
+    }
+
+    /// Limits a decision to the images that `call` may use and the tags that it may change.
+    ///
+    /// # Errors
+    /// Fails if it uses another namespace's image, or changes a tag that a service with host access uses.
+    pub fn check_images(call: Option<&Self>, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
+        let may = |verb: &str, resource: &str| call.is_some_and(|call| call.may(state, verb, resource, Scope::Cluster));
+        let lacks_host_access = call.is_some_and(|call| !call.has_host_access);
+        let privileged = LazyCell::new(|| image_access::privileged_tags(state));
+        pulls::keep_tags(state, decision, |tag| {
+            may(verb::UPDATE, resource::IMAGES) && !(lacks_host_access && privileged.contains_key(tag))
+        });
+        // A registry request has no call. Its access already excludes those tags.
+        if lacks_host_access {
+            image_access::check_tag_changes(state, &decision.transaction)?;
+        }
+        match image_access::check_use(state, &decision.transaction) {
+            Err(_) if may(verb::GET, resource::IMAGES_CONTENT) => Ok(()),
+            checked => checked,
+        }
     }
 
     /// Checks that the object that a handler has looked up is in the namespace of the audit record.

@@ -25,6 +25,7 @@ mod find;
 mod grpc;
 mod http;
 mod identities;
+mod image_resolver;
 mod init;
 mod join;
 mod keys;

@@ -15,7 +15,8 @@ use futures::future::BoxFuture;
 use gantry_image_store::{ImageError, ImageInfo, ManifestInfo, Store};
 use gantry_lifecycle::Failure;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
-use gantry_model::object::{BlobRef, ManifestMetadata};
+use gantry_model::object::{BlobRef, LABEL_TRUSTED_FOR_IMAGES, ManifestMetadata};
+use gantry_model::resource::image_namespace;
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode, ImageReference};
 use gantry_proto::Convert;
@@ -31,6 +32,16 @@ use crate::limits::LOCATE_TIMEOUT;
 use names::AcknowledgedNames;
 use pinned::PinnedImages;
 use uploads::RecentUploads;
+
+/// An image to look for in the cluster.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lookup<'a> {
+    pub(crate) reference: &'a ImageReference,
+    /// The namespace whose access the lookup is limited to. The image then gets no name on this node.
+    pub(crate) namespace: Option<&'a str>,
+    /// Whether the cluster is used only if the reference names no other registry.
+    pub(crate) prefers_registry: bool,
+}
 
 /// The images of this node.
 #[derive(Clone)]
@@ -292,6 +303,10 @@ impl NodeImages {
         if blocking(move || store.info(digest)).await.is_err() {
             self.fetch(digest, reference).await?;
         }
+        if let Ok(parsed) = reference.parse::<ImageReference>() {
+            let checked = self.check_pinned(&parsed, digest).await;
+            checked.map_err(|error| failure(reference, error))?;
+        }
         let store = Arc::clone(&self.store);
         let ready = blocking(move || -> Result<ReadyImage, ImageError> {
             Ok(ReadyImage {
@@ -324,40 +339,101 @@ impl NodeImages {
         located.await
     }
 
-    /// Resolves a reference in the cluster and fetches the image from a node that has it. Returns `None` if the cluster
-    /// does not have the image, is unreachable, or cannot serve it now.
+    /// Resolves a reference in the cluster and fetches the image from a node that has it. Returns `None` if the image's registry
+    /// should be asked, because the cluster does not have the image, is unreachable, or cannot serve it now.
     ///
     /// # Errors
-    /// Fails if this node is out of disk space, in which case a registry would not help either.
-    pub(crate) async fn pull_from_cluster(&self, reference: &ImageReference) -> Result<Option<Digest>, ApiError> {
-        let Some(digest) = self.resolve_in_cluster(reference).await else {
-            return Ok(None);
-        };
-        if self.store.info(digest).is_err()
-            && let Err(problem) = self.fetch_named(digest, &reference.to_string()).await
-        {
-            return match problem.code {
-                ErrorCode::Exhausted => Err(problem),
-                _ => Ok(None),
-            };
-        }
-        let (store, named) = (Arc::clone(&self.store), reference.clone());
-        if blocking(move || store.tag(&named, digest)).await.is_err() {
+    /// Fails if a registry would not help: this node is out of disk space, or only the cluster can have the image.
+    pub(crate) async fn pull_from_cluster(&self, lookup: Lookup<'_>) -> Result<Option<Digest>, ApiError> {
+        let name = lookup.reference.to_string();
+        let is_of_namespace = image_namespace(&name).is_some();
+        // The address of a server has a port.
+        if lookup.prefers_registry && !is_of_namespace && !lookup.reference.registry().contains(':') {
             return Ok(None);
         }
-        self.acknowledged(vec![(reference.to_string(), digest)]).await;
-        self.refresh();
-        Ok(Some(digest))
-    }
-
-    /// Resolves a reference to a digest in the cluster.
-    async fn resolve_in_cluster(&self, reference: &ImageReference) -> Option<Digest> {
         let request = LocateImageRequest {
             digest: String::new(),
-            reference: reference.to_string(),
+            reference: name.clone(),
+            namespace: lookup.namespace.unwrap_or_default().to_string(),
         };
-        let located = tokio::time::timeout(LOCATE_TIMEOUT.to_std(), self.locate(request)).await;
-        located.ok()?.ok()?.digest.parse().ok()
+        let located = match tokio::time::timeout(LOCATE_TIMEOUT.to_std(), self.locate(request)).await {
+            Ok(Ok(located)) => located,
+            // A pull would look the image up again, without the namespace.
+            Ok(Err(_)) | Err(_) if lookup.namespace.is_some() => {
+                let reason = "no server confirmed that the namespace may use it";
+                return Err(ApiError::new(ErrorCode::Unavailable, format!("image {name}"), reason).hint("try again"));
+            }
+            Ok(Err(_)) | Err(_) => return Ok(None),
+        };
+        let is_cluster_only = is_of_namespace || located.is_cluster_registry;
+        if lookup.prefers_registry && !is_cluster_only {
+            return Ok(None);
+        }
+        let obtained = match located.digest.parse::<Digest>() {
+            Ok(digest) => self.obtain(lookup, digest).await.map(|()| digest),
+            Err(_) => Err(ApiError::new(
+                ErrorCode::NotFound,
+                format!("image {name}"),
+                "is not in the cluster, or is private",
+            )
+            .hint(format!(
+                "push or build it; a private image needs its own namespace, and a node that has the image or the label \
+                     {LABEL_TRUSTED_FOR_IMAGES}=true"
+            ))),
+        };
+        match obtained {
+            Err(error) if !is_cluster_only && error.code != ErrorCode::Exhausted => Ok(None),
+            obtained => obtained.map(Some),
+        }
+    }
+
+    /// Fetches the image that a lookup has found, and gives it its tag on this node.
+    async fn obtain(&self, lookup: Lookup<'_>, digest: Digest) -> Result<(), ApiError> {
+        let name = lookup.reference.to_string();
+        if self.store.info(digest).is_err() {
+            self.fetch_named(digest, &name).await?;
+        }
+        if lookup.namespace.is_none() && lookup.reference.digest().is_none() {
+            let store = Arc::clone(&self.store);
+            let reference = lookup.reference.clone();
+            blocking(move || store.tag(&reference, digest)).await?;
+            self.acknowledged(vec![(name, digest)]).await;
+            self.refresh();
+        }
+        Ok(())
+    }
+
+    /// Checks with a server that `grant` allows `node` to fetch `blob`.
+    ///
+    /// # Errors
+    /// Fails if it does not, or no server responds.
+    pub(crate) async fn check_grant(&self, node: &str, grant: &str, blob: Digest) -> Result<(), ApiError> {
+        let request = internal::AuthorizeFetchRequest {
+            node: node.to_string(),
+            grant: grant.to_string(),
+        };
+        let authorized = self.servers.call(Idempotency::Idempotent, |channel| {
+            let request = request.clone();
+            async move { SessionClient::new(channel).with_limits().authorize_fetch(request).await }
+        });
+        let reply = authorized.await?;
+        let granted: Vec<Digest> = reply.digests.iter().filter_map(|digest| digest.parse().ok()).collect();
+        let store = Arc::clone(&self.store);
+        // The cluster knows the blobs of a manifest only from the report of a node, so the manifest itself is read.
+        let is_covered = blocking(move || {
+            let mut manifests = granted.iter().filter_map(|digest| store.manifest(*digest).ok());
+            granted.contains(&blob)
+                || manifests.any(|(manifest, _)| manifest.blobs().iter().any(|listed| listed.digest == blob))
+        });
+        if is_covered.await {
+            return Ok(());
+        }
+        let reason = format!("node {node} has no grant for it");
+        Err(
+            ApiError::new(ErrorCode::Denied, format!("blob {blob}"), reason).hint(format!(
+                "tag the image to share it, or label the node {LABEL_TRUSTED_FOR_IMAGES}=true"
+            )),
+        )
     }
 }
 

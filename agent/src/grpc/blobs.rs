@@ -52,16 +52,25 @@ impl TransferLimiter {
     }
 }
 
-/// Streams a blob from an offset.
+/// Streams a blob from an offset. Another node needs a grant.
 pub(super) async fn get(
     service: &NodeService,
     request: &Request<GetBlobRequest>,
 ) -> Result<ResponseStream<Chunk>, ApiError> {
     let caller = request.extensions().get::<Caller>();
-    let is_node = caller.is_some_and(|caller| caller.peer.as_ref().is_some_and(|peer| peer.role == Role::Agent));
-    let wait = is_local(request) || !is_node;
-    let GetBlobRequest { digest, offset, length } = request.get_ref().clone();
+    let node = caller.and_then(|caller| caller.peer.as_ref());
+    let node = node.filter(|peer| peer.role == Role::Agent && !is_local(request));
+    let wait = node.is_none();
+    let GetBlobRequest {
+        digest,
+        offset,
+        length,
+        grant,
+    } = request.get_ref().clone();
     let digest = parse(&digest)?;
+    if let Some(node) = node {
+        service.images.check_grant(&node.id, &grant, digest).await?;
+    }
     let store = Arc::clone(service.images.store());
     let size = store.blob_size(digest).unwrap_or(0);
     let permit = match size > BLOB_SMALL_BYTES {
@@ -208,14 +217,17 @@ pub(super) async fn put_manifest(service: &NodeService, request: PutManifestRequ
     let uploads = service.images.uploads();
     let _upload = uploads.begin().await;
     let manifest = request.manifest.to_vec();
-    let info = service.images.put_manifest(manifest, &request.holders).await?;
+    let info = service
+        .images
+        .put_manifest(manifest, &request.holders, request.grant)
+        .await?;
     uploads.record(parse(&info.digest)?, service.shared.clock.now());
     Ok(info)
 }
 
 /// Pins a manifest for the cluster.
 pub(super) async fn pin_image(service: &NodeService, request: &PinImageRequest) -> Result<ImageInfo, ApiError> {
-    service.images.pin(parse(&request.digest)?).await
+    service.images.pin(parse(&request.digest)?, request.grant.clone()).await
 }
 
 /// Unpins a manifest and deletes it, unless a name, a container or another manifest on this node references it. A

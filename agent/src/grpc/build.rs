@@ -133,7 +133,7 @@ async fn build(
         }
     }?;
     if request.output == BuildOutputKind::Image {
-        publish(service, &result).await;
+        publish(service, &mut result).await;
         if request.push {
             result.pushed_digest = push(service, &request, &result.references, ("pushing", remote)).await?;
         }
@@ -155,13 +155,15 @@ async fn interrupted(service: &NodeService, remote: &RemoteClient) {
     }
 }
 
-/// Reports the built image to the cluster.
-async fn publish(service: &NodeService, result: &BuildResult) {
+/// Reports the built image to the cluster. Of several platforms, the one that has the image's names on this node is listed first.
+async fn publish(service: &NodeService, result: &mut BuildResult) {
     service.images.refresh();
     let store = Arc::clone(service.images.store());
     let digest = result.digest.parse();
     let info = blocking(move || store.info(digest.ok()?).ok()).await;
     if let Some(info) = info {
+        let named = info.digest.to_string();
+        result.images.sort_by_key(|digest| *digest != named);
         service.images.record(vec![wire_info(&info)]).await;
     }
 }

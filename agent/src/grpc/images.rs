@@ -247,5 +247,8 @@ pub(super) fn in_use(shared: &Shared, store: &Store) -> Result<BTreeSet<Digest>,
         Some(digest) => digest.parse().ok(),
         None => store.resolve(&image.parse().ok()?),
     });
-    Ok(digests.chain(project_files).collect())
+    // A pinned reference may name an index, against which the image is checked at every start.
+    let references = containers.iter().flat_map(|container| container.images());
+    let pinned = references.filter_map(|(image, _)| image.parse::<ImageReference>().ok()?.digest());
+    Ok(digests.chain(project_files).chain(pinned).collect())
 }

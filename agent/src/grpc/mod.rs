@@ -31,9 +31,9 @@ use gantry_proto::api::{
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, DescribeMoveReply,
-    DescribeMoveRequest, FreezeVolumesRequest, GetBlobRequest, PinImageRequest, PrepareRestoreRequest,
-    PullVolumeRequest, PutManifestRequest, RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest,
-    UsageQuery, UsageSums, VolumeRepository,
+    DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, PinImageRequest,
+    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RetainBlobRequest, SnapshotList, UploadPiece,
+    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -282,6 +282,11 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<Self::PortForwardStream>, Status> {
         authorize(&request, &[Role::Server])?;
         respond(port_forward::open(self, request.into_inner()).await)
+    }
+
+    async fn fetch_manifest(&self, request: Request<FetchManifestRequest>) -> Result<Response<Chunk>, Status> {
+        authorize(&request, &[Role::Server])?;
+        respond(self.registries.fetch_manifest(request.get_ref()).await)
     }
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {

@@ -15,6 +15,7 @@ use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::internal::FetchManifestRequest;
 use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task::{self, JoinSetExt};
@@ -24,10 +25,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ResponseStream, STREAM_BUFFER};
 use crate::drivers::blocking;
-use crate::drivers::images::{NodeImages, wire_info};
+use crate::drivers::images::{Lookup, NodeImages, wire_info};
 
-/// The operator's registry configuration file.
-const SETTINGS: &str = "/etc/gantry/registries.json";
 /// Maximum lifetime of a compressed copy. It is released once the push completes or this process exits.
 const COMPRESSED_TTL: DurationMs = DurationMs::secs(24 * 3600);
 /// The platform value that selects all platforms.
@@ -48,7 +47,7 @@ pub(crate) struct Registries {
 impl Registries {
     /// Creates a client for the store of `images`, using the host's registry configuration.
     pub(crate) fn new(images: NodeImages, dialer: Dialer, env: Arc<dyn Env>, node: String) -> Result<Self, ApiError> {
-        let options = Options::read(Path::new(SETTINGS))?;
+        let options = Options::read(Path::new(Options::PATH))?;
         let client = Client::new(options.clone(), dialer.clone(), env);
         Ok(Self {
             root_client: client.reconfigured(options.clone(), Dialer::unrestricted()),
@@ -87,6 +86,16 @@ impl Registries {
             None => self.client.fetch_manifest(reference, keychain).await?.digest,
         };
         Ok(format!("{}@{digest}", reference.name()))
+    }
+
+    /// Fetches the manifest of a reference from its registry.
+    pub(crate) async fn fetch_manifest(&self, request: &FetchManifestRequest) -> Result<api::Chunk, ApiError> {
+        let transfer = self.transfer(&request.reference, &request.registry_auth, false)?;
+        let manifest = transfer
+            .client
+            .fetch_manifest(&transfer.reference, &transfer.keychain)
+            .await?;
+        Ok(api::Chunk { data: manifest.bytes })
     }
 
     /// Pushes images from the store. The final response lists them.
@@ -184,8 +193,17 @@ impl Transfer {
         };
         let mut pulled = Vec::new();
         for reference in self.references(request.all_tags).await? {
-            let local = self.store().resolve(&reference).filter(|_| request.only_missing);
-            let image = match local {
+            let lookup = Lookup {
+                reference: &reference,
+                namespace: None,
+                prefers_registry: true,
+            };
+            // With a login, the cluster's registry is asked like any other.
+            let from_cluster = match self.keychain.get(reference.registry()) {
+                Some(_) => None,
+                None => self.images.pull_from_cluster(lookup).await?,
+            };
+            let image = match from_cluster {
                 Some(image) => image,
                 None => self.pull_one(&reference, platforms, progress.as_ref()).await?,
             };

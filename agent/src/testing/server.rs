@@ -16,10 +16,10 @@ use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, Assignments, AuthorizeScrapeReply, AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply,
-    IssuePodTokenRequest, LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed,
-    ServerMessage, Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message,
-    server_message,
+    AgentMessage, Assignments, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
+    AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, LocateImageReply,
+    LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
+    SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;
@@ -323,7 +323,21 @@ impl Session for Server {
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {
         let holders = self.state().holders.clone();
         let digest = request.into_inner().digest;
-        Ok(Response::new(LocateImageReply { digest, holders }))
+        Ok(Response::new(LocateImageReply {
+            grant: digest.clone(),
+            digest,
+            holders,
+            is_cluster_registry: false,
+        }))
+    }
+
+    /// A grant of this server is the digest that it covers.
+    async fn authorize_fetch(
+        &self,
+        request: Request<AuthorizeFetchRequest>,
+    ) -> Result<Response<AuthorizeFetchReply>, Status> {
+        let digests = vec![request.into_inner().grant];
+        Ok(Response::new(AuthorizeFetchReply { digests }))
     }
 }
 

@@ -725,7 +725,10 @@ fn uploaded_image_survives_an_unpin_that_was_planned_before_the_upload() {
 
         let reply = client.import_image(tokio_stream::iter(archive)).await;
         let digest = reply.expect("imported").into_inner().images[0].digest.clone();
-        let request = PinImageRequest { digest };
+        let request = PinImageRequest {
+            digest,
+            grant: String::new(),
+        };
         client.pin_image(request.clone()).await.expect("pinned");
         assert!(client.unpin_image(request.clone()).await.is_err());
         // No other node has the image, so a pin succeeds only if this one still does.

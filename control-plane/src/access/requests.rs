@@ -15,7 +15,7 @@ use gantry_auth::{Attributes, Principal, Scope};
 use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, ResourceKey, RouteSpec, image_namespace};
+use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
 use gantry_model::spec::{DataKind, IngressRule, PodSettings, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::Convert;
@@ -332,7 +332,8 @@ pub fn import_image(message: Bytes, _: &Identity) -> Derived {
 
 pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
     let request: api::SetTagsRequest = decode(message)?;
-    let (mut namespaces, mut has_other) = (BTreeSet::<String>::new(), request.tags.is_empty());
+    let mut namespaces = BTreeSet::<String>::new();
+    let mut has_other = request.tags.is_empty();
     for tag in &request.tags {
         match image_namespace(&normalize(&tag.reference)?) {
             Some(namespace) => namespaces.extend([namespace.to_string()]),
@@ -340,7 +341,7 @@ pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
         }
     }
     let mut requirement = match has_other {
-        true => add_image(request.only_new || request.tags.is_empty()),
+        true => add_image(request.tags.is_empty()),
         false => Requirement::default(),
     };
     for namespace in &namespaces {
@@ -351,12 +352,7 @@ pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
 
 pub fn pull_image(message: Bytes, _: &Identity) -> Derived {
     let request: api::PullImageRequest = decode(message)?;
-    let is_reserved = normalize(&request.reference)?.starts_with(NAMESPACE_IMAGE_PREFIX);
-    // A pull of `NAME:TAG@DIGEST` points the node's tag at that digest.
-    let parsed = request.reference.parse::<ImageReference>();
-    let moves_tag = parsed.is_ok_and(|reference| reference.tag().is_some() && reference.digest().is_some());
-    let only_adds = request.only_missing && !request.plain_http && !request.all_tags && !is_reserved && !moves_tag;
-    Ok(add_image(only_adds).targeting(&request.reference))
+    Ok(Requirement::new(UPDATE, IMAGES, Scope::Cluster).targeting(&request.reference))
 }
 
 pub fn build(message: Bytes, _: &Identity) -> Derived {

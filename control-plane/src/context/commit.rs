@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use gantry_leader::admission::{Decision, policy, pulls};
+use gantry_leader::admission::{Decision, policy};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
 use gantry_telemetry::SPAN_TARGET;
@@ -109,9 +109,7 @@ impl Context {
     pub(crate) fn check_policy(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
         let call = Call::current();
         let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
-        pulls::keep_tags(state, decision, || {
-            call.as_ref().is_some_and(|call| call.may_move_tags(state))
-        });
+        Call::check_images(call.as_deref(), state, decision)?;
         if has_host_access {
             policy::raise_levels(state, self.env.as_ref(), decision)?;
         }

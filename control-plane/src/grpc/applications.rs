@@ -125,17 +125,18 @@ pub fn decode(context: &Context, message: Option<api::Application>) -> Result<Ap
     Ok(application)
 }
 
-/// Replaces references to the cluster's own registry with the names of cluster images.
+/// Replaces references to the cluster's own registry with the names of cluster images. A public registry may have such a name too, so
+/// they are never pulled.
 pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
+    let mut renamed = Vec::new();
     for (image, _) in spec.images_mut() {
         if let Some(resolved) = resolve_cluster_reference(context, image) {
-            *image = resolved;
+            renamed.push((std::mem::replace(image, resolved.clone()), resolved));
         }
     }
-    if !spec.image_pull.images.is_empty() {
-        let options = std::mem::take(&mut spec.image_pull.images).into_iter();
-        let renamed = options.map(|(image, one)| (resolve_cluster_reference(context, &image).unwrap_or(image), one));
-        spec.image_pull.images = renamed.collect();
+    for (written, resolved) in renamed {
+        spec.image_pull.images.remove(&written);
+        spec.image_pull.forbid_pull(&resolved);
     }
 }
 

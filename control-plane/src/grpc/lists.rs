@@ -2,16 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
 use gantry_leader::catalog;
 use gantry_model::Name;
-use gantry_model::object::ImageRecord;
-use gantry_model::resource::Kind;
+use gantry_model::object::{ImageRecord, TagRecord};
+use gantry_model::resource::{Kind, image_namespace};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     ImageCatalog, ListNamespacesReply, ListProjectDirectoriesReply, NamespaceSummary, ProjectDirectory,
 };
 use gantry_state::State;
 
+use crate::call::Call;
 use crate::find;
 
 /// Returns the names of the namespaces that have services, settings, roles or bindings. Empty `only` selects all.
@@ -58,14 +60,24 @@ pub fn project_directories(state: &State, namespace: &Name) -> ListProjectDirect
     }
 }
 
-/// Returns the images and tags. An image without a tag may hold another namespace's project files, which only its digest protects.
-pub fn images(state: &State, is_shared_only: bool) -> ImageCatalog {
-    let tagged: BTreeSet<&str> = state.tags().map(|tag| tag.digest.as_str()).collect();
+/// Returns the images and tags. A caller without cluster-wide access gets the shared tags and those of its namespaces, and their images.
+pub fn images(state: &State, call: &Call) -> ImageCatalog {
+    let is_shared_only = call.is_shared_only;
+    let authorizer = Authorizer::new(state.rbac());
+    let may_list = |namespace: &str| {
+        authorizer.allows(
+            &call.principal,
+            &Attributes::new(verb::LIST, resource::IMAGES, Scope::of(namespace)),
+        )
+    };
+    let is_listed = |tag: &&TagRecord| !is_shared_only || image_namespace(&tag.reference).is_none_or(may_list);
+    let tags: Vec<&TagRecord> = state.tags().filter(is_listed).collect();
+    let tagged: BTreeSet<&str> = tags.iter().map(|tag| tag.digest.as_str()).collect();
     let is_visible = |image: &&ImageRecord| {
         catalog::is_listed(state, image) && (!is_shared_only || tagged.contains(image.digest.as_str()))
     };
     ImageCatalog {
         images: state.images().filter(is_visible).map(Convert::to_proto).collect(),
-        tags: state.tags().map(Convert::to_proto).collect(),
+        tags: tags.into_iter().map(Convert::to_proto).collect(),
     }
 }

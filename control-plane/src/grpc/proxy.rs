@@ -183,7 +183,11 @@ pub async fn import_image(
     let mut tags = node_images::names(&reply.images);
     tags.retain(|tag| sets_tag && named.as_ref().is_ok_and(|named| *named == tag.reference));
     let actor = format!("{actor} (import on node {})", node.name);
-    tags::set(context, &SetTagsRequest { tags, only_new: false }, &actor).await?;
+    let request = SetTagsRequest {
+        tags,
+        ..SetTagsRequest::default()
+    };
+    tags::set(context, &request, &actor).await?;
     reply.node = node.name;
     Ok(reply)
 }

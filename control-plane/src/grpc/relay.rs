@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
-use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus};
+use gantry_leader::image_access::default_builder;
+use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_rpc::Remote;
 use gantry_rpc::status::from_error;
@@ -105,25 +106,9 @@ fn node_of_replica<'a>(
     proxy::node_of(state, replica)
 }
 
-/// Returns the oldest node that can build. The cache is local to a node, so on another one a build of unchanged files would yield a new
-/// image, which replaces the replicas that use it.
-fn default_builder(state: &State) -> Option<&Node> {
-    let rank = |node: &&Node| {
-        let is_full = node.facts.conditions.contains(&NodeCondition::DiskPressure);
-        (
-            is_full,
-            node.availability == Availability::Drain,
-            node.joined_at,
-            node.id,
-        )
-    };
-    let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
-    ready.min_by_key(rank)
-}
-
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {
     if requested.is_empty()
-        && method == "Build"
+        && matches!(method, "Build" | "PullImage")
         && let Some(builder) = default_builder(state)
     {
         return Ok(builder);

@@ -146,6 +146,7 @@ fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
     let update = update.map_err(|error| error.within("update_config"))?;
     Ok(ServiceEdit {
         image: request.image.clone(),
+        is_cluster_image: false,
         environment: request.environment.clone(),
         update,
         constraints_add: constraints(&request.constraints_add)?,
@@ -199,7 +200,7 @@ impl Cluster for ClusterService {
 
     async fn list_images(&self, _: Request<Empty>) -> RpcResult<api::ImageCatalog> {
         let state = self.state().await?;
-        Ok(Response::new(lists::images(&state, current_call()?.is_shared_only)))
+        Ok(Response::new(lists::images(&state, &*current_call()?)))
     }
 
     async fn list_tokens(&self, _: Request<Empty>) -> RpcResult<api::ListTokensReply> {
@@ -259,6 +260,7 @@ impl Cluster for ClusterService {
             && let Some(resolved) = resolve_cluster_reference(&self.context, image)
         {
             *image = resolved;
+            edit.is_cluster_image = true;
         }
         let env = self.context.env.clone();
         self.change_service(&request.namespace, &request.service, |state, service| {

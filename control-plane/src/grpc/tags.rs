@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gantry_auth::GROUP_MASTERS;
+use gantry_auth::{Scope, resource, verb};
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{point_tag, set_removal_mark};
+use gantry_leader::image_access;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::image_namespace;
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
 use gantry_rpc::{Remote, WithLimits};
@@ -21,6 +22,8 @@ use gantry_state::{State, Transaction};
 use super::proxy::agent_error;
 use crate::call::Call;
 use crate::context::Context;
+use crate::image_resolver;
+use crate::registry::resolve_cluster_reference;
 
 /// How long a node may take to list its images.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,13 +36,17 @@ const NAMESPACE_TAGS_MAX: usize = 10_000;
 /// # Errors
 /// Fails if a reference is malformed, no node holds an image, the caller may not choose a tag's image, or the write fails.
 pub(crate) async fn set(context: &Context, request: &SetTagsRequest, actor: &str) -> Result<(), ApiError> {
-    let tags = verified(context, request).await?;
+    check_access(context, request).await?;
+    confirm(context, request).await?;
     let committed = context.commit(|state| {
         let mut transaction = Transaction::new(context.env.now(), Vec::new());
-        for NamedImage { reference, digest } in &tags {
+        for NamedImage { reference, digest } in &request.tags {
             let object = object(reference);
-            let reference = normalize(reference)?;
-            if request.only_new && state.tag(&reference).is_some() {
+            let cluster_name = resolve_cluster_reference(context, reference);
+            let reference = normalize(cluster_name.as_ref().unwrap_or(reference))?;
+            // A node that has pulled an index from the cluster reports only the image of its platform.
+            let is_unchanged = cluster_name.is_some() && is_in_tagged_index(state, &reference, digest);
+            if is_unchanged || (request.only_new && state.tag(&reference).is_some()) {
                 continue;
             }
             if state.image(digest).is_none() {
@@ -69,31 +76,52 @@ fn normalize(reference: &str) -> Result<String, ApiError> {
     }
 }
 
-/// Returns the tags to set. Without cluster-wide `update images`, a tag that belongs to no namespace must match a node's own name for
-/// the image, which only a pull or an administrator can create.
-async fn verified(context: &Context, request: &SetTagsRequest) -> Result<Vec<NamedImage>, ApiError> {
-    let call = Call::current();
-    if request.tags.is_empty() || call.as_ref().is_some_and(|call| call.principal.is_in(GROUP_MASTERS)) {
-        return Ok(request.tags.clone());
+/// Keeps the node that a server has selected for a pull from deciding what a tag means.
+async fn confirm(context: &Context, request: &SetTagsRequest) -> Result<(), ApiError> {
+    let Some(pulled) = &request.pulled else { return Ok(()) };
+    for tag in &request.tags {
+        let is_confirmed = {
+            let state = context.raft.state();
+            let name = resolve_cluster_reference(context, &tag.reference);
+            let reference = normalize(name.as_ref().unwrap_or(&tag.reference))?;
+            image_access::default_builder(&state).is_some_and(Node::is_trusted_for_images)
+                || state.tag(&reference).is_some_and(|stored| stored.digest == tag.digest)
+                || is_in_tagged_index(&state, &reference, &tag.digest)
+        };
+        if !is_confirmed {
+            image_resolver::confirm(context, pulled, tag).await?;
+        }
+    }
+    Ok(())
+}
+
+fn is_in_tagged_index(state: &State, reference: &str, digest: &str) -> bool {
+    let index = state.tag(reference).and_then(|tag| state.image(&tag.digest));
+    let digest = digest.parse::<Digest>().ok();
+    index
+        .zip(digest)
+        .is_some_and(|(index, digest)| index.manifest.manifests.contains(&digest))
+}
+
+/// Checks the tags of a caller without cluster-wide `update images`. A tag makes an image available to its namespace, so the image must
+/// be available already, or have that name on a node, which only a build of the namespace or an administrator can cause.
+async fn check_access(context: &Context, request: &SetTagsRequest) -> Result<(), ApiError> {
+    if request.tags.is_empty() {
+        return Ok(());
     }
     let state = context.raft.linearizable().await?;
-    if call.is_some_and(|call| call.may_move_tags(&state)) {
-        return Ok(request.tags.clone());
+    if Call::current().is_some_and(|call| call.may(&state, verb::UPDATE, resource::IMAGES, Scope::Cluster)) {
+        return Ok(());
     }
     check_capacity(&state, &request.tags)?;
-    let mut tags = Vec::new();
     for tag in &request.tags {
         let reference = normalize(&tag.reference)?;
-        // Dropped here, or it would be set unverified if it were removed before the commit.
-        if request.only_new && state.tag(&reference).is_some() {
-            continue;
-        }
-        if image_namespace(&reference).is_none() {
+        let namespace = image_namespace(&reference).and_then(|namespace| Name::new(namespace).ok());
+        if !namespace.is_some_and(|namespace| image_access::is_available(&state, &namespace, &tag.digest)) {
             require_node_name(context, &state, &reference, &tag.digest).await?;
         }
-        tags.push(tag.clone());
     }
-    Ok(tags)
+    Ok(())
 }
 
 fn check_capacity(state: &State, tags: &[NamedImage]) -> Result<(), ApiError> {
@@ -134,10 +162,10 @@ async fn require_node_name(context: &Context, state: &State, reference: &str, di
     }
     Err(failure.unwrap_or_else(|| {
         let reason = format!(
-            "no node has pulled {} under this name",
+            "{} was not built under this name, and is not shared with the namespace",
             truncate(digest, IDENTIFIER_BYTES_MAX)
         );
-        ApiError::new(ErrorCode::Denied, object(reference), reason).hint("use a name under gantry.local/NAMESPACE/")
+        ApiError::new(ErrorCode::Denied, object(reference), reason).hint("ask an administrator to tag the image")
     }))
 }
 

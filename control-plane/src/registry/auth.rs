@@ -3,16 +3,20 @@
 //! Bearer tokens are signed with a key derived from the CA key, so any server can verify them. A bearer token becomes
 //! invalid with the registry token that it was issued for.
 
+use std::collections::BTreeSet;
+
 use axum::http::Extensions;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
+use gantry_leader::image_access::privileged_tags;
 use gantry_model::object::{RegistryAction, RegistryToken, Role, RootCertificate};
-use gantry_model::{DurationMs, Timestamp, TokenId};
+use gantry_model::{ApiError, DurationMs, ImageReference, Timestamp, TokenId};
 use gantry_pki::RegistrySecret;
 use gantry_registry_server::{Access, Allowed, IssuedToken, Login, RegistryError};
 use gantry_rpc::Caller;
 use gantry_state::State;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq;
@@ -33,44 +37,46 @@ struct Claims {
     expires_at: Timestamp,
 }
 
-/// Returns the access granted by the client certificate: pull for agents, full access for admins and servers, and for a
-/// user what its roles allow.
+/// Returns the access granted by the client certificate: full access for admins and servers, and for a user what its roles allow. An
+/// agent has none, because it fetches from other nodes, with a grant.
 pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access> {
     let peer = extensions.get::<Caller>()?.peer.as_ref()?;
-    Some(match peer.role {
-        Role::Admin | Role::Server => Access::full(peer.object()),
-        Role::Agent => Access::of(peer.object(), [RegistryAction::Pull]),
-        Role::User => Access::of(peer.object(), user_actions(state, &peer.id)?),
-    })
+    match peer.role {
+        Role::Admin | Role::Server => Some(Access::full(peer.object())),
+        Role::Agent => Some(Access::of(peer.object(), [])),
+        Role::User => narrow_to_user(state, Access::full(peer.object()), &peer.id),
+    }
 }
 
-/// Returns the actions that the user of an identity may perform, or `None` if the identity has no user.
-fn user_actions(state: &State, identity: &str) -> Option<Vec<RegistryAction>> {
+/// Narrows access to what the user of an identity may do now. Returns `None` if the identity has no user.
+fn narrow_to_user(state: &State, mut granted: Access, identity: &str) -> Option<Access> {
     let principal = access::certified(state, Role::User, identity)?;
     let authorizer = Authorizer::new(state.rbac());
-    let is_allowed = |action: &RegistryAction| {
-        let (verb, resource) = match action {
-            RegistryAction::Pull => (verb::GET, resource::IMAGES_CONTENT),
-            RegistryAction::Push => (verb::UPDATE, resource::IMAGES),
-            RegistryAction::Delete => (verb::DELETE, resource::IMAGES),
-        };
-        authorizer.allows(&principal, &Attributes::new(verb, resource, Scope::Cluster))
-    };
-    let actions: Vec<RegistryAction> = RegistryAction::ALL.into_iter().filter(is_allowed).collect();
-    Some(actions)
-}
-
-/// Narrows the access of a token that was issued to a user to what that user may do now.
-fn narrow_to_user(state: &State, mut granted: Access) -> Option<Access> {
-    if let Some((role, identity)) = granted.principal.split_once(' ')
-        && role == Role::User.as_str()
-    {
-        let actions = user_actions(state, identity)?;
-        for allowed in &mut granted.allowed {
-            allowed.actions.retain(|action| actions.contains(action));
-        }
+    let may =
+        |verb: &str, resource: &str| authorizer.allows(&principal, &Attributes::new(verb, resource, Scope::Cluster));
+    let may_push = may(verb::UPDATE, resource::IMAGES);
+    let may_delete = may(verb::DELETE, resource::IMAGES);
+    for allowed in &mut granted.allowed {
+        allowed.actions.retain(|action| match action {
+            RegistryAction::Pull => may(verb::GET, resource::IMAGES_CONTENT),
+            RegistryAction::Push => may_push,
+            RegistryAction::Delete => may_delete,
+        });
+    }
+    if (may_push || may_delete) && !may(verb::USE, resource::HOST_ACCESS) {
+        let tags = privileged_tags(state).into_keys();
+        let references = tags.filter_map(|tag| tag.parse::<ImageReference>().ok());
+        granted.read_only = references.map(|reference| reference.familiar_repository()).collect();
     }
     Some(granted)
+}
+
+/// Narrows the access of a bearer token, if it was issued to a user.
+fn narrow(state: &State, granted: Access) -> Option<Access> {
+    match granted.principal.clone().split_once(' ') {
+        Some((role, identity)) if role == Role::User.as_str() => narrow_to_user(state, granted, identity),
+        Some(_) | None => Some(granted),
+    }
 }
 
 /// Returns the access granted by a login.
@@ -87,8 +93,9 @@ pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, 
             Ok(token.map(access))
         }
         Login::Bearer(text) => {
-            let mut roots = context.cluster(&state).map_err(RegistryError::from)?.roots();
-            let claims = roots.find_map(|root| decode_token(&key(root), text));
+            context.cluster(&state)?;
+            let text = Some(text).filter(|text| text.len() <= BEARER_BYTES_MAX);
+            let claims = text.and_then(|text| verify::<Claims>(&state, text));
             let Some(claims) = claims.filter(|claims| now < claims.expires_at) else {
                 return Ok(None);
             };
@@ -108,7 +115,7 @@ pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, 
                 .and_then(|id| id.parse().ok());
             let is_valid =
                 parent_token.is_none_or(|id| state.registry_token(id).is_some_and(|token| token.is_valid(now)));
-            Ok(narrow_to_user(&state, claims.access).filter(|_| is_valid))
+            Ok(narrow(&state, claims.access).filter(|_| is_valid))
         }
     }
 }
@@ -123,6 +130,7 @@ fn access(token: &RegistryToken) -> Access {
             repositories: token.repositories.clone(),
             actions: token.actions.clone(),
         }],
+        read_only: BTreeSet::new(),
     }
 }
 
@@ -132,14 +140,24 @@ pub(super) fn issue(context: &Context, access: Access) -> Result<IssuedToken, Re
         access,
         expires_at: context.env.now().after(BEARER_TTL),
     };
-    let state = context.raft.state();
-    let cluster = context.cluster(&state).map_err(RegistryError::from)?;
-    // The newest root, so that the token outlives a CA rotation.
-    let root = cluster.roots().last().unwrap_or(&cluster.root);
     Ok(IssuedToken {
-        token: encode_token(&key(root), &claims),
+        token: sign(context, &claims)?,
         expires_in_s: BEARER_TTL.0 / 1000,
     })
+}
+
+/// Signs claims, so that any server can [`verify`] them. Different types of claims must differ in a required field.
+pub(super) fn sign(context: &Context, claims: &impl Serialize) -> Result<String, ApiError> {
+    let state = context.raft.state();
+    let cluster = context.cluster(&state)?;
+    // The newest root, so that the token outlives a CA rotation.
+    let root = cluster.roots().last().unwrap_or(&cluster.root);
+    Ok(encode_token(&key(root), claims))
+}
+
+/// Returns the claims of a token that a server has signed.
+pub(super) fn verify<T: DeserializeOwned>(state: &State, text: &str) -> Option<T> {
+    state.cluster()?.roots().find_map(|root| decode_token(&key(root), text))
 }
 
 fn key(root: &RootCertificate) -> [u8; 32] {
@@ -150,15 +168,15 @@ fn key(root: &RootCertificate) -> [u8; 32] {
         .into()
 }
 
-fn encode_token(key: &[u8; 32], claims: &Claims) -> String {
+fn encode_token(key: &[u8; 32], claims: &impl Serialize) -> String {
     let body = serde_json::to_vec(claims).expect("claims have string keys");
     let body = BASE64_URL_SAFE_NO_PAD.encode(body);
     let signature = BASE64_URL_SAFE_NO_PAD.encode(hmac(key, body.as_bytes()));
     format!("{body}.{signature}")
 }
 
-fn decode_token(key: &[u8; 32], text: &str) -> Option<Claims> {
-    let (body, signature) = text.split_once('.').filter(|_| text.len() <= BEARER_BYTES_MAX)?;
+fn decode_token<T: DeserializeOwned>(key: &[u8; 32], text: &str) -> Option<T> {
+    let (body, signature) = text.split_once('.')?;
     let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).ok()?;
     let is_authentic: bool = hmac(key, body.as_bytes()).as_slice().ct_eq(&signature).into();
     if !is_authentic {
@@ -199,16 +217,16 @@ mod tests {
             expires_at: Timestamp(7),
         };
         let text = encode_token(&[1; 32], &claims);
-        let decoded = decode_token(&[1; 32], &text).expect("valid signature");
+        let decoded = decode_token::<Claims>(&[1; 32], &text).expect("valid signature");
         assert_eq!((decoded.access, decoded.expires_at), (claims.access, Timestamp(7)));
-        assert!(decode_token(&[2; 32], &text).is_none());
+        assert!(decode_token::<Claims>(&[2; 32], &text).is_none());
         for at in [0, text.len() / 2, text.len() - 1] {
             let mut changed = text.clone().into_bytes();
             changed[at] = if changed[at] == b'A' { b'B' } else { b'A' };
             let changed = String::from_utf8(changed).expect("ASCII");
-            assert!(decode_token(&[1; 32], &changed).is_none(), "{at}");
+            assert!(decode_token::<Claims>(&[1; 32], &changed).is_none(), "{at}");
         }
-        assert!(decode_token(&[1; 32], "").is_none() && decode_token(&[1; 32], "a.b").is_none());
+        assert!(decode_token::<Claims>(&[1; 32], "").is_none() && decode_token::<Claims>(&[1; 32], "a.b").is_none());
     }
 
     /// RFC 4231 has no test case with a 32-byte key, so this uses case 1 with its 20-byte key padded with zeros.

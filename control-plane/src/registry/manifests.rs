@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 use super::contents::{Contents, holders};
 use super::nodes::{agent, holder, no_ready_node, problem, storage_candidates};
 use super::uploads::{decision, put, unchanged, unlink_blob};
-use super::{Registry, transfer, unknown_manifest};
+use super::{Registry, grants, transfer, unknown_manifest};
 use crate::node_images::record_of;
 
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.
@@ -263,13 +263,15 @@ impl Registry {
         }
         let mut nodes = storage_candidates(state, &repository.name);
         nodes.sort_by_key(|node| std::cmp::Reverse(holder_counts.get(&node.id).map_or(0, |(count, _)| *count)));
-        let request = PutManifestRequest {
-            manifest: bytes.clone(),
-            holders: holder_counts.values().map(|(_, node)| holder(node)).collect(),
-        };
+        let holders: Vec<_> = holder_counts.values().map(|(_, node)| holder(node)).collect();
         let mut last_error = no_ready_node();
         for node in nodes {
-            match agent(&self.context, node).put_manifest(request.clone()).await {
+            let request = PutManifestRequest {
+                manifest: bytes.clone(),
+                holders: holders.clone(),
+                grant: grants::issue(&self.context, node.id, references.blobs().collect())?,
+            };
+            match agent(&self.context, node).put_manifest(request).await {
                 Ok(info) => return Ok((node.clone(), info.into_inner())),
                 Err(status) => {
                     let problem = problem(&status, node);

@@ -11,6 +11,7 @@
 //! | `transfer` | blob downloads with failover between nodes |
 //! | `uploads`, `manifests` | pushes and deletes |
 //! | `auth` | authentication and authorization |
+//! | `grants` | image locations and grants for transfers between nodes |
 //! | `replication` | image replication, run by the leader |
 //!
 //! **Invariant:** a repository exposes only content that was pushed to it or tagged in it, and never reveals that other
@@ -18,6 +19,7 @@
 
 mod auth;
 mod contents;
+mod grants;
 mod manifests;
 mod nodes;
 pub(crate) mod replication;
@@ -39,8 +41,9 @@ use crate::context::Context;
 use contents::Contents;
 use manifests::ManifestCache;
 
-pub(crate) use contents::{holders, is_known, rendezvous_order};
-pub(crate) use nodes::holder;
+#[cfg(test)]
+pub(crate) use contents::is_known;
+pub(crate) use grants::{authorize_fetch, locate_image};
 pub(crate) use replication::replicate_images;
 
 /// Timeout of a linearizable read before falling back to the local state, so that pulls work without a leader.

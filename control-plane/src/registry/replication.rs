@@ -24,6 +24,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::contents::rendezvous_order;
+use super::grants;
 use super::nodes::{agent, problem};
 use super::uploads::UPLOAD_RETENTION;
 use crate::context::Context;
@@ -158,15 +159,26 @@ fn retained(state: &State) -> BTreeMap<Digest, String> {
     // An explicitly removed image is not replicated, even if an earlier revision uses it.
     let is_not_removed = |digest: &&String| state.image(digest).is_none_or(|image| image.removing_since.is_none());
     let pinned = state.images_of_revisions().filter(is_not_removed);
-    let run = state.images_of_services().chain(pinned).cloned();
+    let pulled = state.services().flat_map(|service| &service.pull.images);
+    let pulled = pulled.filter_map(|image| image.digest.as_ref());
+    let run: Vec<&String> = state.images_of_services().chain(pinned).chain(pulled).collect();
     let pushed = state
         .registry_manifests()
         .filter(|manifest| subject_exists(state, manifest.digest))
         .map(|manifest| manifest.digest.to_string());
     let mut retained = BTreeMap::new();
-    for root in tagged.chain(run).chain(pushed) {
+    for root in tagged.chain(run.iter().copied().cloned()).chain(pushed) {
         if let Ok(digest) = root.parse() {
             add(state, digest, &root, INDEX_DEPTH_MAX, &mut retained);
+        }
+    }
+    // Agents check the image of a pinned reference against the index that the reference names.
+    for root in run {
+        let member = root.parse::<Digest>().ok();
+        let indexes = member.into_iter().flat_map(|member| state.indexes_with(member));
+        let indexes = indexes.filter(|index| index.removing_since.is_none());
+        for index in indexes.filter_map(|index| index.digest.parse::<Digest>().ok()) {
+            retained.entry(index).or_insert_with(|| root.clone());
         }
     }
     retained
@@ -292,8 +304,14 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) -
     | ReplicationAction::Unpin(node, digest)
     | ReplicationAction::Remove(node, digest)) = action;
     let Some(node) = state.node(*node) else { return true };
+    let grant = match action {
+        ReplicationAction::Pin(..) => grants::issue(context, node.id, vec![*digest]),
+        ReplicationAction::Unpin(..) | ReplicationAction::Remove(..) => Ok(String::new()),
+    };
+    let Ok(grant) = grant else { return false };
     let request = PinImageRequest {
         digest: digest.to_string(),
+        grant,
     };
     let mut agent = agent(context, node);
     let call = async {

@@ -135,6 +135,7 @@ impl Transfer {
             digest: self.digest.to_string(),
             offset: self.position,
             length: self.end - self.position,
+            grant: String::new(),
         };
         let mut agent = agent(&self.context, node);
         let opened = tokio::time::timeout(STALL_TIMEOUT, agent.get_blob(request)).await;

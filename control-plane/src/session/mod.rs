@@ -18,12 +18,12 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use futures::future::BoxFuture;
-use gantry_model::{ImageReference, NodeId};
+use gantry_model::NodeId;
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
-    AgentMessage, AuthorizeScrapeReply, AuthorizeScrapeRequest, IssuePodTokenReply, IssuePodTokenRequest,
-    LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, ServerMessage,
-    SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
+    AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
+    IssuePodTokenReply, IssuePodTokenRequest, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
+    RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -35,7 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::access::authorize_agent_scrape;
 use crate::context::Context;
 use crate::node_images;
-use crate::registry::{holder, holders, is_known, rendezvous_order, resolve_cluster_reference};
+use crate::registry::{authorize_fetch, locate_image};
 use open::SessionOpener;
 use relay::{NODE_HEADER, Origin, Relay};
 pub use udp_heartbeat::{UdpHeartbeats, listen};
@@ -207,29 +207,16 @@ impl Session for SessionService {
     }
 
     async fn locate_image(&self, request: Request<LocateImageRequest>) -> Result<Response<LocateImageReply>, Status> {
-        let requester = agent_id(&request)?;
-        let state = self.0.context.raft.state();
-        let LocateImageRequest { digest, reference } = request.into_inner();
-        let reference = resolve_cluster_reference(&self.0.context, &reference)
-            .and_then(|resolved| resolved.parse().ok())
-            .map_or(reference, |resolved: ImageReference| resolved.to_string());
-        let digest = match digest.is_empty() {
-            true => state.tag(&reference).map(|tag| tag.digest.clone()).unwrap_or_default(),
-            false => digest,
-        };
-        // Do not offer images that are being removed.
-        let digest = if is_known(&state, &digest) {
-            digest
-        } else {
-            String::new()
-        };
-        let nodes = digest.parse().map(|digest| holders(&state, digest)).unwrap_or_default();
-        let others = nodes.into_iter().filter(|node| node.id != requester);
-        // Each requesting node gets a different order, to spread the load across holders.
-        let others = rendezvous_order(others, &requester.to_string());
-        Ok(Response::new(LocateImageReply {
-            holders: others.into_iter().map(holder).collect(),
-            digest,
-        }))
+        let node = agent_id(&request)?;
+        let located = locate_image(&self.0.context, node, request.get_ref()).await;
+        located.map(Response::new).map_err(|error| from_error(&error))
+    }
+
+    async fn authorize_fetch(
+        &self,
+        request: Request<AuthorizeFetchRequest>,
+    ) -> Result<Response<AuthorizeFetchReply>, Status> {
+        agent_id(&request)?;
+        Ok(Response::new(authorize_fetch(&self.0.context, request.get_ref())))
     }
 }

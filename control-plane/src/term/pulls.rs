@@ -1,5 +1,7 @@
 //! Has nodes pull the images that services wait for.
 //!
+//! **Invariant:** a node is told which digest to pull (`image_resolver`), and a result with another digest is a failed attempt.
+//!
 //! Out of scope: what is pulled where, and how results are stored (`gantry_leader::admission::pulls`). A transfer ends
 //! with the term; the node keeps what it has downloaded, and the next leader starts again from the stored state.
 
@@ -11,19 +13,25 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_leader::admission::pulls::Pull;
 use gantry_leader::catalog::record_pull;
-use gantry_model::build::RegistryAuth;
+use gantry_leader::image_access;
 use gantry_model::object::{Node, Service};
-use gantry_model::{ApiError, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, ServiceId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::PullImageRequest;
 use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::internal::PutManifestRequest;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::{FeedError, Update};
+use gantry_registry_client::FetchedManifest;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{Object, State};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
+use crate::image_resolver::{self, credentials};
+use crate::node_images;
+use crate::registry::resolve_cluster_reference;
 use crate::term_state::TermHandle;
 
 /// Maximum concurrent pulls in the cluster.
@@ -91,7 +99,6 @@ struct Queue {
 
 struct Running {
     pull: Pull,
-    namespace: Name,
     obsolete: CancellationToken,
 }
 
@@ -127,7 +134,10 @@ impl Queue {
         self.waiting.retain(|id| state.service(*id).is_some_and(waits));
         let mut started = Vec::new();
         for service in self.waiting.iter().filter_map(|id| state.service(*id)) {
-            let in_namespace = self.running.values().filter(|one| one.namespace == service.namespace);
+            let in_namespace = self
+                .running
+                .values()
+                .filter(|one| one.pull.namespace == service.namespace);
             if self.running.len() >= PULLS_MAX
                 || in_namespace.count() >= NAMESPACE_PULLS_MAX
                 || self.running.contains_key(&service.id)
@@ -142,7 +152,6 @@ impl Queue {
             };
             let running = Running {
                 pull: pull.clone(),
-                namespace: service.namespace.clone(),
                 obsolete: CancellationToken::new(),
             };
             started.push((pull, running.obsolete.clone()));
@@ -155,13 +164,19 @@ impl Queue {
 /// Makes one attempt and stores its result. Returns the service.
 async fn attempt(context: &Context, pull: Pull, obsolete: CancellationToken) -> ServiceId {
     let env = context.env.as_ref();
-    let result = match obsolete.run_until_cancelled(obtain(context, &pull)).await {
-        None => return pull.service,
-        Some(Ok(digest)) => {
-            let store = |state: &State| record_pull(state, env, &pull, &digest);
-            context.commit_unchecked(store).await.map(drop)
+    let cluster_name = resolve_cluster_reference(context, &pull.reference.to_string());
+    let result = if let Some(name) = cluster_name {
+        let store = |state: &State| pull.succeeded(state, env, &find_in_cluster(state, &pull, &name)?);
+        context.commit_unchecked(store).await.map(drop)
+    } else {
+        match obsolete.run_until_cancelled(obtain(context, &pull)).await {
+            None => return pull.service,
+            Some(Ok(digest)) => {
+                let store = |state: &State| record_pull(state, env, &pull, &digest);
+                context.commit_unchecked(store).await.map(drop)
+            }
+            Some(Err(error)) => Err(error),
         }
-        Some(Err(problem)) => Err(problem),
     };
     if let Err(problem) = result {
         tracing::warn!(image = %pull.reference, %problem, "failed to pull an image");
@@ -174,36 +189,73 @@ async fn attempt(context: &Context, pull: Pull, obsolete: CancellationToken) -> 
     pull.service
 }
 
-/// Returns the digest of the image, once a node has it.
-async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
-    let node = {
-        let state = context.raft.state();
-        if let Some(digest) = pull.known_digest(&state) {
-            return Ok(digest);
-        }
-        let deleted = || ApiError::new(ErrorCode::Conflict, "", "the service was deleted");
-        pull.node(&state, state.service(pull.service).ok_or_else(deleted)?)?
-            .clone()
-    };
-    transfer(context, pull, &node).await
+/// Resolves the name that a reference to the cluster's own registry stands for.
+fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, ApiError> {
+    let reference = name.parse::<ImageReference>().ok();
+    let digest = reference.and_then(|reference| image_access::resolve(state, &pull.namespace, &reference));
+    digest.ok_or_else(|| {
+        let reason = format!(
+            "is not in the cluster's registry, or not shared with namespace {}",
+            pull.namespace
+        );
+        ApiError::new(ErrorCode::NotFound, format!("image {name}"), reason).hint("push it first")
+    })
 }
 
-async fn transfer(context: &Context, pull: &Pull, node: &Node) -> Result<String, ApiError> {
+/// Returns the digest of the image, once a node has it.
+async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
+    let state = context.raft.state();
+    if let Some(digest) = pull.known_digest(&state) {
+        return Ok(digest);
+    }
+    let service = state.service(pull.service);
+    let service = service.ok_or_else(|| ApiError::new(ErrorCode::Conflict, "", "the service was deleted"))?;
+    let node = pull.node(&state, service)?.clone();
+    let resolver = Pull::resolver(&state, service)?.cloned();
+    drop(state);
+    let resolved = image_resolver::resolve(context, pull, resolver.as_ref(), &node).await?;
+    transfer(context, pull, &node, resolved.image).await?;
+    if let Some(index) = resolved.pinned_index {
+        store_index(context, &node, index).await?;
+    }
+    Ok(resolved.image.to_string())
+}
+
+/// An error of the node, unlike one of the registry, does not concern the image, so the next attempt may succeed.
+fn node_failure(node: &Node, reason: &str) -> ApiError {
+    ApiError::new(ErrorCode::Unavailable, "", format!("node {}: {reason}", node.name))
+}
+
+fn check_digest(node: &Node, reported: &str, expected: Digest) -> Result<(), ApiError> {
+    if reported == expected.to_string() {
+        return Ok(());
+    }
+    Err(node_failure(node, &format!("reported another image than {expected}")))
+}
+
+/// Stores the index that a reference pins, so that each agent can check the image against it.
+async fn store_index(context: &Context, node: &Node, index: FetchedManifest) -> Result<(), ApiError> {
+    let request = PutManifestRequest {
+        manifest: index.bytes,
+        ..PutManifestRequest::default()
+    };
+    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
+    let mut client = NodeAgentClient::new(channel).with_limits();
+    let response = tokio::time::timeout(STALL_TIMEOUT, client.put_manifest(request)).await;
+    let response = response.map_err(|_| node_failure(node, "did not respond"))?;
+    let stored = response.map_err(|status| node_failure(node, &to_error(&status, "").reason))?;
+    let stored = stored.into_inner();
+    check_digest(node, &stored.digest, index.digest)?;
+    node_images::images(context, node.id, &[stored]).await
+}
+
+async fn transfer(context: &Context, pull: &Pull, node: &Node, digest: Digest) -> Result<(), ApiError> {
     let object = format!("node {}", node.name);
-    // An error of the node, unlike one of the registry, does not concern the image.
-    let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, "", format!("{object}: {reason}"));
-    let auth = pull
-        .auth
-        .clone()
-        .map(|auth| (pull.reference.registry().to_string(), auth));
-    let auth: BTreeMap<String, RegistryAuth> = auth.into_iter().collect();
+    let unavailable = |reason: &str| node_failure(node, reason);
     let request = PullImageRequest {
-        reference: pull.requested(),
-        platform: pull.platform.clone(),
-        registry_auth: auth.to_proto(),
-        plain_http: false,
-        all_tags: false,
-        only_missing: !pull.refresh,
+        reference: pull.requested(&context.raft.state(), digest),
+        registry_auth: credentials(pull).to_proto(),
+        ..PullImageRequest::default()
     };
     let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
     let mut client = EngineClient::new(channel).with_limits();
@@ -218,7 +270,7 @@ async fn transfer(context: &Context, pull: &Pull, node: &Node) -> Result<String,
         let step = step.map_err(stalled)?.map_err(|status| to_error(&status, &object))?;
         let step = step.ok_or_else(|| unavailable("the pull ended without a result"))?;
         if let Some(image) = step.result.and_then(|result| result.images.into_iter().next()) {
-            return Ok(image.digest);
+            return check_digest(node, &image.digest, digest);
         }
     }
 }

@@ -140,7 +140,7 @@ fn members(table: &mut Table) {
     table.add_empty("Open", NONE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
-        "Open Ping LocateImage RecordImages SyncImageNames AuthorizeScrape IssuePodToken",
+        "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape IssuePodToken",
         NODE,
     );
 }
@@ -468,7 +468,7 @@ fn images(table: &mut Table) {
         (vec![own], true, EDITORS),
         (vec![own, IMAGE], false, CLUSTER_EDITORS),
         (vec![IMAGE], false, CLUSTER_EDITORS),
-        (vec![IMAGE], true, ANY_EDITOR),
+        (vec![IMAGE], true, CLUSTER_EDITORS),
     ] {
         let tag = |reference: &str| {
             message!(api::NamedImage {
@@ -477,22 +477,21 @@ fn images(table: &mut Table) {
             })
         };
         let tags = references.into_iter().map(tag).collect();
-        table.add("SetTags", admitted, api::SetTagsRequest { tags, only_new });
+        table.add(
+            "SetTags",
+            admitted,
+            api::SetTagsRequest {
+                tags,
+                only_new,
+                pulled: None,
+            },
+        );
     }
 
     table.service = "gantry.api.v1.Engine";
-    for (reference, only_missing, plain_http, admitted) in [
-        (IMAGE, true, false, ANY_EDITOR),
-        (IMAGE, false, false, CLUSTER_EDITORS),
-        (IMAGE, true, true, CLUSTER_EDITORS),
-        (own, true, false, CLUSTER_EDITORS),
-    ] {
-        let pull = message!(api::PullImageRequest {
-            reference: reference,
-            only_missing: only_missing,
-            plain_http: plain_http
-        });
-        table.add("PullImage", admitted, pull);
+    for reference in [IMAGE, own] {
+        let pull = message!(api::PullImageRequest { reference: reference });
+        table.add("PullImage", CLUSTER_EDITORS, pull);
     }
     for (tags, privileged, admitted) in [
         (vec![own], false, EDITORS),
@@ -525,7 +524,7 @@ fn nodes(table: &mut Table) {
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
         RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
-        BackUpVolume CheckBackups CancelBackup ListSnapshots PrepareRestore";
+        BackUpVolume CheckBackups CancelBackup ListSnapshots PrepareRestore FetchManifest";
     table.add_empty(methods, NONE);
 }
 

@@ -118,6 +118,7 @@ pub async fn with_agents(servers: usize, agents: usize) -> (Cluster, Vec<FakeAge
         let request = SetTagsRequest {
             tags: vec![tag],
             only_new: false,
+            pulled: None,
         };
         let set_tags = |channel| {
             let request = request.clone();
@@ -313,6 +314,7 @@ async fn pull_is_retried_by_the_next_leader_and_ends_when_the_image_arrives() {
     let request = SetTagsRequest {
         tags: vec![tag],
         only_new: false,
+        pulled: None,
     };
     let set_tags = |channel| {
         let request = request.clone();

@@ -17,6 +17,8 @@ pub struct ClusterImages {
     pub references: BTreeSet<String>,
     /// The digests of the images that a node has.
     pub digests: BTreeSet<String>,
+    /// The addresses of the cluster's own registry, as far as they are known.
+    pub registries: BTreeSet<String>,
 }
 
 impl ClusterImages {
@@ -28,15 +30,28 @@ impl ClusterImages {
         Self {
             references: present.map(|tag| tag.reference).collect(),
             digests,
+            registries: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the name of an image in the cluster: `web:v1` for `SERVER/web:v1`, and any other name unchanged.
+    pub fn cluster_name(&self, image: &str) -> String {
+        match image.parse::<ImageReference>() {
+            Ok(reference) if self.registries.contains(reference.registry()) => {
+                reference.strip_cluster_registry(|_| true).familiar()
+            }
+            Ok(_) | Err(_) => image.to_string(),
         }
     }
 
     /// Returns whether a node has the image.
     pub fn has(&self, image: &str) -> bool {
-        image.parse::<ImageReference>().is_ok_and(|image| match image.digest() {
-            Some(digest) => self.digests.contains(&digest.to_string()),
-            None => self.references.contains(&image.to_string()),
-        })
+        self.cluster_name(image)
+            .parse::<ImageReference>()
+            .is_ok_and(|image| match image.digest() {
+                Some(digest) => self.digests.contains(&digest.to_string()),
+                None => self.references.contains(&image.to_string()),
+            })
     }
 }
 

@@ -117,7 +117,11 @@ async fn tag_image(pool: &ServerPool) -> Result<Empty, ApiError> {
             reference: IMAGE.into(),
             digest: IMAGE_DIGEST.into(),
         }];
-        let request = SetTagsRequest { tags, only_new: false };
+        let request = SetTagsRequest {
+            tags,
+            only_new: false,
+            pulled: None,
+        };
         ClusterClient::new(channel).with_limits().set_tags(request).await
     })
     .await

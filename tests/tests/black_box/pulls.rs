@@ -72,6 +72,9 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
         "[::1]:5000",
     ];
     let _ = gantry(cluster, &allow).ok();
+    // The servers do not reach the registry.
+    let trust = ["node", "update", NODE, "--label-add", "gantry.images.trusted=true"];
+    let _ = gantry(cluster, &trust).ok();
     let config = registry_config(cluster);
     let serve = ["docker-registry", "serve", &config];
     let registry = cluster.lab.spawn(NODE, "registry.log", &serve);
@@ -117,6 +120,9 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
         assert!(applied.err.contains(words), "{words}: {applied:?}");
     }
     let running = cluster.until_ready("web", 1);
+    let listed = cluster.gantry(&["image", "ls"]).ok();
+    assert!(listed.contains("gantry.local/shop/localhost_5000/team/app"), "{listed}");
+    assert!(!listed.contains("localhost:5000/team/app"), "{listed}");
 
     // The stored login is used without the flag.
     let _ = gantry(
@@ -138,4 +144,98 @@ fn pull_outlasts_a_registry_outage_and_a_failover_and_a_failed_one_changes_nothi
     let explained = gantry(cluster, &["explain", "web"]).ok();
     assert!(explained.contains("404"), "{explained}");
     assert_eq!(cluster.until_ready("web", 1)[0]["id"], running[0]["id"]);
+}
+
+/// Starts a registry without authentication on port 5000 of a host, with its content in the directory `storage`.
+fn serve_on(cluster: &Cluster, host: &str, storage: &str) {
+    let dir = cluster.dir().display();
+    let config = format!(
+        "version: 0.1\nstorage: {{ filesystem: {{ rootdirectory: {dir}/{storage} }} }}\nhttp: {{ addr: ':5000' }}\n"
+    );
+    let config = cluster.manifest(&format!("{host}.yml"), &config);
+    let _ = cluster
+        .lab
+        .spawn(host, "registry.log", &["docker-registry", "serve", &config]);
+    until("the registry responds", || {
+        let response = cluster.lab.exec(host, &["curl", "-sf", "http://127.0.0.1:5000/v2/"]);
+        (response.code == 0).then_some(()).ok_or(response.err)
+    });
+}
+
+/// Stores an index of `app:v1` in the registries of the server and the nodes, and returns its digest.
+fn push_index(cluster: &Cluster) -> String {
+    let script = r#"
+        url=http://127.0.0.1:5000/v2/app/manifests
+        accept=application/vnd.oci.image.manifest.v1+json,application/vnd.docker.distribution.manifest.v2+json
+        header() { curl -sfI -H "Accept: $accept" $url/v1 | tr -d '\r' | sed -n "s/^$1: //ip"; }
+        printf '{"schemaVersion":2,"mediaType":"%s","manifests":[{"mediaType":"%s","digest":"%s","size":%s}]}' \
+            application/vnd.oci.image.index.v1+json "$(header content-type)" "$(header docker-content-digest)" \
+            "$(header content-length)" >"$0"
+        for host in 10.77.0.1 10.77.0.2; do
+            curl -sSf --noproxy '*' -X PUT -H 'Content-Type: application/vnd.oci.image.index.v1+json' --data-binary "@$0" \
+                http://$host:5000/v2/app/manifests/index
+        done
+        echo "sha256:$(sha256sum <"$0" | cut -d' ' -f1)"
+    "#;
+    let file = cluster.dir().join("index.json").display().to_string();
+    cluster
+        .lab
+        .exec("h1", &["sh", "-ec", script, &file])
+        .ok()
+        .trim()
+        .to_string()
+}
+
+#[test]
+fn the_server_decides_what_a_tag_means_and_every_node_checks_a_pinned_index() {
+    let cluster = &Cluster::start(ClusterSpec {
+        servers: 1,
+        agents: 2,
+        lease_s: 20,
+    });
+    let run = |host: &str, line: &str| cluster.gantry_on(host, &line.split(' ').collect::<Vec<_>>());
+    let _ = run("h1", "cluster update --allow-address 127.0.0.1:5000 --image-copies 1").ok();
+    // The nodes see another image under `v1` than the server does.
+    for (host, storage) in [("h1", "of-server"), ("h2", "of-nodes"), ("h3", "of-nodes")] {
+        serve_on(cluster, host, storage);
+    }
+    cluster.import_busybox(&["busybox:v1"]);
+    for (marker, tags) in [
+        ("genuine", &["10.77.0.1:5000/app:v1", "10.77.0.2:5000/app:genuine"][..]),
+        ("substitute", &["10.77.0.2:5000/app:v1"][..]),
+    ] {
+        let dockerfile = format!("FROM busybox:v1\nRUN echo {marker} > /marker\n");
+        let dockerfile = cluster.lab.write("h2", "app/Dockerfile", &dockerfile);
+        let context = dockerfile.trim_end_matches("/Dockerfile");
+        let _ = run("h2", &format!("build -t {} {context}", tags.join(" -t "))).ok();
+        for tag in tags {
+            let _ = run("h2", &format!("image push --plain-http --uncompressed {tag}")).ok();
+        }
+        for tag in tags {
+            let _ = run("h1", &format!("image rm {tag}")).ok();
+        }
+    }
+
+    let refused = run("h1", "image pull 127.0.0.1:5000/app:v1").fails_with(1);
+    assert!(refused.contains("another image than the registry has"), "{refused}");
+
+    let index = push_index(cluster);
+    let _ = run("h1", "image pull 127.0.0.1:5000/app:index").ok();
+    for (name, image) in [
+        ("pinned", format!("127.0.0.1:5000/app@{index}")),
+        ("tagged", "127.0.0.1:5000/app:v1".to_string()),
+    ] {
+        let text = format!(
+            "name: {name}\nservices:\n  {name}:\n    image: {image}\n    command: [sleep, '1000']\n    stop_grace_period: 0s\n    \
+             deploy: {{ mode: global }}\n"
+        );
+        let _ = run("h1", &format!("apply -f {}", cluster.manifest("compose.yaml", &text))).ok();
+        for replica in cluster.until_ready(name, 2) {
+            let id = replica["id"].as_str().expect("a replica has an id");
+            assert_eq!(
+                run("h1", &format!("exec -n {name} {id} -- cat /marker")).ok(),
+                "genuine\n"
+            );
+        }
+    }
 }

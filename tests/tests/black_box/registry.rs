@@ -477,3 +477,51 @@ fn pull_survives_the_death_of_the_serving_node() {
     let found = client.run(&["sha256sum", &back]).ok();
     assert!(found.starts_with(digest.trim_start_matches("sha256:")), "{found}");
 }
+
+#[test]
+fn a_reference_to_the_cluster_registry_is_resolved_nowhere_else() {
+    let cluster = Cluster::start(SHAPE);
+    cluster.import_busybox(&["team/web:v1"]);
+    let run = |line: &str| cluster.gantry_on("h2", &line.split(' ').collect::<Vec<_>>());
+    let commands = |tag: &str| {
+        let image = format!("{HOST}/team/web:{tag}");
+        let compose = format!(
+            "name: shop\nservices: {{web: {{image: '{image}', pull_policy: always, command: [sleep, '1000'], stop_grace_period: 0s}}}}"
+        );
+        let compose = cluster.manifest("web.yaml", &compose);
+        let dockerfile = cluster.lab.write("h2", "web/Dockerfile", &format!("FROM {image}\n"));
+        [
+            format!("plan -f {compose}"),
+            format!("apply -f {compose}"),
+            format!("service update shop/web --image {image}"),
+            format!("compose -f {compose} pull"),
+            format!("run --rm --pull always {image} true"),
+            format!("build --pull {}", dockerfile.trim_end_matches("/Dockerfile")),
+        ]
+    };
+    for command in commands("v1") {
+        let output = run(&command).ok();
+        assert!(!output.contains("pull team/web"), "{command}: {output}");
+    }
+    let _ = cluster.until_ready("web", 1);
+    for command in commands("v9") {
+        let output = run(&command);
+        assert!(
+            output.code != 0 && output.err.contains("is not in the cluster"),
+            "{command}: {output:?}"
+        );
+    }
+
+    for (name, tag) in [("present", "v1"), ("absent", "v9")] {
+        let pod = format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, namespace: default}}\nspec:\n  terminationGracePeriodSeconds: 0\n  \
+             containers: [{{name: main, image: '{HOST}/team/web:{tag}', imagePullPolicy: Always, command: [sleep, '1000']}}]\n"
+        );
+        let _ = run(&format!("apply -f {}", cluster.manifest("pod.yaml", &pod))).ok();
+    }
+    until("one pod has its image and the other has failed", || {
+        let events = run("events").ok();
+        let is_done = events.contains("team/web:v1 is sha256:") && events.contains("is not in the cluster's registry");
+        is_done.then_some(()).ok_or(events)
+    });
+}

@@ -1,5 +1,7 @@
 //! Users with roles: what they can do with the CLI and with other gRPC clients, and what the audit log records of it.
 
+mod images;
+
 use std::path::Path;
 use std::process::Command;
 

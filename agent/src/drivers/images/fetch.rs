@@ -13,7 +13,7 @@ use bytes::Bytes;
 use gantry_env::{Env, System};
 use gantry_image_store::{Descriptor, ManifestInfo, ManifestKind, Platform};
 use gantry_lifecycle::Failure;
-use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, ImageReference, NodeId};
 use gantry_proto::api;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::{GetBlobRequest, Holder, LocateImageRequest};
@@ -38,6 +38,14 @@ struct Source {
     address: String,
 }
 
+/// Where content is fetched from. Without sources, the servers are asked for them and for a missing grant.
+#[derive(Debug, Clone, Default)]
+struct Origin {
+    sources: Vec<Source>,
+    /// Proves to the sources that this node may have the content.
+    grant: String,
+}
+
 impl NodeImages {
     /// Fetches an image. For an index, fetches the manifest for this platform.
     pub(super) async fn fetch(&self, digest: Digest, reference: &str) -> Result<(), Failure> {
@@ -59,7 +67,7 @@ impl NodeImages {
         lease
             .retain(gantry_image_store::GcNode::Manifest(digest))
             .map_err(ApiError::from)?;
-        let info = self.fetch_manifest(digest).await?;
+        let info = self.fetch_manifest(digest, &Origin::default()).await?;
         if info.kind == ManifestKind::Index {
             let child = own_platform(&info).filter(|_| depth > 0).ok_or_else(|| {
                 let reason = format!("has no manifest for {}", Platform::host());
@@ -67,7 +75,7 @@ impl NodeImages {
             })?;
             Box::pin(self.fetch_image(child, depth - 1)).await?;
         } else {
-            self.fetch_blobs(digest, &[]).await?;
+            self.fetch_blobs(digest, &Origin::default()).await?;
         }
         let store = Arc::clone(&self.store);
         let committed = blocking(move || store.commit_image(digest)).await;
@@ -75,16 +83,42 @@ impl NodeImages {
         committed.map(drop).map_err(ApiError::from)
     }
 
+    /// Checks that a stored image is the one that a reference pins, or is listed by the index that it pins. The index is fetched if
+    /// necessary, and kept so that later checks need no other node.
+    pub(super) async fn check_pinned(&self, reference: &ImageReference, image: Digest) -> Result<(), ApiError> {
+        let Some(pinned) = reference.digest().filter(|pinned| *pinned != image) else {
+            return Ok(());
+        };
+        let target = self.store.target(reference);
+        if target.is_some_and(|target| self.store.images_below(target).contains(&image)) {
+            return Ok(());
+        }
+        let lease = self.store.lease_in_memory(FETCH_LEASE);
+        lease.retain(gantry_image_store::GcNode::Manifest(pinned))?;
+        let index = self.fetch_manifest(pinned, &Origin::default()).await?;
+        if index.manifests.iter().all(|member| member.digest != image) {
+            let reason = format!("{image} is not the pinned image");
+            return Err(ApiError::new(ErrorCode::Invalid, format!("image {reference}"), reason));
+        }
+        let store = Arc::clone(&self.store);
+        blocking(move || store.commit_image(pinned)).await?;
+        Ok(())
+    }
+
     /// Fetches a manifest and its blobs and pins it for the cluster. The children of an index must be pinned
     /// individually.
-    pub(crate) async fn pin(&self, digest: Digest) -> Result<api::ImageInfo, ApiError> {
+    pub(crate) async fn pin(&self, digest: Digest, grant: String) -> Result<api::ImageInfo, ApiError> {
+        let origin = Origin {
+            sources: Vec::new(),
+            grant,
+        };
         let lease = self.store.lease_in_memory(FETCH_LEASE);
         lease
             .retain(gantry_image_store::GcNode::Manifest(digest))
             .map_err(ApiError::from)?;
         let was_present = self.is_complete(digest);
-        self.fetch_manifest(digest).await?;
-        self.fetch_blobs(digest, &[]).await?;
+        self.fetch_manifest(digest, &origin).await?;
+        self.fetch_blobs(digest, &origin).await?;
         let _guard = self.removal_lock.read().await;
         // The lease keeps the content of an image that was removed in the meantime.
         if !was_present || self.store.info(digest).is_err() {
@@ -103,7 +137,7 @@ impl NodeImages {
     async fn check_still_in_cluster(&self, digest: Digest) -> Result<(), ApiError> {
         let request = LocateImageRequest {
             digest: digest.to_string(),
-            reference: String::new(),
+            ..LocateImageRequest::default()
         };
         match self.locate(request).await?.digest.is_empty() {
             true => Err(ApiError::new(
@@ -116,7 +150,12 @@ impl NodeImages {
     }
 
     /// Stores and pins a manifest whose blobs are on this node or on `holders`.
-    pub(crate) async fn put_manifest(&self, bytes: Vec<u8>, holders: &[Holder]) -> Result<api::ImageInfo, ApiError> {
+    pub(crate) async fn put_manifest(
+        &self,
+        bytes: Vec<u8>,
+        holders: &[Holder],
+        grant: String,
+    ) -> Result<api::ImageInfo, ApiError> {
         let info = ManifestInfo::parse(&bytes).map_err(ApiError::from)?;
         let lease = self.store.lease_in_memory(FETCH_LEASE);
         for blob in info.blobs() {
@@ -124,12 +163,15 @@ impl NodeImages {
                 .retain(gantry_image_store::GcNode::Blob(blob.digest))
                 .map_err(ApiError::from)?;
         }
-        let sources: Vec<Source> = holders.iter().filter_map(source).collect();
+        let origin = Origin {
+            sources: holders.iter().filter_map(source).collect(),
+            grant,
+        };
         let missing = info
             .blobs()
             .into_iter()
             .filter(|blob| self.store.blob_size(blob.digest).is_none());
-        self.fetch_all(missing.collect(), &sources).await?;
+        self.fetch_all(missing.collect(), &origin).await?;
         self.commit_and_pin(lease, bytes, None).await
     }
 
@@ -158,9 +200,9 @@ impl NodeImages {
     }
 
     /// Fetches only the manifest.
-    async fn fetch_manifest(&self, digest: Digest) -> Result<ManifestInfo, ApiError> {
+    async fn fetch_manifest(&self, digest: Digest, known: &Origin) -> Result<ManifestInfo, ApiError> {
         if self.store.blob_size(digest).is_none() {
-            self.fetch_all(vec![Descriptor::of_manifest(digest)], &[]).await?;
+            self.fetch_all(vec![Descriptor::of_manifest(digest)], known).await?;
         }
         let store = Arc::clone(&self.store);
         let read = blocking(move || store.manifest(digest)).await;
@@ -168,7 +210,7 @@ impl NodeImages {
     }
 
     /// Fetches the missing blobs that a manifest references directly.
-    async fn fetch_blobs(&self, manifest: Digest, known: &[Source]) -> Result<(), ApiError> {
+    async fn fetch_blobs(&self, manifest: Digest, known: &Origin) -> Result<(), ApiError> {
         let store = Arc::clone(&self.store);
         let missing = blocking(move || -> Result<Vec<Descriptor>, gantry_image_store::ImageError> {
             let (info, _) = store.manifest(manifest)?;
@@ -182,7 +224,7 @@ impl NodeImages {
         self.fetch_from_holders(manifest, missing, known).await
     }
 
-    async fn fetch_all(&self, blobs: Vec<Descriptor>, known: &[Source]) -> Result<(), ApiError> {
+    async fn fetch_all(&self, blobs: Vec<Descriptor>, known: &Origin) -> Result<(), ApiError> {
         let Some(first) = blobs.first().map(|blob| blob.digest) else {
             return Ok(());
         };
@@ -196,7 +238,7 @@ impl NodeImages {
         &self,
         wanted: Digest,
         mut blobs: Vec<Descriptor>,
-        known: &[Source],
+        known: &Origin,
     ) -> Result<(), ApiError> {
         let mut last = ApiError::new(
             ErrorCode::NotFound,
@@ -206,12 +248,9 @@ impl NodeImages {
         .hint("add the image again with `gantry image pull`, `load` or `import`");
         self.check_disk_space(&blobs)?;
         for round in 0..FETCH_ROUNDS_MAX {
-            let sources = match known.is_empty() {
-                true => self.sources(wanted).await?,
-                false => known.to_vec(),
-            };
-            for source in sources {
-                match self.fetch_from(&mut blobs, &source).await {
+            let origin = self.complete(known, wanted).await?;
+            for source in &origin.sources {
+                match self.fetch_from(&mut blobs, source, &origin.grant).await {
                     Ok(()) if blobs.is_empty() => return Ok(()),
                     Ok(()) => {}
                     Err(FetchError::Local(problem)) => return Err(problem),
@@ -248,18 +287,29 @@ impl NodeImages {
             .hint("free up disk space on the node, for example with `gantry image prune -a`"))
     }
 
-    async fn sources(&self, digest: Digest) -> Result<Vec<Source>, ApiError> {
+    /// Fills in what `known` lacks.
+    async fn complete(&self, known: &Origin, digest: Digest) -> Result<Origin, ApiError> {
+        if !known.sources.is_empty() {
+            return Ok(known.clone());
+        }
         let request = LocateImageRequest {
             digest: digest.to_string(),
-            reference: String::new(),
+            ..LocateImageRequest::default()
         };
         let located = self.locate(request).await?;
-        Ok(located.holders.iter().filter_map(source).collect())
+        Ok(Origin {
+            sources: located.holders.iter().filter_map(source).collect(),
+            grant: if known.grant.is_empty() {
+                located.grant
+            } else {
+                known.grant.clone()
+            },
+        })
     }
 
     /// Fetches blobs in concurrent batches and removes the completed ones from the list. Stops at the first failed
     /// batch and returns its error.
-    async fn fetch_from(&self, blobs: &mut Vec<Descriptor>, source: &Source) -> Result<(), FetchError> {
+    async fn fetch_from(&self, blobs: &mut Vec<Descriptor>, source: &Source, grant: &str) -> Result<(), FetchError> {
         let mut outcome = Ok(());
         let mut left = Vec::new();
         for batch in std::mem::take(blobs).chunks(FETCHES_MAX) {
@@ -267,7 +317,7 @@ impl NodeImages {
                 left.extend_from_slice(batch);
                 continue;
             }
-            let fetches = batch.iter().map(|blob| self.fetch_blob(blob.clone(), source));
+            let fetches = batch.iter().map(|blob| self.fetch_blob(blob.clone(), source, grant));
             for (blob, fetched) in batch.iter().zip(futures::future::join_all(fetches).await) {
                 if let Err(problem) = fetched {
                     left.push(blob.clone());
@@ -280,7 +330,7 @@ impl NodeImages {
     }
 
     /// Fetches and verifies a blob, resuming an interrupted transfer.
-    async fn fetch_blob(&self, blob: Descriptor, from: &Source) -> Result<(), FetchError> {
+    async fn fetch_blob(&self, blob: Descriptor, from: &Source, grant: &str) -> Result<(), FetchError> {
         let remote = Remote::Agent(from.node);
         let peer = remote.object(&from.address);
         let (store, digest) = (Arc::clone(&self.store), blob.digest);
@@ -289,6 +339,7 @@ impl NodeImages {
             digest: digest.to_string(),
             offset,
             length: 0,
+            grant: grant.to_string(),
         };
         let mut client = NodeAgentClient::new(self.channels.channel(&from.address, remote)).with_limits();
         let opened = tokio::time::timeout(BLOB_TIMEOUT.to_std(), client.get_blob(request)).await;

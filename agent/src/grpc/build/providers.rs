@@ -17,8 +17,7 @@ use gantry_rpc::status::to_error;
 use tokio::runtime::Handle;
 
 use super::super::registry::Registries;
-use crate::drivers::Images;
-use crate::drivers::images::NodeImages;
+use crate::drivers::images::{Lookup, NodeImages};
 use crate::engine::{Engine, resolver};
 
 /// Resolves base images from the local store, other nodes, or their registry.
@@ -44,29 +43,22 @@ impl BaseImageProvider {
         }
     }
 
+    /// Finds a base image on this node. The builds of a namespace cannot, because only the cluster knows what they may use.
     fn find_local(&self, wanted: &BaseImageRequest<'_>) -> Option<Digest> {
         let store = self.images.store();
-        let target = store.target(wanted.reference)?;
+        let target = store.target(wanted.reference).filter(|_| wanted.namespace.is_none())?;
         store.for_platform(target, wanted.platform)
     }
 
-    /// Fetches a base image from the cluster, by digest or by reference. A tag that must be fresh is left to its
-    /// registry.
-    async fn fetch_from_cluster(&self, wanted: &BaseImageRequest<'_>) -> Option<Digest> {
-        let Some(digest) = wanted.reference.digest() else {
-            if wanted.fresh {
-                return None;
-            }
-            self.images.pull_from_cluster(wanted.reference).await.ok()??;
-            return self.find_local(wanted);
+    /// Fetches a base image from the cluster. A tag that must be fresh is left to its registry.
+    fn fetch_from_cluster(&self, wanted: &BaseImageRequest<'_>) -> Result<Option<Digest>, ApiError> {
+        let lookup = Lookup {
+            reference: wanted.reference,
+            namespace: wanted.namespace,
+            prefers_registry: wanted.fresh && wanted.reference.digest().is_none(),
         };
-        let container = ContainerSpec {
-            image: wanted.reference.to_string(),
-            image_digest: Some(digest.to_string()),
-            ..ContainerSpec::default()
-        };
-        // If no node has the image, the caller falls back to the registry.
-        self.images.ensure(&container).await.ok().map(|ready| ready.digest)
+        let target = self.runtime.block_on(self.images.pull_from_cluster(lookup))?;
+        Ok(target.and_then(|target| self.images.store().for_platform(target, wanted.platform)))
     }
 
     /// Pulls an image and reports progress on the calling thread, which may block on the client, unlike the runtime's
@@ -122,11 +114,11 @@ impl BaseImages for BaseImageProvider {
         if let Some(digest) = self.find_local(wanted).filter(|_| !wanted.fresh) {
             return Ok(digest);
         }
-        if let Some(digest) = self.runtime.block_on(self.fetch_from_cluster(wanted)) {
+        if let Some(digest) = self.fetch_from_cluster(wanted)? {
             return Ok(digest);
         }
         let registries = self.registries(wanted.is_local);
-        let reference = if wanted.untagged {
+        let reference = if wanted.namespace.is_some() {
             let keychain = Keychain::new(wanted.auth.clone());
             self.runtime
                 .block_on(registries.untagged(wanted.reference, &keychain))?

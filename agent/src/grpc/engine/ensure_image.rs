@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::super::NodeService;
 use crate::drivers::ReadyImage;
+use crate::drivers::images::Lookup;
 
 /// Receives pull progress.
 pub(super) type ProgressSender = mpsc::Sender<Result<AttachOutput, Status>>;
@@ -69,7 +70,14 @@ pub(super) async fn image(
 /// goes to the registry.
 async fn fetch_from_cluster(service: &NodeService, spec: &RunSpec) -> Result<bool, ApiError> {
     match spec.container.image.parse::<ImageReference>() {
-        Ok(reference) if spec.platform.is_none() => Ok(service.images.pull_from_cluster(&reference).await?.is_some()),
+        Ok(reference) if spec.platform.is_none() => {
+            let lookup = Lookup {
+                reference: &reference,
+                namespace: None,
+                prefers_registry: false,
+            };
+            Ok(service.images.pull_from_cluster(lookup).await?.is_some())
+        }
         Ok(_) | Err(_) => Ok(false),
     }
 }

@@ -6,6 +6,7 @@ use gantry_auth::Scope;
 use gantry_auth::resource::IMAGES;
 use gantry_auth::verb::LIST;
 use gantry_leader::catalog;
+use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::api::{ImageSummaries, ImageSummary, ImagesRequest, SummaryCondition};
 
@@ -15,12 +16,16 @@ use super::window::{Window, count};
 pub fn list(reader: &Reader<'_>, request: &ImagesRequest) -> Result<ImageSummaries, ApiError> {
     let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
     let mut tags: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for tag in state.tags() {
+    let may_list = |namespace: &str| reader.may(LIST, IMAGES, Scope::of(namespace));
+    for tag in state
+        .tags()
+        .filter(|tag| image_namespace(&tag.reference).is_none_or(may_list))
+    {
         tags.entry(tag.digest.as_str())
             .or_default()
             .push(tag.reference.as_str());
     }
-    // An image without a tag may hold another namespace's project files, which only its digest protects.
+    // Any other image may be private to another namespace.
     let may_see_untagged = reader.may(LIST, IMAGES, Scope::Cluster);
     let mut rows = Vec::new();
     for image in state.images().filter(|image| catalog::is_listed(state, image)) {

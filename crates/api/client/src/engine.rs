@@ -33,6 +33,8 @@ const SOCKET_NAME: &str = "agent.sock";
 pub struct Engine {
     channel: BearerChannel,
     node: Option<MetadataValue<Ascii>>,
+    /// Whether the channel leads to the agent on this machine.
+    is_local: bool,
 }
 
 impl Engine {
@@ -46,7 +48,13 @@ impl Engine {
             && let Some(socket) = socket()
         {
             match connect(&socket).await {
-                Ok(channel) => return Ok(Self { channel, node: None }),
+                Ok(channel) => {
+                    return Ok(Self {
+                        channel,
+                        node: None,
+                        is_local: true,
+                    });
+                }
                 // The socket requires root, which a user who logs in to a node does not need.
                 Err(_) if config.is_user() => {}
                 Err(error) => return Err(error),
@@ -62,6 +70,7 @@ impl Engine {
         })?;
         Ok(Self {
             channel: client.channel().await?,
+            is_local: false,
             node: header.transpose()?,
         })
     }
@@ -73,6 +82,7 @@ impl Engine {
     pub async fn of_replica(client: &Client, replica: &Replica) -> Result<(Self, String), ApiError> {
         let engine = Self {
             channel: client.channel().await?,
+            is_local: false,
             node: replica.node.and_then(|node| node.to_string().parse().ok()),
         };
         Ok((engine, format!("{}/{}", replica.namespace, replica.id)))
@@ -84,7 +94,11 @@ impl Engine {
     /// Fails if no server is reachable.
     pub async fn relayed(client: &Client) -> Result<Self, ApiError> {
         let channel = client.channel().await?;
-        Ok(Self { channel, node: None })
+        Ok(Self {
+            channel,
+            node: None,
+            is_local: false,
+        })
     }
 
     /// Addresses another node over the connection of [`Self::relayed`].
@@ -92,6 +106,7 @@ impl Engine {
     pub fn on(&self, node: NodeId) -> Self {
         Self {
             channel: self.channel.clone(),
+            is_local: false,
             node: node.to_string().parse().ok(),
         }
     }
@@ -99,7 +114,11 @@ impl Engine {
     /// Connects to the local agent, if one is running and accessible.
     pub async fn local() -> Option<Self> {
         let channel = connect(&socket()?).await.ok()?;
-        Some(Self { channel, node: None })
+        Some(Self {
+            channel,
+            node: None,
+            is_local: true,
+        })
     }
 
     /// Returns the named node's engine, or else the local engine if it has a standalone container with this name.
@@ -128,6 +147,12 @@ impl Engine {
             .map(|response| Container::from_proto(response.into_inner()));
         let is_standalone = matches!(found, Some(Ok(Container { service: None, .. })));
         Ok(is_standalone.then_some(engine))
+    }
+
+    /// Returns whether a server selects the node, because the user has named none and this machine has no agent.
+    #[must_use]
+    pub const fn is_selected_by_server(&self) -> bool {
+        !self.is_local && self.node.is_none()
     }
 
     /// Returns an Engine API client.

@@ -131,13 +131,14 @@ pub fn point_tag(state: &State, reference: &str, digest: &str, actor: &str, tran
 /// # Errors
 /// Fails if no node has reported the image, or the service is not admissible with it.
 pub fn record_pull(state: &State, env: &dyn Env, pull: &Pull, pulled: &str) -> Result<Decision, ApiError> {
-    let digest = pull.known_digest(state).unwrap_or_else(|| pulled.to_string());
+    let known = pull.known_digest(state);
+    let digest = known.clone().unwrap_or_else(|| pulled.to_string());
     let mut decision = pull.succeeded(state, env, &digest)?;
     let transaction = &mut decision.transaction;
     if let Some(service) = state.service(pull.service).filter(|_| !transaction.ops.is_empty()) {
         set_removal_mark(state, &digest, None, transaction);
-        let tag = pull.reference.to_string();
-        if pull.reference.digest().is_none() && (pull.refresh || state.tag(&tag).is_none()) {
+        // A known image may be private, and must not get a shared tag.
+        if let Some(tag) = pull.tag(state).filter(|_| known.is_none()) {
             point_tag(state, &tag, &digest, &service.object(), transaction);
         }
     }

@@ -28,6 +28,7 @@ mod controller;
 mod declared;
 pub mod dispatch;
 pub mod duplicate;
+pub mod image_access;
 mod lease;
 mod moves;
 mod operations;

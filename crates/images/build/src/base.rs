@@ -68,11 +68,12 @@ impl BuildJob<'_> {
                 total,
             });
         };
+        let namespace = self.namespace();
         let wanted = BaseImageRequest {
             reference,
             platform,
             fresh: self.request.spec.pull,
-            untagged: self.namespace().is_some(),
+            namespace: namespace.as_deref(),
             auth: &self.request.registry_auth,
             is_local: self.request.is_local,
         };

@@ -87,8 +87,8 @@ pub struct BaseImageRequest<'a> {
     pub platform: &'a Platform,
     /// Resolve the reference at its origin even if the image is present locally.
     pub fresh: bool,
-    /// Pull by digest, so that the node's image names do not change. Set for the builds of a namespace.
-    pub untagged: bool,
+    /// The namespace that the build belongs to. It may use only that namespace's and shared images, and changes no name on the node.
+    pub namespace: Option<&'a str>,
     /// The client's credentials by registry host.
     pub auth: &'a BTreeMap<String, RegistryAuth>,
     /// Whether root on the node requested the build.

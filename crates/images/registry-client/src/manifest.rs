@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use gantry_image_spec::{Descriptor, INDEX_DOCKER, INDEX_OCI, MANIFEST_DOCKER, MANIFEST_OCI, Platform};
-use gantry_model::Digest;
 use gantry_model::object::ManifestKind;
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
 use serde::Deserialize;
 
 use crate::error::Cause;
+use crate::verify;
 
 /// Docker schema 1, which is never requested and is recognized only to reject it with a clear error.
 const SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1";
@@ -27,6 +28,59 @@ pub struct FetchedManifest {
     pub kind: ManifestKind,
     /// The bytes as received.
     pub bytes: Bytes,
+}
+
+impl FetchedManifest {
+    /// Parses the manifest that another process has fetched for `reference`.
+    ///
+    /// # Errors
+    /// Fails if the bytes are not a manifest, or the reference is pinned to another digest.
+    pub fn verify(reference: &ImageReference, bytes: Bytes) -> Result<Self, ApiError> {
+        let parse = || -> Result<Self, Cause> {
+            if let Some(pinned) = reference.digest() {
+                verify::check(&bytes, pinned)?;
+            }
+            let document = ManifestDocument::parse(&bytes)?;
+            Ok(Self {
+                digest: verify::digest_of(&bytes),
+                media_type: document.media_type(""),
+                kind: document.kind()?,
+                bytes: bytes.clone(),
+            })
+        };
+        parse().map_err(|cause| ApiError::new(ErrorCode::Unavailable, format!("image {reference}"), cause.to_string()))
+    }
+
+    /// Returns whether `digest` is that of this manifest, or of one that it lists.
+    #[must_use]
+    pub fn covers(&self, digest: Digest) -> bool {
+        let entries = ManifestDocument::parse(&self.bytes)
+            .ok()
+            .and_then(|document| document.manifests);
+        self.digest == digest || entries.iter().flatten().any(|entry| entry.digest == digest)
+    }
+
+    /// Selects the entry of an index that a pull for `platform` would use. Returns its digest and its kind.
+    ///
+    /// # Errors
+    /// Fails if no entry matches.
+    pub fn select(&self, platform: &Platform) -> Result<(Digest, ManifestKind), ApiError> {
+        let failed = |cause: Cause| {
+            ApiError::new(
+                ErrorCode::NotFound,
+                format!("image index {}", self.digest),
+                cause.to_string(),
+            )
+        };
+        let document = ManifestDocument::parse(&self.bytes).map_err(failed)?;
+        let entries = document.manifests.unwrap_or_default();
+        let entry = choose(platform, &entries).map_err(failed)?;
+        let kind = match entry.media_type.as_str() {
+            INDEX_OCI | INDEX_DOCKER => ManifestKind::Index,
+            _ => ManifestKind::Image,
+        };
+        Ok((entry.digest, kind))
+    }
 }
 
 /// The fields of a manifest or index that are needed to follow its references.
@@ -245,6 +299,23 @@ mod tests {
             error,
             "no image for linux/riscv64; available: linux/amd64, linux/arm64/v8"
         );
+    }
+
+    #[test]
+    fn a_relayed_index_must_have_the_pinned_digest() {
+        let member = Digest::from_bytes([7; 32]);
+        let platform = r#""platform":{"os":"linux","architecture":"arm64"}"#;
+        let index = format!(r#"{{"schemaVersion":2,"manifests":[{{"digest":"{member}","size":1,{platform}}}]}}"#);
+        let verify_as = |digest: Digest| {
+            let reference: ImageReference = format!("web@{digest}").parse().expect("a valid reference");
+            FetchedManifest::verify(&reference, Bytes::from(index.clone()))
+        };
+        let verified = verify_as(verify::digest_of(index.as_bytes())).expect("the digest matches");
+        let selected = verified.select(&Platform::parse("linux/arm64"));
+        assert_eq!(selected, Ok((member, ManifestKind::Image)));
+        assert!(verified.select(&Platform::parse("linux/amd64")).is_err());
+        assert!(verified.covers(member) && !verified.covers(Digest::from_bytes([8; 32])));
+        assert!(verify_as(member).is_err());
     }
 
     #[test]

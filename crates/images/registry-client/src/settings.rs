@@ -33,6 +33,9 @@ struct Registry {
 }
 
 impl Options {
+    /// The configuration file of servers and agents.
+    pub const PATH: &str = "/etc/gantry/registries.json";
+
     /// Reads a configuration file on top of the defaults. Returns the defaults if the file does not exist.
     ///
     /// # Errors

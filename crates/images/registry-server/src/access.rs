@@ -44,6 +44,9 @@ pub struct Access {
     pub principal: String,
     /// The caller's grants.
     pub allowed: Vec<Allowed>,
+    /// The familiar names of repositories that the caller may not change, whatever its grants. Tokens do not store them.
+    #[serde(skip)]
+    pub read_only: BTreeSet<String>,
 }
 
 impl Access {
@@ -62,6 +65,7 @@ impl Access {
                 repositories: RepositoryPattern("*".to_string()),
                 actions: actions.into_iter().collect(),
             }],
+            read_only: BTreeSet::new(),
         }
     }
 
@@ -69,7 +73,8 @@ impl Access {
     #[must_use]
     pub fn allows(&self, repository: &str, action: RegistryAction) -> bool {
         let mut allowed = self.allowed.iter();
-        allowed.any(|grant| grant.actions.contains(&action) && grant.repositories.matches(repository))
+        (action == RegistryAction::Pull || !self.read_only.contains(repository))
+            && allowed.any(|grant| grant.actions.contains(&action) && grant.repositories.matches(repository))
     }
 
     /// Returns the intersection of these permissions and the requested scopes.
@@ -87,6 +92,7 @@ impl Access {
         Self {
             principal: self.principal.clone(),
             allowed: allowed.filter(|allowed| !allowed.actions.is_empty()).collect(),
+            read_only: self.read_only.clone(),
         }
     }
 }

@@ -69,6 +69,8 @@ pub struct Step {
     /// The services that use the image.
     services: Vec<Name>,
     image: String,
+    /// The name of the image in the cluster.
+    tag: String,
     spec: BuildSpec,
     reason: &'static str,
     /// Whether the cluster has no image with this name yet.
@@ -91,11 +93,12 @@ pub fn plan(
         let Some(source) = sources.get(name) else { continue };
         for (image, source) in images(application, name, source) {
             let is_new = !cluster_images.has(image);
-            let (policy, reason) = decide(image, &source, is_new, args);
+            let (policy, reason) = decide(image, &source, cluster_images, args);
             if let (Some(reason), Some(spec)) = (reason, source.build) {
                 let step = Step {
                     services: vec![name.clone()],
                     image: image.to_string(),
+                    tag: cluster_images.cluster_name(image),
                     spec: with_images(spec, application),
                     reason,
                     is_new,
@@ -159,8 +162,8 @@ pub async fn localize(
     sources: &mut BTreeMap<Name, ImageSource>,
     args: ImageArgs,
 ) -> Result<ClusterImages, ApiError> {
-    localize_references(client, application).await?;
-    let known = cluster_images(client).await?;
+    let mut known = cluster_images(client).await?;
+    known.registries = cluster_registries(client, application).await?;
     if !client.is_allowed(verb::UPDATE, resource::IMAGES).await? {
         confine_to_namespace(application, sources, &known, args);
     }
@@ -238,7 +241,12 @@ fn add(steps: &mut Vec<Step>, new: Step) {
 
 /// Chooses between build and pull like `docker compose up`: a build takes the place of a pull. Returns the policy for the
 /// cluster, and the reason to build now.
-fn decide(image: &str, source: &ImageSource, is_new: bool, args: ImageArgs) -> (PullPolicy, Option<&'static str>) {
+fn decide(
+    image: &str,
+    source: &ImageSource,
+    cluster_images: &ClusterImages,
+    args: ImageArgs,
+) -> (PullPolicy, Option<&'static str>) {
     let policy = match args.pull {
         // An image that is always built is never pulled.
         _ if source.policy == PullPolicy::Build => PullPolicy::Build,
@@ -248,8 +256,9 @@ fn decide(image: &str, source: &ImageSource, is_new: bool, args: ImageArgs) -> (
     if source.build.is_none() || args.no_build {
         return (policy, None);
     }
-    // No registry has the images of a namespace.
-    let is_pullable = image_namespace(image).is_none();
+    let is_new = !cluster_images.has(image);
+    // No other registry has the images of a namespace or of the cluster's registry.
+    let is_pullable = image_namespace(image).is_none() && cluster_images.cluster_name(image) == image;
     let reason = match policy {
         _ if args.build => Some("--build"),
         PullPolicy::Build => Some("pull_policy: build"),
@@ -306,37 +315,25 @@ fn with_images(mut spec: BuildSpec, application: &Application) -> BuildSpec {
     spec
 }
 
-/// Rewrites references to the cluster's own registry to their cluster names. For example, `10.0.0.1:7600/web:v1`
-/// becomes `web:v1`, so nodes do not try to pull it from a server.
+/// Returns the addresses of the cluster's own registry, unless no image of the application can name one.
 ///
 /// # Errors
 /// Fails if no server responds.
-async fn localize_references(client: &Client, application: &mut Application) -> Result<(), ApiError> {
+async fn cluster_registries(client: &Client, application: &Application) -> Result<BTreeSet<String>, ApiError> {
     let has_port = |image: &str| image.split('/').next().is_some_and(|registry| registry.contains(':'));
     let has_registry_port = {
         let mut containers = application.services.values().flat_map(ServiceSpec::containers);
         containers.any(|container| has_port(&container.image))
     };
     if !has_registry_port {
-        return Ok(());
+        return Ok(BTreeSet::new());
     }
     let status = client
         .call(Idempotency::Idempotent, |mut cluster| async move {
             cluster.cluster_status(Empty {}).await
         })
         .await?;
-    let is_server = |registry: &str| status.servers.iter().any(|server| server.address == registry);
-    for container in application.services.values_mut().flat_map(ServiceSpec::containers_mut) {
-        let image = &mut container.image;
-        let Ok(reference) = image.parse::<ImageReference>() else {
-            continue;
-        };
-        let localized = reference.clone().strip_cluster_registry(is_server);
-        if localized != reference {
-            *image = localized.familiar();
-        }
-    }
-    Ok(())
+    Ok(status.servers.into_iter().map(|server| server.address).collect())
 }
 
 /// Fetches the images available in the cluster.
@@ -360,7 +357,7 @@ async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> 
 /// Stops at the first build that fails.
 pub async fn run(global: &Global, client: &Client, steps: Vec<Step>, progress: Mode) -> Outcome {
     for step in steps {
-        let reference: ImageReference = step.image.parse().map_err(|error: gantry_model::ImageRefError| {
+        let reference: ImageReference = step.tag.parse().map_err(|error: gantry_model::ImageRefError| {
             ApiError::new(ErrorCode::Invalid, &step.image, error.to_string())
         })?;
         if !matches!(progress, Mode::Quiet | Mode::Rawjson) {
@@ -453,7 +450,7 @@ mod tests {
                 .iter()
                 .map(|name| format!("docker.io/library/{name}"))
                 .collect(),
-            digests: BTreeSet::new(),
+            ..ClusterImages::default()
         };
         let steps = plan(&mut application, &sources, &cluster_images, args)?;
         let options = application.services.values().flat_map(|spec| &spec.image_pull.images);

@@ -220,7 +220,7 @@ pub async fn build(global: &Global, options: &ProjectOptions, args: &BuildArgs) 
         ensure_images::run(global, &images.client, steps, progress).await?;
     }
     for image in images.pushed().iter().filter(|_| args.push) {
-        push_one(global, options, &images.client, image, args.quiet).await?;
+        push_one(global, options, &images, image, args.quiet).await?;
     }
     Ok(())
 }
@@ -281,7 +281,7 @@ pub async fn push(global: &Global, options: &ProjectOptions, args: &PushArgs) ->
         output::note("no images to push: no selected service has both `build` and `image`");
     }
     for image in &names {
-        match push_one(global, options, &images.client, image, args.quiet).await {
+        match push_one(global, options, &images, image, args.quiet).await {
             Err(failure) if args.ignore_push_failures => {
                 failure.report();
             }
@@ -291,12 +291,13 @@ pub async fn push(global: &Global, options: &ProjectOptions, args: &PushArgs) ->
     Ok(())
 }
 
-async fn push_one(global: &Global, options: &ProjectOptions, client: &Client, image: &str, is_quiet: bool) -> Outcome {
+async fn push_one(global: &Global, options: &ProjectOptions, images: &Images, image: &str, is_quiet: bool) -> Outcome {
     if options.dry_run {
         return Ok(output::emit(&format!("would push {image}\n"))?);
     }
     let is_quiet = is_quiet || options.progress() == Mode::Quiet;
-    let engine = Engine::open(global, holder(client, image).await?.as_deref()).await?;
+    let node = holder(&images.client, &images.known.cluster_name(image)).await?;
+    let engine = Engine::open(global, node.as_deref()).await?;
     transfer::push_named(&engine, image, is_quiet).await?;
     if !is_quiet {
         output::note(&format!(" Image {image} Pushed"));

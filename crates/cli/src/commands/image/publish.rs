@@ -9,9 +9,8 @@ use std::time::Duration;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Config, Engine, stream_problem};
 use gantry_model::container::{Container, PullPolicy};
-use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::api::{Empty, ImportImageReply, NamedImage, SetTagsRequest};
+use gantry_proto::api::{Empty, ImportImageReply, NamedImage, PullImageRequest, SetTagsRequest};
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;
@@ -59,9 +58,7 @@ pub async fn publish_reported(
             if reported.is_empty() {
                 return Ok(());
             }
-            let is_shared = reported.iter().any(|tag| image_namespace(&tag.reference).is_none());
-            let only_new = is_shared && !client.is_allowed(verb::UPDATE, resource::IMAGES).await?;
-            return set_tags(global, reported, only_new).await;
+            return set_tags(global, reported, false).await;
         }
     }
     let tags = match resolve(engine, references).await {
@@ -156,7 +153,41 @@ async fn resolve(engine: &Engine, references: &[String]) -> Result<Vec<NamedImag
 }
 
 async fn set_tags(global: &Global, tags: Vec<NamedImage>, only_new: bool) -> Result<(), ApiError> {
-    let request = SetTagsRequest { tags, only_new };
+    send(
+        global,
+        SetTagsRequest {
+            tags,
+            only_new,
+            pulled: None,
+        },
+    )
+    .await
+}
+
+/// Sets the tags among `references` that a node has reported for a pull. A server selected the node, and confirms them.
+///
+/// # Errors
+/// Fails if the server cannot. The node keeps the image and its names.
+pub async fn publish_unconfirmed(
+    global: &Global,
+    references: &[String],
+    mut tags: Vec<NamedImage>,
+    pulled: PullImageRequest,
+) -> Result<(), ApiError> {
+    let requested = normalize(references);
+    tags.retain(|tag| requested.contains(&tag.reference));
+    send(
+        global,
+        SetTagsRequest {
+            tags,
+            only_new: false,
+            pulled: Some(pulled),
+        },
+    )
+    .await
+}
+
+async fn send(global: &Global, request: SetTagsRequest) -> Result<(), ApiError> {
     let client = Client::open(global).await?;
     let set = client.call(Idempotency::Idempotent, |mut cluster| {
         let request = request.clone();

@@ -7,7 +7,7 @@ use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use tonic::Streaming;
 
-use super::publish::{named, publish_reported};
+use super::publish::{named, publish_reported, publish_unconfirmed};
 use crate::args::Global;
 use crate::commands::container::{NodeArgs, Progress, registry_auth};
 use crate::complete;
@@ -68,7 +68,6 @@ pub async fn pull(global: &Global, args: &PullArgs) -> Outcome {
             registry_auth: registry_auth(image).await,
             plain_http: args.plain_http,
             all_tags: args.all_tags,
-            only_missing: false,
         };
         let reply = pull_one(global, &engine, request, args.quiet).await?;
         // For `$(gantry pull -q IMAGE)`.
@@ -105,7 +104,7 @@ async fn pull_one(
     quiet: bool,
 ) -> Result<ImportImageReply, Failure> {
     let (image, all_tags) = (request.reference.clone(), request.all_tags);
-    let response = engine.client().pull_image(engine.request(request)).await;
+    let response = engine.client().pull_image(engine.request(request.clone())).await;
     let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
     let reply = follow(steps, &image, quiet).await?;
     let references = if all_tags { tags_of(&image, &reply) } else { vec![image] };
@@ -114,7 +113,10 @@ async fn pull_one(
         .iter()
         .flat_map(|image| named(&image.references, &image.digest));
     let reported = reported.collect();
-    publish_reported(global, engine, &references, reported).await?;
+    match engine.is_selected_by_server() {
+        true => publish_unconfirmed(global, &references, reported, request).await?,
+        false => publish_reported(global, engine, &references, reported).await?,
+    }
     Ok(reply)
 }
 

@@ -335,7 +335,12 @@ fn create_service(
     mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
-    let pulls = images::pin(builder.state, &mut spec, None, (object.as_str(), builder.env.now()))?;
+    let pulls = images::pin(
+        builder.state,
+        &mut spec,
+        None,
+        (namespace, object.as_str(), builder.env.now()),
+    )?;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let id = builder.env.service_id();
@@ -551,7 +556,7 @@ fn resolve_images(
         spec.image_pull.secrets.clone_from(secrets);
     }
     let object = existing.object();
-    let context = (object.as_str(), builder.env.now());
+    let context = (&existing.namespace, object.as_str(), builder.env.now());
     images::pin(builder.state, spec, Some(&*existing.spec), context).map(Some)
 }
 

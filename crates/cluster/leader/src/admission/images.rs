@@ -5,8 +5,10 @@ use gantry_model::container::PullPolicy;
 use gantry_model::object::PendingImage;
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Application, ContainerSpec, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference, Timestamp};
+use gantry_model::{ApiError, ErrorCode, ImageReference, Name, Timestamp};
 use gantry_state::State;
+
+use crate::image_access;
 
 /// Pins the images of `spec` to the digests that their references currently resolve to, and returns the images to pull.
 ///
@@ -19,7 +21,7 @@ pub fn pin(
     state: &State,
     spec: &mut ServiceSpec,
     existing: Option<&ServiceSpec>,
-    (object, now): (&str, Timestamp),
+    (namespace, object, now): (&Name, &str, Timestamp),
 ) -> Result<Vec<PendingImage>, ApiError> {
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
@@ -33,7 +35,12 @@ pub fn pin(
         if keeps_digests && digest.as_deref().is_some_and(|digest| is_held(state, digest)) {
             continue;
         }
-        let pull = pin_one(state, (image, digest), policy.unwrap_or_default(), (object, now))?;
+        let pull = pin_one(
+            state,
+            (image, digest),
+            policy.unwrap_or_default(),
+            (namespace, object, now),
+        )?;
         if pulls.iter().all(|one| one.image != image) {
             pulls.extend(pull);
         }
@@ -69,13 +76,9 @@ pub fn describe(pull: &PendingImage) -> String {
     format!("pull {} ({reason})", pull.image)
 }
 
-/// Returns the digest that a reference resolves to, if a node has that image.
-pub fn resolve(state: &State, reference: &ImageReference) -> Option<String> {
-    let digest = match reference.digest() {
-        Some(digest) => digest.to_string(),
-        None => state.tag(&reference.to_string())?.digest.clone(),
-    };
-    Some(digest).filter(|digest| is_held(state, digest))
+/// Returns the digest that a reference resolves to, if a node has that image and `namespace` may use it.
+pub fn resolve(state: &State, namespace: &Name, reference: &ImageReference) -> Option<String> {
+    image_access::resolve(state, namespace, reference).filter(|digest| is_held(state, digest))
 }
 
 fn is_held(state: &State, digest: &str) -> bool {
@@ -107,23 +110,25 @@ fn pin_one(
     state: &State,
     (image, pinned): (&str, &mut Option<String>),
     policy: PullPolicy,
-    (object, now): (&str, Timestamp),
+    (namespace, object, now): (&Name, &str, Timestamp),
 ) -> Result<Option<PendingImage>, ApiError> {
     let image = image.to_string();
     let reference: ImageReference = image
         .parse()
         .map_err(|error| ApiError::new(ErrorCode::Invalid, object, format!("invalid image '{image}': {error}")))?;
     let (name, is_tag) = (reference.to_string(), reference.digest().is_none());
-    // Nodes report only the image that they chose from an index, so its digest is known only to the earlier revision.
-    let of_index = pinned.clone().filter(|one| !is_tag && is_held(state, one));
-    let known = resolve(state, &reference).or(of_index);
+    let requested = reference.digest().map(|digest| digest.to_string());
+    let is_requested_held = requested.as_deref().is_some_and(|digest| is_held(state, digest));
+    // Only the earlier revision records which image of an index was chosen.
+    let earlier = pinned
+        .clone()
+        .filter(|digest| is_requested_held && is_held(state, digest));
+    let known = earlier.or_else(|| resolve(state, namespace, &reference));
+    let tag = image_access::tag_for(state, namespace, &reference);
     let (may_pull, is_outdated) = match policy {
         PullPolicy::Missing => (true, false),
         PullPolicy::Always => (true, true),
-        PullPolicy::Every(period) => (
-            true,
-            state.tag(&name).is_some_and(|tag| now.since(tag.updated_at) > period),
-        ),
+        PullPolicy::Every(period) => (true, tag.is_some_and(|tag| now.since(tag.updated_at) > period)),
         PullPolicy::Never | PullPolicy::Build => (false, false),
     };
     // No registry has the images of a namespace.
@@ -134,6 +139,12 @@ fn pin_one(
         return Ok(None);
     }
     if !may_pull {
+        // Some callers may use the images of other namespaces. `image_access::check_use` stops the others.
+        let private = requested.or_else(|| tag.map(|tag| tag.digest.clone()));
+        *pinned = private.filter(|digest| is_held(state, digest));
+        if pinned.is_some() {
+            return Ok(None);
+        }
         let reason = format!("image '{image}' is not in the cluster");
         return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(
             "add it with `gantry image pull NAME`, `gantry build -t NAME` or `gantry image load FILE`; `gantry image ls` \

@@ -16,6 +16,8 @@ use super::{Decision, TransactionBuilder, validate, volumes};
 pub struct ServiceEdit {
     /// A new image.
     pub image: Option<String>,
+    /// Whether the new image was named with the cluster's own registry, so that no other may be asked for it.
+    pub is_cluster_image: bool,
     /// `KEY=VALUE` sets a variable; a bare `KEY` removes it.
     pub environment: Vec<String>,
     /// New rollout settings.
@@ -94,6 +96,9 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
     let mut spec = ServiceSpec::clone(&service.spec);
     if let Some(image) = &edit.image {
         set_image(&mut spec, image);
+        if edit.is_cluster_image {
+            spec.image_pull.forbid_pull(image);
+        }
     }
     for entry in &edit.environment {
         let (name, value) = match entry.split_once('=') {

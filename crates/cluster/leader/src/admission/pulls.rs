@@ -3,6 +3,7 @@
 //! **Invariant:** a result is stored only if the service still waits for exactly that pull.
 //! **Invariant:** credentials come from the service's own namespace, and only those for the image's registry.
 //! **Invariant:** a refresh, which moves a tag, requires cluster-wide `update images` ([`keep_tags`]).
+//! **Invariant:** the digest of a pinned image is the pinned one, or one that the pinned index lists.
 //! Out of scope: which images a new spec needs (`images`), tags (`catalog`), and the transfer (`control-plane`).
 
 use std::sync::Arc;
@@ -10,14 +11,17 @@ use std::sync::Arc;
 use gantry_env::Env;
 use gantry_model::build::RegistryAuth;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service};
+use gantry_model::object::{
+    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service,
+};
 use gantry_model::spec::{DataKind, ServiceSpec};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference, ServiceId};
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ServiceId};
 use gantry_state::{Key, Object, Op, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
 use super::{Decision, TransactionBuilder, images, unchanged, volumes};
+use crate::image_access;
 
 /// The wait after the first failed attempt. It doubles with each further one.
 const BACKOFF_FIRST: DurationMs = DurationMs::secs(1);
@@ -30,13 +34,15 @@ const BACKOFF_MAX: DurationMs = DurationMs::secs(60);
 pub struct Pull {
     /// The service.
     pub service: ServiceId,
+    /// The service's namespace.
+    pub namespace: Name,
     /// The image, written as in the containers.
     image: String,
     /// The parsed image.
     pub reference: ImageReference,
     /// The platform; empty for that of the node.
     pub platform: String,
-    /// Whether the registry is asked even if the cluster or the node has the tag.
+    /// Whether the registry is asked even if the cluster has the tag.
     pub refresh: bool,
     /// The credentials for the image's registry.
     pub auth: Option<RegistryAuth>,
@@ -58,6 +64,7 @@ impl Pull {
         let options = settings.images.get(image);
         Some(Self {
             service: service.id,
+            namespace: service.namespace.clone(),
             image: image.to_string(),
             platform: options.map(|one| one.platform.clone()).unwrap_or_default(),
             refresh: service.pull.images.iter().any(|one| one.image == image && one.refresh),
@@ -69,16 +76,43 @@ impl Pull {
     /// Returns the digest if no transfer is needed, because the cluster has got the image in the meantime.
     #[must_use]
     pub fn known_digest(&self, state: &State) -> Option<String> {
-        images::resolve(state, &self.reference).filter(|_| !self.refresh)
+        images::resolve(state, &self.namespace, &self.reference).filter(|_| !self.refresh)
     }
 
-    /// Returns the reference to request. A pinned image is requested without its tag, which would move the node's.
+    /// Returns the tag that the pull sets. An image that is pulled with credentials gets a private one. Only a refresh moves a tag.
     #[must_use]
-    pub fn requested(&self) -> String {
-        match self.reference.digest() {
-            Some(digest) => format!("{}@{digest}", self.reference.familiar_repository()),
-            None => self.reference.familiar(),
+    pub fn tag(&self, state: &State) -> Option<String> {
+        let tag = match self.auth {
+            Some(_) => image_access::private_tag(&self.namespace, &self.reference),
+            None => self.reference.digest().is_none().then(|| self.reference.to_string()),
+        };
+        tag.filter(|tag| self.refresh || state.tag(tag).is_none())
+    }
+
+    /// Returns the reference with which a node pulls `digest`. It has a tag, which the node then sets too, only if the pull sets that
+    /// shared tag.
+    #[must_use]
+    pub fn requested(&self, state: &State, digest: Digest) -> String {
+        match self.tag(state).filter(|_| self.auth.is_none()) {
+            Some(tag) => format!("{tag}@{digest}"),
+            None => format!("{}@{digest}", self.reference.name()),
         }
+    }
+
+    /// Selects the node that asks the registry what the reference means, or `None` if no node is trusted to, so that the leader does.
+    ///
+    /// # Errors
+    /// Fails if nodes are trusted but none of them is ready.
+    pub fn resolver<'a>(state: &'a State, service: &Service) -> Result<Option<&'a Node>, ApiError> {
+        let mut trusted: Vec<&Node> = state.nodes().filter(|node| node.is_trusted_for_images()).collect();
+        if trusted.is_empty() {
+            return Ok(None);
+        }
+        trusted.retain(|node| node.status == NodeStatus::Ready);
+        let turn = (service.pull.attempts as usize).checked_rem(trusted.len());
+        let reason = format!("no node with the label {LABEL_TRUSTED_FOR_IMAGES}=true is ready");
+        turn.map(|index| Some(trusted[index]))
+            .ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), reason))
     }
 
     /// Selects the node that pulls. One that could run the service has the right platform and needs no copy. Each attempt
@@ -114,14 +148,18 @@ impl Pull {
     /// Stores a successful pull. After the service's last one, its spec gets the digests and its rollout may start.
     ///
     /// # Errors
-    /// Fails if the node has not reported the image, or the spec is not admissible with these images.
-    pub(crate) fn succeeded(&self, state: &State, env: &dyn Env, digest: &str) -> Result<Decision, ApiError> {
+    /// Fails if the node has not reported the image, it is not the pinned one, or the spec is not admissible with these images.
+    pub fn succeeded(&self, state: &State, env: &dyn Env, digest: &str) -> Result<Decision, ApiError> {
         let mut builder = TransactionBuilder::new(state, env);
         let Some(existing) = self.waiting(state) else {
             return Ok(builder.finish());
         };
         if state.image(digest).is_none() {
             let reason = "the node has not reported the image";
+            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+        }
+        if !self.accepts(state, digest) {
+            let reason = format!("{digest} is not the pinned image");
             return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
         }
         builder.record(existing.object(), "pulled", format!("image {} is {digest}", self.image));
@@ -179,6 +217,18 @@ impl Pull {
         }
         store(&mut builder, service);
         builder.finish()
+    }
+
+    /// Returns whether the reference is a tag, pins `digest`, or pins an index that lists it.
+    fn accepts(&self, state: &State, digest: &str) -> bool {
+        let Some(pinned) = self.reference.digest() else {
+            return true;
+        };
+        let index = state.image(&pinned.to_string());
+        let mut listed = index.into_iter().flat_map(|index| &index.manifest.manifests);
+        digest
+            .parse::<Digest>()
+            .is_ok_and(|digest| digest == pinned || listed.any(|member| *member == digest))
     }
 
     fn waiting<'a>(&self, state: &'a State) -> Option<&'a Service> {
@@ -240,14 +290,18 @@ fn requests_refresh(state: &State, service: &Service) -> bool {
 }
 
 /// Turns the refreshes that a decision requests into pulls of missing images, with a warning, unless its user may move
-/// the tags that all namespaces share.
-pub fn keep_tags(state: &State, decision: &mut Decision, may_move_tags: impl Fn() -> bool) {
+/// their tags. `may_move` receives a normalized reference.
+pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str) -> bool) {
+    let is_refused = |pending: &PendingImage| {
+        let reference = pending.image.parse::<ImageReference>();
+        pending.refresh && !reference.is_ok_and(|reference| may_move(&reference.to_string()))
+    };
     let mut restricted = Vec::new();
     for op in &mut decision.transaction.ops {
         if let Op::Put(object) = op
             && let Object::Service(service) = object.as_mut()
             && requests_refresh(state, service)
-            && !may_move_tags()
+            && service.pull.images.iter().any(is_refused)
         {
             service.pull.images.iter_mut().for_each(|one| one.refresh = false);
             restricted.push(service.clone());
@@ -256,7 +310,8 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move_tags: impl Fn(
     if restricted.is_empty() {
         return;
     }
-    let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role";
+    let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role, \
+                   and host access if a service with host access uses the tag";
     let positions = super::service_positions(&decision.changes);
     for service in restricted {
         match positions.get(service.name.as_str()) {

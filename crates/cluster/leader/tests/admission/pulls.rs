@@ -2,14 +2,15 @@
 
 use gantry_env::Env;
 use gantry_leader::admission::pulls::{Pull, keep_tags};
-use gantry_leader::catalog::record_pull;
+use gantry_leader::catalog::{point_tag, record_pull};
+use gantry_leader::image_access::{check_tag_changes, check_use, may_fetch};
 use gantry_model::build::RegistryAuth;
 use gantry_model::container::PullPolicy;
-use gantry_model::object::{ConditionReason, ImageRecord};
+use gantry_model::object::{ConditionReason, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, Node};
 use gantry_model::spec::{Application, DataSpec, PullOptions};
-use gantry_model::{ApiError, Bytes64, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Bytes64, ErrorCode, NodeId, Timestamp};
 use gantry_reconcile::{NoAcks, View, assess, reconcile};
-use gantry_state::{Op, Transaction};
+use gantry_state::{Key, Op, Transaction};
 
 use super::{Cluster, IMAGE, admission, application, name, spec};
 
@@ -153,7 +154,7 @@ fn refresh_by_a_namespace_editor_moves_no_tag() {
     let mut cluster = Cluster::new();
     let application = web(IMAGE, PullPolicy::Always);
     let mut decision = admission::apply(&cluster.state, &cluster.env, &application, false).expect("it is valid");
-    keep_tags(&cluster.state, &mut decision, || false);
+    keep_tags(&cluster.state, &mut decision, |_| false);
     assert_eq!(decision.warnings().len(), 1);
     cluster.commit(&decision.transaction);
     let pull = cluster.pull().expect("the revision is pending");
@@ -223,4 +224,127 @@ fn credentials_are_sent_only_to_nodes_that_the_constraints_allow() {
     pull.auth = None;
     pull.node(&cluster.state, &service)
         .expect("any node may pull a public image");
+}
+
+#[test]
+fn a_pinned_image_is_only_that_digest_or_a_member_of_that_index() {
+    let mut cluster = Cluster::new();
+    let application = web(
+        &format!("registry.example.org/app@{}", digest("a")),
+        PullPolicy::Missing,
+    );
+    cluster.apply(&application);
+    let pull = cluster.pull().expect("it is missing");
+    let refused = record_pull(&cluster.state, &cluster.env, &pull, &digest("1")).expect_err("it is another image");
+    assert!(refused.reason.contains("is not the pinned image"), "{refused}");
+
+    let mut index = cluster.state.image(&digest("1")).expect("it exists").clone();
+    index.digest = digest("a");
+    index.manifest.manifests = vec![digest("2").parse().expect("a valid digest")];
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(index)]));
+    record_pull(&cluster.state, &cluster.env, &pull, &digest("1")).expect_err("the index does not list it");
+    cluster.complete(&pull, "2");
+    assert_eq!(
+        cluster.service("web").spec.template.first().spec.image_digest,
+        Some(digest("2"))
+    );
+    assert!(cluster.is_no_op(&application));
+}
+
+#[test]
+fn an_image_that_was_pulled_with_credentials_is_private() {
+    const PRIVATE: &str = "gantry.local/shop/registry.example.org/app:2";
+    let mut cluster = Cluster::new();
+    let mut application = web(REMOTE, PullPolicy::Missing);
+    let secret = DataSpec {
+        content: Some(Bytes64(
+            RegistryAuth::Bearer("token".to_string()).to_pull_secret("registry.example.org"),
+        )),
+        shared_name: None,
+        labels: Default::default(),
+    };
+    application.secrets.insert(name("login"), secret);
+    for spec in application.services.values_mut() {
+        spec.image_pull.secrets.push(name("login"));
+    }
+    cluster.apply(&application);
+    cluster.complete(&cluster.pull().expect("it is missing"), "2");
+    assert_eq!(cluster.tagged(REMOTE), None);
+    assert_eq!(cluster.tagged(PRIVATE), Some(digest("2")));
+    assert!(cluster.is_no_op(&application));
+
+    let by_digest = format!("registry.example.org/app@{}", digest("2"));
+    let outcome = |cluster: &Cluster, namespace: &str, image: &str, policy: PullPolicy| {
+        let mut application = web(image, policy);
+        application.namespace = name(namespace);
+        let spec = application.services.remove(&name("web")).expect("it exists");
+        application.services.insert(name("second"), spec);
+        let decision = admission::apply(&cluster.state, &cluster.env, &application, false).expect("it is valid");
+        let mut details = decision.changes.iter().flat_map(|change| &change.details);
+        match check_use(&cluster.state, &decision.transaction) {
+            Err(_) => "denied",
+            Ok(()) if details.any(|detail| detail.starts_with("pull ")) => "pulled",
+            Ok(()) => "used",
+        }
+    };
+    let cases = [
+        (REMOTE, PullPolicy::Missing, "pulled"),
+        (by_digest.as_str(), PullPolicy::Missing, "pulled"),
+        (by_digest.as_str(), PullPolicy::Never, "denied"),
+        (PRIVATE, PullPolicy::Missing, "denied"),
+    ];
+    for (image, policy, expected) in cases {
+        assert_eq!(outcome(&cluster, "shop", image, policy), "used", "{image}");
+        assert_eq!(outcome(&cluster, "other", image, policy), expected, "{image}");
+    }
+    assert!(!may_fetch(&cluster.state, NodeId(7), &digest("2")));
+
+    let mut sharing = Transaction::new(Timestamp(1), Vec::new());
+    point_tag(&cluster.state, REMOTE, &digest("2"), "an administrator", &mut sharing);
+    cluster.commit(&sharing);
+    for (image, policy, _) in cases {
+        assert_eq!(outcome(&cluster, "other", image, policy), "used", "{image}");
+    }
+    assert!(may_fetch(&cluster.state, NodeId(7), &digest("2")));
+}
+
+#[test]
+fn only_the_label_of_an_operator_lets_a_node_resolve_tags() {
+    let mut cluster = Cluster::new();
+    let labels = std::collections::BTreeMap::from([(LABEL_TRUSTED_FOR_IMAGES.to_string(), "true".to_string())]);
+    cluster.add_node(gantry_model::object::NodeFacts {
+        labels: labels.clone(),
+        ..Default::default()
+    });
+    cluster.apply(&web(REMOTE, PullPolicy::Missing));
+    let service = cluster.service("web");
+    assert!(matches!(Pull::resolver(&cluster.state, &service), Ok(None)));
+    let node = Node {
+        labels,
+        ..cluster.state.node(NodeId(1)).expect("it exists").clone()
+    };
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(node)]));
+    assert!(matches!(Pull::resolver(&cluster.state, &service), Ok(Some(_))));
+}
+
+#[test]
+fn the_tags_of_a_service_with_host_access_are_reserved() {
+    for privileged in [false, true] {
+        let mut cluster = Cluster::new();
+        let mut application = web(IMAGE, PullPolicy::Missing);
+        for spec in application.services.values_mut() {
+            spec.template.first_mut().spec.privileged = privileged;
+        }
+        cluster.apply(&application);
+        let shadow = "gantry.local/shop/docker.io/library/app:1";
+        for (reference, is_used) in [(IMAGE, true), (shadow, true), (REMOTE, false)] {
+            let mut moved = Transaction::new(Timestamp(1), Vec::new());
+            point_tag(&cluster.state, reference, &digest("2"), "an editor", &mut moved);
+            let deleted = Transaction::new(Timestamp(1), vec![Op::Delete(Key::Tag(reference.to_string()))]);
+            for transaction in [moved, deleted] {
+                let checked = check_tag_changes(&cluster.state, &transaction);
+                assert_eq!(checked.is_err(), privileged && is_used, "{reference}");
+            }
+        }
+    }
 }

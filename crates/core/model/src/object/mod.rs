@@ -23,7 +23,9 @@ pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_T
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
-pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
+pub use image::{
+    BlobRef, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, LocalImage, ManifestKind, ManifestMetadata, TagRecord,
+};
 pub use ingress_nodes::{IngressNodes, LABEL_INGRESS};
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use node::{

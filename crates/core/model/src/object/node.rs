@@ -315,7 +315,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         }
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         value.parse::<MilliCpu>().is_ok_and(|ratio| ratio <= OVERCOMMIT_MAX)
-    } else if key == super::LABEL_INGRESS {
+    } else if key == super::LABEL_INGRESS || key == super::LABEL_TRUSTED_FOR_IMAGES {
         value.parse::<bool>().is_ok()
     } else {
         true
@@ -327,7 +327,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         "expected VALUE:EFFECT with prefer_no_schedule, no_schedule or no_execute"
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         "expected a ratio from 0 to 100, such as 1.5"
-    } else if key == super::LABEL_INGRESS {
+    } else if key == super::LABEL_INGRESS || key == super::LABEL_TRUSTED_FOR_IMAGES {
         "expected true or false"
     } else {
         "expected an amount, such as 0.5 cores, 2g or 3"

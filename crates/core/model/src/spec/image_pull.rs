@@ -29,6 +29,13 @@ pub struct ImagePullSpec {
 
 static_default!(ImagePullSpec);
 
+impl ImagePullSpec {
+    /// Keeps the cluster from asking any registry for an image. Unlike `never`, the policy does not carry over to a new image.
+    pub fn forbid_pull(&mut self, image: &str) {
+        self.images.entry(image.to_string()).or_default().policy = PullPolicy::Build;
+    }
+}
+
 /// When and for which platform an image is pulled.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

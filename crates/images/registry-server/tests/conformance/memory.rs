@@ -73,6 +73,7 @@ impl Backend for Memory {
         Ok(match login {
             Login::Basic { password, .. } if password == PASSWORD => Some(Access::full("all")),
             Login::Basic { password, .. } if password == READER => Some(Access {
+                read_only: Default::default(),
                 principal: "reader".to_string(),
                 allowed: vec![Allowed {
                     repositories: gantry_model::object::RepositoryPattern("public/*".to_string()),

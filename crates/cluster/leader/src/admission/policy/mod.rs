@@ -177,6 +177,11 @@ pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a 
         .collect()
 }
 
+/// Returns whether a service has settings that give access to its nodes.
+pub(crate) fn has_host_access(state: &State, service: &Service) -> bool {
+    level::host_access_of(state, &service.namespace, &service.spec).is_some()
+}
+
 fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, Writes<'a>> {
     let mut all: BTreeMap<&Name, Writes<'_>> = BTreeMap::new();
     for op in ops {
@@ -300,7 +305,7 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
     let Some(image) = service.spec.images().map(|(image, _)| image).find(has_foreign_tag) else {
         return Ok(());
     };
-    if level::host_access_of(state, &service.namespace, &service.spec).is_none() {
+    if !has_host_access(state, service) {
         return Ok(());
     }
     let reason = format!("has host access, so it cannot use image '{image}', which another namespace can replace");

@@ -1,0 +1,125 @@
+//! Tells nodes where images are, and issues the grants with which they fetch them from each other.
+//!
+//! A grant names one node and some digests. The holder of the content has any server check it, so it needs no key.
+//!
+//! **Invariant:** a node gets a grant only for an image that it may fetch (`image_access`), or that a server has it store.
+
+use std::time::Duration;
+
+use gantry_leader::image_access;
+use gantry_model::{ApiError, Digest, DurationMs, ImageReference, Name, NodeId, Timestamp};
+use gantry_proto::internal::{AuthorizeFetchReply, AuthorizeFetchRequest, LocateImageReply, LocateImageRequest};
+use gantry_state::State;
+use serde::{Deserialize, Serialize};
+
+use super::contents::{holders, is_known, rendezvous_order};
+use super::nodes::holder;
+use super::{auth, resolve_cluster_reference};
+use crate::context::Context;
+
+/// Lifetime of a grant: twice the time that replication allows for the transfer of an image.
+const GRANT_TTL: DurationMs = DurationMs::secs(3600);
+
+/// Time to wait for the latest state before a negative answer. It is well below the 3 s for which agents wait.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Grant {
+    node: NodeId,
+    digests: Vec<Digest>,
+    expires_at: Timestamp,
+}
+
+/// Allows a node to fetch these blobs and manifests, and the blobs of the manifests.
+///
+/// # Errors
+/// Fails while the cluster is being initialized.
+pub(super) fn issue(context: &Context, node: NodeId, digests: Vec<Digest>) -> Result<String, ApiError> {
+    let grant = Grant {
+        node,
+        digests,
+        expires_at: context.env.now().after(GRANT_TTL),
+    };
+    auth::sign(context, &grant)
+}
+
+/// Returns what a grant covers, which is nothing if it is invalid, has expired or belongs to another node.
+pub(crate) fn authorize_fetch(context: &Context, request: &AuthorizeFetchRequest) -> AuthorizeFetchReply {
+    let grant = auth::verify::<Grant>(&context.raft.state(), &request.grant);
+    let grant = grant.filter(|grant| grant.node.to_string() == request.node && context.env.now() < grant.expires_at);
+    let digests = grant.into_iter().flat_map(|grant| grant.digests);
+    AuthorizeFetchReply {
+        digests: digests.map(|digest| digest.to_string()).collect(),
+    }
+}
+
+/// Serves `Session.LocateImage`.
+///
+/// # Errors
+/// Fails while the cluster is being initialized.
+pub(crate) async fn locate_image(
+    context: &Context,
+    node: NodeId,
+    request: &LocateImageRequest,
+) -> Result<LocateImageReply, ApiError> {
+    let reply = locate_in(context, &context.raft.state(), node, request)?;
+    // The answer for a digest does not become outdated, but a tag may just have been moved.
+    let is_final = request.reference.is_empty() && (request.digest.is_empty() || !reply.grant.is_empty());
+    if is_final {
+        return Ok(reply);
+    }
+    match tokio::time::timeout(CATCH_UP_TIMEOUT, context.raft.linearizable()).await {
+        Ok(Ok(state)) => locate_in(context, &state, node, request),
+        Ok(Err(_)) | Err(_) => Ok(reply),
+    }
+}
+
+fn locate_in(
+    context: &Context,
+    state: &State,
+    node: NodeId,
+    request: &LocateImageRequest,
+) -> Result<LocateImageReply, ApiError> {
+    let cluster_name = resolve_cluster_reference(context, &request.reference);
+    let mut reply = LocateImageReply {
+        is_cluster_registry: cluster_name.is_some(),
+        ..LocateImageReply::default()
+    };
+    let is_by_digest = !request.digest.is_empty();
+    let found = match is_by_digest {
+        true => Some(request.digest.clone()),
+        false => resolve(
+            state,
+            cluster_name.as_ref().unwrap_or(&request.reference),
+            &request.namespace,
+        ),
+    };
+    // Do not offer images that are being removed.
+    let found = found.filter(|digest| is_known(state, digest));
+    let Some(digest) = found.and_then(|digest| digest.parse::<Digest>().ok()) else {
+        return Ok(reply);
+    };
+    let nodes = holders(state, digest);
+    if image_access::may_fetch(state, node, &digest.to_string()) {
+        reply.grant = issue(context, node, vec![digest])?;
+    } else if !is_by_digest && nodes.iter().all(|holder| holder.id != node) {
+        return Ok(reply);
+    }
+    // Each requesting node gets a different order, to spread the load across holders.
+    let others = rendezvous_order(nodes.into_iter().filter(|holder| holder.id != node), &node.to_string());
+    reply.holders = others.into_iter().map(holder).collect();
+    reply.digest = digest.to_string();
+    Ok(reply)
+}
+
+/// Resolves a reference, within what `namespace` may use unless that is empty.
+fn resolve(state: &State, reference: &str, namespace: &str) -> Option<String> {
+    let reference: ImageReference = reference.parse().ok()?;
+    if !namespace.is_empty() {
+        return image_access::resolve(state, &Name::new(namespace).ok()?, &reference);
+    }
+    match reference.digest() {
+        Some(digest) => Some(digest.to_string()),
+        None => state.tag(&reference.to_string()).map(|tag| tag.digest.clone()),
+    }
+}

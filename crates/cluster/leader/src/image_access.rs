@@ -1,0 +1,215 @@
+//! Which namespaces may use an image, which nodes may fetch it, and which tags only an administrator may change.
+//!
+//! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to whoever
+//! has a tag of it, and to the namespaces that already use it.
+//!
+//! **Invariant:** knowing a digest grants nothing.
+//! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Service, TagRecord};
+use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId};
+use gantry_state::{Key, Object, Op, State, Transaction};
+
+use crate::admission::policy;
+
+/// Maximum nesting depth of image indexes, as in the built-in registry.
+const INDEX_DEPTH_MAX: usize = 4;
+
+/// Returns the tag that an image gets when `namespace` pulls it with credentials, such as `gantry.local/shop/host_5000/web:v1`. There is
+/// none for a pinned image, or if that name would be invalid.
+#[must_use]
+pub fn private_tag(namespace: &Name, reference: &ImageReference) -> Option<String> {
+    let tag = reference.tag().filter(|_| reference.digest().is_none())?;
+    let registry = reference.registry().to_ascii_lowercase().replace(':', "_");
+    let name = format!(
+        "{NAMESPACE_IMAGE_PREFIX}{namespace}/{registry}/{}:{tag}",
+        reference.repository()
+    );
+    name.parse::<ImageReference>().ok().map(|parsed| parsed.to_string())
+}
+
+/// Returns the tag that a reference means in `namespace`: the tag of that name or the [`private_tag`], whichever was set last.
+#[must_use]
+pub fn tag_for<'a>(state: &'a State, namespace: &Name, reference: &ImageReference) -> Option<&'a TagRecord> {
+    let named = state.tag(&reference.to_string());
+    let private = private_tag(namespace, reference).and_then(|name| state.tag(&name));
+    named.into_iter().chain(private).max_by_key(|tag| tag.updated_at)
+}
+
+/// Returns the digest that a reference means in `namespace`, if the namespace may use that image.
+#[must_use]
+pub fn resolve(state: &State, namespace: &Name, reference: &ImageReference) -> Option<String> {
+    match reference.digest() {
+        Some(digest) => Some(digest.to_string()).filter(|digest| is_available(state, namespace, digest)),
+        None => tag_for(state, namespace, reference)
+            .filter(|tag| is_visible(&tag.reference, Some(namespace)))
+            .map(|tag| tag.digest.clone()),
+    }
+}
+
+/// Returns whether `namespace` may use the image.
+#[must_use]
+pub fn is_available(state: &State, namespace: &Name, digest: &str) -> bool {
+    let is_used_by = |service: &Service| {
+        uses(&service.spec, digest)
+            || state
+                .revisions_of(service.id)
+                .any(|revision| uses(&revision.spec, digest))
+    };
+    state.image(digest).is_some()
+        && (is_named(state, Some(namespace), digest) || state.services_in(namespace).any(is_used_by))
+}
+
+fn uses(spec: &ServiceSpec, digest: &str) -> bool {
+    spec.images().any(|(_, used)| used.as_deref() == Some(digest))
+}
+
+fn is_visible(name: &str, namespace: Option<&Name>) -> bool {
+    image_namespace(name).is_none_or(|owner| namespace.is_some_and(|namespace| namespace.as_str() == owner))
+}
+
+/// Returns whether the image, or an index that lists it, is in a shared repository or in one of `namespace`.
+fn is_named(state: &State, namespace: Option<&Name>, digest: &str) -> bool {
+    let digests = with_indexes(state, digest);
+    let mut tags = state.tags();
+    let mut pushed = state.registry_manifests();
+    tags.any(|tag| digests.contains(&tag.digest) && is_visible(&tag.reference, namespace))
+        || pushed.any(|link| is_visible(&link.repository, namespace) && digests.contains(&link.digest.to_string()))
+}
+
+/// Returns the digest, and those of the indexes that list it directly or indirectly.
+fn with_indexes(state: &State, digest: &str) -> BTreeSet<String> {
+    let mut digests = BTreeSet::from([digest.to_string()]);
+    for _ in 0..INDEX_DEPTH_MAX {
+        let members = digests.iter().filter_map(|digest| digest.parse::<Digest>().ok());
+        let indexes = members.flat_map(|member| state.indexes_with(member));
+        let indexes: Vec<String> = indexes.map(|index| index.digest.clone()).collect();
+        digests.extend(indexes);
+    }
+    digests
+}
+
+/// Checks that the services of a transaction use only images that are available to their namespaces.
+///
+/// # Errors
+/// [`ErrorCode::Denied`] for any other image.
+pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+    for op in &transaction.ops {
+        let Op::Put(object) = op else { continue };
+        let Object::Service(service) = object.as_ref() else {
+            continue;
+        };
+        let namespace = &service.namespace;
+        let stored = state.service(service.id);
+        for (image, digest) in service.spec.images() {
+            let Some(digest) = digest else { continue };
+            let is_tagged = || {
+                let reference = image.parse::<ImageReference>();
+                reference.is_ok_and(|reference| resolve(state, namespace, &reference).as_ref() == Some(digest))
+            };
+            let is_unchanged = stored.is_some_and(|stored| uses(&stored.spec, digest));
+            if !is_unchanged && !is_tagged() && !is_available(state, namespace, digest) {
+                let reason = format!("image '{image}' is not shared with namespace {namespace}");
+                return Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(format!(
+                    "ask an administrator to tag it outside {NAMESPACE_IMAGE_PREFIX} or under {NAMESPACE_IMAGE_PREFIX}{namespace}/"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the tags that services with host access refer to, each with one such service. They need not exist.
+#[must_use]
+pub fn privileged_tags(state: &State) -> BTreeMap<String, &Service> {
+    let mut tags = BTreeMap::new();
+    for service in state
+        .services()
+        .filter(|service| policy::has_host_access(state, service))
+    {
+        let references = service
+            .spec
+            .images()
+            .filter_map(|(image, _)| image.parse::<ImageReference>().ok());
+        for reference in references.filter(|reference| reference.digest().is_none()) {
+            tags.extend(private_tag(&service.namespace, &reference).map(|tag| (tag, service)));
+            tags.insert(reference.to_string(), service);
+        }
+    }
+    tags
+}
+
+/// Checks that a transaction sets and deletes none of the [`privileged_tags`].
+///
+/// # Errors
+/// [`ErrorCode::Denied`] if it does.
+pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+    let mut privileged = None;
+    for op in &transaction.ops {
+        let reference = if let Op::Delete(Key::Tag(reference)) = op {
+            reference
+        } else if let Op::Put(object) = op
+            && let Object::Tag(tag) = object.as_ref()
+        {
+            &tag.reference
+        } else {
+            continue;
+        };
+        if let Some(service) = privileged.get_or_insert_with(|| privileged_tags(state)).get(reference) {
+            let reason = format!("is used by {}, which has access to its nodes", service.object());
+            return Err(ApiError::new(ErrorCode::Denied, format!("image {reference}"), reason)
+                .hint("use another tag, or ask an administrator"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the node that builds and pulls for a user who names none: the oldest that can, preferably one that is
+/// [trusted](Node::is_trusted_for_images). The cache is local to a node, so on another one a build of unchanged files would yield a new
+/// image, which replaces the replicas that use it.
+#[must_use]
+pub fn default_builder(state: &State) -> Option<&Node> {
+    let rank = |node: &&Node| {
+        (
+            !node.is_trusted_for_images(),
+            node.facts.conditions.contains(&NodeCondition::DiskPressure),
+            node.availability == Availability::Drain,
+            node.joined_at,
+            node.id,
+        )
+    };
+    let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+    ready.min_by_key(rank)
+}
+
+/// Returns whether a node has a reason to fetch an image from other nodes: its replicas need the image, the image is shared, or the node
+/// builds for all namespaces.
+#[must_use]
+pub fn may_fetch(state: &State, node: NodeId, digest: &str) -> bool {
+    let digests = with_indexes(state, digest);
+    // The agent checks the image of a pinned reference against the index that the reference names.
+    let is_pinned_by = |image: &String| image.split_once('@').is_some_and(|(_, pinned)| pinned == digest);
+    let is_needed_by = |spec: &ServiceSpec| {
+        let mut used = spec.containers().flat_map(|container| container.image_digests());
+        used.any(|used| digests.contains(used)) || spec.images().any(|(image, _)| is_pinned_by(image))
+    };
+    let is_needed_for_move = || {
+        let mut images = state
+            .move_assignments(node)
+            .into_iter()
+            .flat_map(|assignment| assignment.images);
+        images.any(|(used, image)| digests.contains(&used) || is_pinned_by(&image))
+    };
+    let mut revisions = state
+        .replicas_on(node)
+        .filter_map(|replica| state.revision_of(replica.service, replica.revision));
+    revisions.any(|revision| is_needed_by(&revision.spec))
+        || is_named(state, None, digest)
+        || is_needed_for_move()
+        || state.node(node).is_some_and(Node::is_trusted_for_images)
+        || default_builder(state).is_some_and(|builder| builder.id == node)
+}

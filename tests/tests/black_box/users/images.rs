@@ -1,0 +1,110 @@
+//! The images of one namespace, as other namespaces and nodes see them.
+
+use std::fs;
+
+use gantry_tests::{Cluster, CommandOutput, Lab};
+
+use super::{SERVER, SLEEPER, User, admin, assert_fails, deploy, start};
+
+const PRIVATE: &str = "gantry.local/team/team-api:latest";
+
+/// Writes a Dockerfile on `h1` and returns its directory.
+fn context(cluster: &Cluster, dir: &str, dockerfile: &str) -> String {
+    let path = cluster.lab.write("h1", &format!("{dir}/Dockerfile"), dockerfile);
+    path.trim_end_matches("/Dockerfile").to_string()
+}
+
+/// Sends a request with the certificate of the agent on `h3`, and returns the printable part of the response with its headers.
+fn request_as_node(cluster: &Cluster, options: &str, target: &str) -> String {
+    let script = format!(
+        "curl -sSki --http2 -m 30 --noproxy '*' --cert /var/lib/gantry/agent/identity/identity.pem {options} https://{target} \
+         | tr -cd '[:print:]\\n'"
+    );
+    cluster.lab.exec("h3", &["sh", "-c", &script]).ok()
+}
+
+/// Requests a blob from `h2` without a grant.
+fn fetch_as_node(cluster: &Cluster, digest: &str) -> String {
+    // An uncompressed message of 73 bytes, with the 71 characters of the digest as field 1.
+    let body = cluster.dir().join("request");
+    fs::write(&body, [&[0, 0, 0, 0, 73, 10, 71][..], digest.as_bytes()].concat()).expect("the request can be written");
+    let options = format!("-H 'content-type: application/grpc' --data-binary @{}", body.display());
+    let target = format!("{}:7601/gantry.internal.v1.NodeAgent/GetBlob", Lab::address("h2"));
+    request_as_node(cluster, &options, &target)
+}
+
+#[test]
+fn a_built_image_is_private_until_it_is_shared() {
+    let cluster = &start(2);
+    let _ = admin(cluster, "cluster update --image-copies 1").ok();
+    let alice = User::add(cluster, "alice", "--role edit -n team");
+    let bob = User::add(cluster, "bob", "--role edit -n other");
+    let _ = context(cluster, "team/api", "FROM busybox:1\nRUN echo canary > /canary\n");
+    let text = format!("services:\n  api: {{ build: api, {SLEEPER}, deploy: {{ mode: global }} }}\n");
+    let manifest = cluster.lab.write("h1", "team/compose.yaml", &text);
+    let _ = alice.run(&format!("apply -f {manifest}")).ok();
+    // One of the nodes has fetched the image for its replica.
+    let _ = cluster.until_ready("api", 2);
+    let service = alice.json("service inspect team/api").to_string();
+    let digest = &service[service.find("sha256:").expect("the image is pinned")..][..71];
+    let pinned = format!("busybox@{digest}");
+
+    let apply = |image: &str| -> CommandOutput {
+        let text = format!("services:\n  copy: {{ image: '{image}', pull_policy: never, {SLEEPER} }}\n");
+        bob.run(&format!(
+            "apply -f {}",
+            cluster.lab.write("h1", "other/compose.yaml", &text)
+        ))
+    };
+    let build = |user: &User<'_>, namespace: &str, image: &str| {
+        let dir = context(cluster, "derived", &format!("FROM {image}\nRUN cat /canary\n"));
+        user.run(&format!("build -t gantry.local/{namespace}/derived {dir}"))
+    };
+    let pinned_private = format!("gantry.local/team/team-api@{digest}");
+    for image in [PRIVATE, &pinned] {
+        assert_fails(apply(image), "is not shared with namespace other");
+    }
+    for image in [PRIVATE, &pinned_private] {
+        assert_fails(build(&bob, "other", image), "or is private");
+    }
+    let _ = build(&alice, "team", PRIVATE).ok();
+    let lists = |user: &User<'_>| user.json("image ls").to_string().contains(digest);
+    assert!(lists(&alice) && !lists(&bob));
+
+    let fetched = fetch_as_node(cluster, digest);
+    assert!(
+        fetched.contains("grpc-status: 7") && !fetched.contains("schemaVersion"),
+        "{fetched}"
+    );
+    let pulled = request_as_node(
+        cluster,
+        "",
+        &format!("{SERVER}/v2/gantry.local/team/team-api/manifests/latest"),
+    );
+    assert!(
+        pulled.starts_with("HTTP/2 403") || pulled.starts_with("HTTP/2 401"),
+        "{pulled}"
+    );
+
+    let _ = admin(cluster, &format!("image tag --node h2 {digest} shared:1")).ok();
+    assert!(lists(&bob));
+    let _ = build(&bob, "other", &pinned_private).ok();
+    let _ = apply(&pinned).ok();
+    let _ = cluster.until_ready("copy", 1);
+    assert_eq!(bob.run("exec -n other copy -- cat /canary").ok(), "canary\n");
+}
+
+#[test]
+fn a_cluster_wide_editor_cannot_change_the_tag_of_a_privileged_service() {
+    let cluster = &start(1);
+    let _ = admin(cluster, "namespace update ops --pod-security privileged").ok();
+    let _ = deploy(cluster, "ops", "privileged: true");
+    let carol = User::add(cluster, "carol", "--role edit");
+    let dir = context(cluster, "changed", "FROM busybox:1\nENV MARKER=1\n");
+    let _ = carol.run(&format!("build -t busybox:2 {dir}")).ok();
+    assert_fails(
+        carol.run(&format!("build -t busybox:1 {dir}")),
+        "is used by service ops/web",
+    );
+    let _ = admin(cluster, &format!("build -t busybox:1 {dir}")).ok();
+}

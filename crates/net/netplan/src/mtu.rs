@@ -1,7 +1,7 @@
 //! Path MTU discovery for paths that silently drop oversized packets (based on RFC 8899).
 //!
-//! **Invariant:** a limit is accepted only after several consecutive rounds in which probes of that size arrived and
-//! larger ones did not. Packet loss or an unreachable node never sets a limit.
+//! **Invariant:** a limit is accepted only after several rounds in which probes of that size arrived, in a search in
+//! which no larger one did. Packet loss or an unreachable node never sets a limit.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const REPEATS_MIN: u32 = 3;
 pub struct MtuSearch {
     link_mtu: u32,
     confirmed: u32,
-    /// The largest probe that arrived in the last round, and the number of earlier rounds with the same result.
+    /// The largest probe that has arrived in this search, and the number of later rounds with the same result.
     last: u32,
     repeats: u32,
 }
@@ -57,6 +57,10 @@ impl MtuSearch {
 
     /// Records the largest acknowledged probe size of a round.
     pub fn record_round(&mut self, largest: Option<u32>) {
+        // A larger probe has arrived in this search, so this round has lost packets. Starting over could take forever.
+        if !self.is_settled() && largest.is_some_and(|largest| largest < self.last) {
+            return;
+        }
         let largest = largest.unwrap_or(self.confirmed);
         self.repeats = if largest == self.last {
             self.repeats.saturating_add(1)
@@ -90,6 +94,15 @@ mod tests {
                 assert_eq!((search.limit(), search.is_settled()), (after, true));
             }
         }
+    }
+
+    #[test]
+    fn converges_although_every_third_round_loses_its_large_probes() {
+        let mut search = MtuSearch::new(1420, None);
+        for path_mtu in [1376, 1376, BYTES_MIN].into_iter().cycle().take(12) {
+            round(&mut search, path_mtu);
+        }
+        assert_eq!(search.limit(), Some(1376));
     }
 
     #[test]

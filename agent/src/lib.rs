@@ -547,7 +547,7 @@ async fn engine(
     let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::problem(&error))?;
     let machine = engine::EngineDrivers {
         runtime: Arc::new(standalone.clone()),
-        volumes: Arc::new(volumes.for_standalone()),
+        volumes: Arc::new(volumes.clone()),
         bridge: Arc::new(LocalBridge::new(network, shutdown.clone())),
         store: RecordStore::open(&config.data_dir)?,
     };

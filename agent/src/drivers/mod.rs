@@ -446,7 +446,7 @@ pub trait Volumes: Send + Sync + 'static {
     /// Turns a named volume into a deleted copy, and returns the name of that; `None` if the volume does not exist.
     fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>>;
 
-    /// Turns the owner's anonymous volumes into deleted copies.
+    /// Turns the owner's anonymous volumes into deleted copies, and removes the empty ones.
     fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Makes a deleted, old or standby copy a volume again, and returns its name. Fails if a volume has that name.

@@ -2,7 +2,7 @@
 //!
 //! Named volumes are stored in `volumes/NAME/_data`, as in Docker, with optional labels in `volumes/NAME/labels.json`
 //! and an optional backing file system in `volumes/NAME/device.json`. Anonymous volumes are stored in
-//! `replicas/ID/volumes/N/_data` and deleted with their owner. Those of a slot outlive its replicas and are stored
+//! `volumes/.anonymous.ID/N/_data`, from where a rename can retire them. Those of a slot outlive its replicas and are stored
 //! under generated names in `volumes`.
 
 mod checks;
@@ -20,7 +20,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -55,7 +54,7 @@ const DEVICE: &str = "device.json";
 /// File with the mount target of an anonymous volume, stored next to its data directory.
 const TARGET: &str = "target.json";
 
-/// Directory with the volumes that a replica's containers share, next to its anonymous volumes.
+/// Directory with the volumes that a replica's containers share, in the replica's directory.
 const SHARED: &str = "shared";
 
 /// File with the name of a service, rewritten whenever one of its replicas starts using the volume.
@@ -65,8 +64,6 @@ const USED: &str = "used";
 #[derive(Clone)]
 pub(crate) struct LocalVolumes {
     data_dir: Arc<PathBuf>,
-    /// Name of the directory that contains the owners of anonymous volumes.
-    owners: &'static str,
     /// Held while a volume is being named, so that concurrent requests get the same volume.
     sharing: Arc<Mutex<()>>,
     mounts: Arc<Mounts>,
@@ -81,7 +78,6 @@ impl LocalVolumes {
         Self {
             mounts: Arc::new(Mounts::new(data_dir.join("mounts"))),
             data_dir: Arc::new(data_dir),
-            owners: "replicas",
             sharing: Arc::default(),
             gate: MoveGate::default(),
             changed: Arc::default(),
@@ -111,15 +107,6 @@ impl LocalVolumes {
         outcome
     }
 
-    /// Returns a driver with the same named volumes whose anonymous volumes belong to standalone containers.
-    pub(crate) fn for_standalone(&self) -> Self {
-        Self {
-            data_dir: Arc::clone(&self.data_dir),
-            owners: "containers",
-            ..self.clone()
-        }
-    }
-
     /// Returns each named volume with the time a replica last started using it (or its creation time), plus the volumes
     /// of modified shipped files.
     pub(crate) fn last_used(&self) -> BTreeMap<String, Timestamp> {
@@ -134,7 +121,11 @@ impl LocalVolumes {
     }
 
     fn owned(&self, owner: ReplicaId) -> PathBuf {
-        self.data_dir.join(self.owners).join(owner.to_string()).join("volumes")
+        self.data_dir.join("volumes").join(format!(".anonymous.{owner}"))
+    }
+
+    fn shared_dir(&self, replica: ReplicaId) -> PathBuf {
+        self.data_dir.join("replicas").join(replica.to_string()).join(SHARED)
     }
 
     /// Converts an owner's anonymous volumes to named volumes, so that they outlive it. Returns their names.
@@ -147,13 +138,14 @@ impl LocalVolumes {
                 let entry = entry?;
                 // Shared volumes already have a name.
                 if entry.file_type()?.is_dir() {
-                    fs::create_dir_all(&kept)?;
                     let name = self.free_name(owner);
                     fs::rename(entry.path(), kept.join(&name))?;
                     names.push(name);
+                } else {
+                    fs::remove_file(entry.path())?;
                 }
             }
-            Ok(())
+            fs::remove_dir(&dir)
         };
         match moved() {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -593,7 +585,8 @@ impl Volumes for LocalVolumes {
     }
 
     fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>> {
-        let (dir, mounts) = (self.owned(replica).with_file_name(SHARED), Arc::clone(&self.mounts));
+        let dir = self.shared_dir(replica);
+        let mounts = Arc::clone(&self.mounts);
         blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).boxed()
     }
 
@@ -607,14 +600,16 @@ impl Volumes for LocalVolumes {
     }
 
     fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {
-        let (dir, mounts) = (self.owned(replica).with_file_name(SHARED), Arc::clone(&self.mounts));
+        let dir = self.shared_dir(replica);
+        let mounts = Arc::clone(&self.mounts);
         blocking(move || ephemeral::unmount_all(&dir, &mounts, replica)).boxed()
     }
 
     fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let (anonymous, mounts) = (self.owned(replica), Arc::clone(&self.mounts));
+        let anonymous = self.owned(replica);
+        let shared = self.shared_dir(replica);
+        let mounts = Arc::clone(&self.mounts);
         blocking(move || {
-            let shared = anonymous.with_file_name(SHARED);
             ephemeral::unmount_all(&shared, &mounts, replica);
             [anonymous, shared]
                 .iter()
@@ -636,18 +631,17 @@ impl Volumes for LocalVolumes {
 
     fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let delete = move |own: &Self| {
-            let device = |dir: PathBuf| fs::metadata(dir).map(|status| status.dev()).ok();
-            let devices = device(own.owned(owner)).zip(device(own.data_dir.join("volumes")));
-            if devices.is_some_and(|(container, volumes)| container != volumes) {
-                tracing::warn!(container = %owner, "not keeping anonymous volumes: `volumes` is another file system");
-                return Ok(());
+            // A cron job would leave an empty copy every minute.
+            for volume in fs::read_dir(own.owned(owner)).into_iter().flatten().flatten() {
+                let is_own = volume.file_type().is_ok_and(|kind| kind.is_dir());
+                if is_own && fs::remove_dir(volume.path().join("_data")).is_ok() {
+                    let _ = gantry_sys::tree::remove_all(volume.path());
+                }
             }
-            let mut names = own.promote_anonymous(owner)?.into_iter();
-            names.try_for_each(|name| {
-                own.delete_named(&name)
-                    .map(drop)
-                    .map_err(|failure| problem(&name, failure))
-            })
+            for name in own.promote_anonymous(owner)? {
+                own.delete_named(&name).map_err(|failure| problem(&name, failure))?;
+            }
+            Ok(())
         };
         self.change(delete).boxed()
     }

@@ -140,6 +140,7 @@ impl Engine {
             let remove = async {
                 self.context.runtime.release(id).await?;
                 self.context.bridge.detach(id).await?;
+                self.context.volumes.retain_anonymous(id).await?;
                 let store = self.context.store.clone();
                 blocking(move || store.remove(id)).await
             };

@@ -728,6 +728,9 @@ async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), Ap
     let (logs, removed, now) = (shared.disk.retained_logs(), item.clone(), shared.clock.now());
     blocking(move || logs.retain(&removed, now)).await;
     for id in container_ids(item).into_iter().rev() {
+        if item.spec.has_recoverable_job_volumes() {
+            shared.drivers.volumes.delete_anonymous(id).await?;
+        }
         shared.drivers.volumes.remove(id).await?;
         if id != item.id {
             let disk = Arc::clone(shared);

@@ -55,7 +55,7 @@ fn named_volumes_belong_to_the_node_and_anonymous_ones_to_the_replica() {
             other => panic!("{other:?}"),
         })
         .collect();
-    let anonymous = format!("replicas/{}/volumes/@var@cache/_data", owner.id);
+    let anonymous = format!("volumes/.anonymous.{}/@var@cache/_data", owner.id);
     assert_eq!(
         paths,
         [PathBuf::from("volumes/shop_db/_data"), PathBuf::from(anonymous)]
@@ -98,7 +98,7 @@ fn stored_device_requires_an_external_volume_or_a_standalone_container() {
 #[test]
 fn a_shared_volume_is_found_by_its_owner_and_outlives_it() {
     let dir = tempfile::tempdir().expect("a temp dir");
-    let volumes = LocalVolumes::new(dir.path().to_path_buf()).for_standalone();
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
     let owner = ReplicaId(7);
     let own = volumes.ensure_anonymous(owner, "/data").expect("created");
     fs::write(own.join("file"), "kept").expect("written");
@@ -118,7 +118,7 @@ fn a_shared_volume_is_found_by_its_owner_and_outlives_it() {
     assert_eq!(fs::read_to_string(own.join("file")).expect("found"), "kept");
     volumes.ensure_anonymous(owner, "/other").expect("created");
     volumes.promote_anonymous(owner).expect("kept");
-    fs::remove_dir_all(volumes.owned(owner)).expect("removed");
+    assert!(!volumes.owned(owner).exists());
     let listed = volumes.list(true);
     let names: Vec<(&str, Option<u64>)> = listed.iter().map(|one| (one.name.as_str(), one.size)).collect();
     let other = format!("{owner}-1");
@@ -132,11 +132,7 @@ fn named_volumes_are_listed_labelled_and_deleted() {
     let labels = BTreeMap::from([("tier".to_string(), "back".to_string())]);
     volumes.create_named("db", &labels, None).expect("created");
     volumes.create_named("db", &BTreeMap::new(), None).expect("found");
-    let kept = dir
-        .path()
-        .join("replicas")
-        .join(ReplicaId(7).to_string())
-        .join("volumes/@data/_data");
+    let kept = volumes.owned(ReplicaId(7)).join("@data/_data");
     fs::create_dir_all(&kept).expect("created");
     fs::write(kept.join("file"), "12345").expect("written");
     volumes.promote_anonymous(ReplicaId(7)).expect("kept");
@@ -180,7 +176,7 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
         prefixes: BTreeSet::new(),
         adopted: BTreeMap::new(),
     };
-    let mount = |name: &str| volumes.for_standalone().ensure_named(&owner(), name, None).map(drop);
+    let mount = |name: &str| volumes.ensure_named(&owner(), name, None).map(drop);
     volumes.gate().set_reserved(&transfer, true);
     assert!(mount("db").is_err() && volumes.delete_named("db").is_err());
     assert!(volumes.create_named("db", &BTreeMap::new(), None).is_err());

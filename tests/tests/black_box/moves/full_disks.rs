@@ -1,11 +1,13 @@
-//! A disk fills up before or during a move. The replicas end up running on complete data.
+//! A disk fills up. Deleted volumes make room, and after a move the replicas run on complete data.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
 
-use gantry_tests::{Cluster, Lab, until};
+use gantry_tests::{Cluster, ClusterSpec, Lab, until};
 
+use super::recovery::{run, until_output};
 use super::{SHAPE, Shop, mount_volumes, volumes_dir};
 
 /// Starts a shop in which `host` has a small file system for its volumes.
@@ -55,4 +57,47 @@ fn volumes_leave_a_full_source() {
     shop.start_move("h3");
     shop.until_on("h3");
     shop.old_copy("h2");
+}
+
+#[test]
+fn deleted_volumes_leave_when_they_expire_and_oldest_first_when_the_disk_is_full() {
+    let lab = Lab::up(2);
+    mount_volumes(&lab, "h2", "-t tmpfs -o size=32m small");
+    let cluster = Cluster::start_on(lab, ClusterSpec { agents: 1, ..SHAPE });
+    cluster.import_busybox(&["busybox:v1"]);
+    let write = "dd if=/dev/zero of=/data/file bs=1M count=4";
+    let deleted = || run(&cluster, "volume ls --deleted -q --node h2");
+    let mut copies: Vec<String> = Vec::new();
+    // The last volume is anonymous, and on another file system than its container.
+    for (mount, removal) in [("a:/data", "volume rm a"), ("b:/data", "volume rm b"), ("/data", "")] {
+        run(
+            &cluster,
+            &format!("run --node h2 --name box -v {mount} busybox:v1 {write}"),
+        );
+        run(&cluster, "rm -v --node h2 box");
+        if !removal.is_empty() {
+            run(&cluster, &format!("{removal} --node h2"));
+        }
+        let listed = deleted();
+        let copy = listed.lines().find(|name| !copies.iter().any(|known| known == name));
+        copies.push(copy.expect("the volume has a deleted copy").to_string());
+    }
+    let until_only = |remaining: &[String]| {
+        until("the oldest copy is removed", || {
+            let listed = deleted();
+            (listed.lines().count() <= remaining.len()).then_some(()).ok_or(listed)
+        });
+        let listed = deleted();
+        assert!(remaining.iter().all(|copy| listed.contains(copy)), "{listed}");
+    };
+
+    let expired = File::open(volumes_dir(&cluster, "h2").join(&copies[0])).unwrap();
+    expired.set_modified(UNIX_EPOCH).unwrap();
+    until_only(&copies[1..]);
+
+    // This leaves 1 MiB, less than the reserve of 5 %. One copy frees enough.
+    fs::write(volumes_dir(&cluster, "h2").join(".filler"), vec![1; 23 << 20]).unwrap();
+    let events = until_output(&cluster, "events", &format!("removed {} before the end", copies[1]));
+    assert!(!events.contains(&copies[0]), "{events}");
+    until_only(&copies[2..]);
 }

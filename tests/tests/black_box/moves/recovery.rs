@@ -189,6 +189,21 @@ fn the_anonymous_volume_of_a_deleted_service_is_adopted_by_its_successor() {
 }
 
 #[test]
+fn the_anonymous_volume_of_a_one_off_command_is_recovered() {
+    let cluster = start();
+    let manifest = MANIFEST.replace("MOUNTS", "/private, /unused").replace("POLICY", "{}");
+    let compose = format!("compose -f {}", cluster.manifest("shop.yaml", &manifest));
+    run(&cluster, &format!("{compose} run -T db touch /private/export"));
+    run(&cluster, &format!("{compose} down --remove-orphans"));
+    let copy = until_output(&cluster, "volume ls --deleted -q --node h2", "deleted.");
+    assert_eq!(copy.lines().count(), 1, "{copy}");
+    run(&cluster, &format!("volume undelete {}", copy.trim()));
+    let volume = run(&cluster, "volume ls -q --node h2");
+    let list = format!("run --rm --node h2 -v {}:/data busybox:v1 ls /data", volume.trim());
+    assert_eq!(run(&cluster, &list), "export\n");
+}
+
+#[test]
 fn a_restore_continues_with_the_promoted_copy() {
     let cluster = fail_over_after_a_backup();
     restore(&cluster, "old");

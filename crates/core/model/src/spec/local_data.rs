@@ -94,6 +94,13 @@ impl ServiceSpec {
         !self.mode.is_job() && self.template.pod.is_none()
     }
 
+    /// Whether the anonymous volumes of each attempt of a job become deleted copies. Those of pods and of `run --rm` are temporary.
+    #[must_use]
+    pub fn has_recoverable_job_volumes(&self) -> bool {
+        let removes_itself = self.is_one_off() && self.job.ttl.is_some();
+        self.mode.is_job() && self.template.pod.is_none() && !removes_itself
+    }
+
     /// Node-local storage of all containers, with its mount; the volumes that images declare have none.
     fn local_mounts(&self) -> impl Iterator<Item = (LocalKind, Option<&Mount>)> {
         let mounts = self.containers().flat_map(|container| &container.mounts);

@@ -172,6 +172,25 @@ fn a_claim_keeps_its_data_until_it_is_deleted_and_a_new_one_is_empty() {
 }
 
 #[test]
+fn the_data_of_a_deleted_claim_is_recovered_with_the_printed_command() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let _ = cluster.apply(STATEFUL).ok();
+    cluster.until_rolled_out("statefulset/db");
+    shell(&cluster, "db-1", "touch /data/old");
+    kubectl(&cluster, "delete statefulset db --cascade=foreground");
+    let warning = cluster.kubectl(&["delete", "pvc", "data-db-1"]).err;
+    let remedy = warning.split('`').find_map(|part| part.strip_prefix("gantry "));
+    let remedy: Vec<&str> = remedy.expect("the warning has a remedy").split(' ').collect();
+    gantry_tests::until("the volume is recovered", || {
+        let output = cluster.gantry(&remedy);
+        (output.code == 0).then_some(()).ok_or(output.err)
+    });
+    let _ = cluster.apply(STATEFUL).ok();
+    cluster.until_rolled_out("statefulset/db");
+    assert_eq!(shell(&cluster, "db-1", "ls /data"), "log\nold\n");
+}
+
+#[test]
 fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
     let Some(cluster) = Kubernetes::start(2) else { return };
     let _ = cluster.apply(&STATEFUL.replace("replicas: 2", "replicas: 1")).ok();

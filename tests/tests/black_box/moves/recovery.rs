@@ -285,3 +285,26 @@ fn named_and_anonymous_volumes_are_found_after_moves_and_a_deployment_that_the_b
         assert_rows(&cluster, "h3", "/private/rows", "first moved");
     }
 }
+
+#[test]
+fn a_volume_that_the_backup_lacks_is_announced_while_its_node_is_off_and_adopted_later() {
+    let cluster = start();
+    back_up(&cluster, "empty");
+    apply(&cluster, NAMED, "{}");
+    write(&cluster, "/data/rows", "first");
+    switch_off(&cluster, "h2");
+    restore(&cluster, "empty");
+    run(&cluster, "cluster resume");
+    run(&cluster, "node activate h3");
+    let path = cluster.manifest("shop.yaml", &MANIFEST.replace("MOUNTS", NAMED).replace("POLICY", "{}"));
+    let warning = "node h2 has not reported its volumes";
+    until_output(&cluster, &format!("plan -f {path}"), warning);
+    until_done(&cluster, &format!("apply -f {path}"));
+    assert!(run(&cluster, "events").contains(warning));
+    assert_rows(&cluster, "h3", "/data/rows", "");
+
+    cluster.start_agent("h2");
+    until_output(&cluster, "doctor", "no replica starts on it");
+    run(&cluster, "volume adopt shop_data --node h2");
+    assert_rows(&cluster, "h2", "/data/rows", "first");
+}

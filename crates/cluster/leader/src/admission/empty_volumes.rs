@@ -35,6 +35,8 @@ enum Alternative {
     OtherProject { data: String, project: Name },
     /// A deleted volume of the same name can be recovered.
     Deleted { volume: String, copy: String, node: String },
+    /// A node has not reported its volumes since a recovery.
+    Unreported { node: String },
     /// The volume has a backup policy.
     Snapshots { volume: String },
 }
@@ -51,6 +53,10 @@ impl fmt::Display for Alternative {
             Self::Deleted { volume, copy, node } => write!(
                 formatter,
                 "node {node} still has its deleted data (`gantry volume adopt {volume} --copy {copy}` recovers it once the service has started)"
+            ),
+            Self::Unreported { node } => write!(
+                formatter,
+                "node {node} has not reported its volumes since the cluster was recovered, and may have this one (start that node first)"
             ),
             Self::Snapshots { volume } => write!(
                 formatter,
@@ -105,11 +111,14 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
         for (headline, alternatives) in applied.consequences() {
             let object = format!("service {}/{name}", application.namespace);
             // Everyone who may read the namespace reads its events.
-            let previous = alternatives
-                .iter()
-                .filter(|one| matches!(one, Alternative::Previous { .. }));
-            if previous.clone().next().is_some() {
-                let message = sentence(&headline, previous);
+            let recorded = alternatives.iter().filter(|alternative| {
+                matches!(
+                    alternative,
+                    Alternative::Previous { .. } | Alternative::Unreported { .. }
+                )
+            });
+            if recorded.clone().next().is_some() {
+                let message = sentence(&headline, recorded);
                 let message = truncate(&message, MESSAGE_BYTES_MAX);
                 events.push(Op::Record(NewEvent::new(object, EVENT_WARNING, message)));
             }
@@ -210,6 +219,10 @@ impl<'a> Applied<'a> {
                     node: latest.node.name.clone(),
                 }),
         );
+        let unreported = state.nodes().filter(|node| node.facts.is_outdated).take(LISTED_MAX);
+        found.extend(unreported.map(|node| Alternative::Unreported {
+            node: node.name.clone(),
+        }));
         let policy = self.spec.volume_policy(namespace, &first);
         if policy.is_some_and(|policy| policy.backup.is_some()) {
             found.push(Alternative::Snapshots { volume: first });

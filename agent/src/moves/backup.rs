@@ -150,10 +150,10 @@ impl Moves {
             return Ok(blocked(reply, BackupObstacle::NewVolume));
         }
         let now = self.shared.clock.now().0;
-        let is_recent = |one: &Snapshot| {
+        let is_recent = |snapshot: &Snapshot| {
             request
                 .due_at_ms
-                .is_some_and(|due_at| (due_at..=now).contains(&one.time))
+                .is_some_and(|due_at| (due_at..=now).contains(&snapshot.time))
         };
         let recent = history.latest.clone().filter(is_recent);
         let is_joined = recent.is_some();

@@ -86,7 +86,7 @@ pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiE
     })?;
     shared.dynamic_info.send_modify(|info| info.copies = copies);
     for report in reports {
-        let is_reserved = reserves_names(&report.transfer, report.state);
+        let is_reserved = report.transfer.reserves_names(report.state);
         shared.volume_gate.set_reserved(&report.transfer, is_reserved);
         shared.dynamic_info.send_modify(|info| {
             info.volume_moves.insert(report.transfer.id, report);
@@ -259,7 +259,10 @@ impl Moves {
             MoveAction::Activate => {
                 self.save(transfer, CopyState::Activating).await?;
                 self.report(transfer, Some(CopyState::Activating), None);
-                let replaced = self.assignment(transfer.id).map(|one| one.replaced).unwrap_or_default();
+                let replaced = self
+                    .assignment(transfer.id)
+                    .map(|assignment| assignment.replaced)
+                    .unwrap_or_default();
                 let activate = move |store: &MoveStore, transfer: &Transfer| store.activate(transfer, &replaced);
                 self.on_disk(transfer, "activate the copy", activate).await?;
                 self.refresh_volumes(transfer).await;
@@ -336,7 +339,7 @@ impl Moves {
 
     /// Reports a state, with the fields that `change` sets. It must not change whether the names are reserved.
     fn report_with(&self, transfer: &Transfer, state: Option<CopyState>, change: impl FnOnce(&mut MoveReport)) {
-        let is_reserved = state.is_some_and(|state| reserves_names(transfer, state));
+        let is_reserved = state.is_some_and(|state| transfer.reserves_names(state));
         self.shared.volume_gate.set_reserved(transfer, is_reserved);
         self.shared.dynamic_info.send_if_modified(|info| {
             let before = info.volume_moves.remove(&transfer.id);
@@ -354,18 +357,6 @@ impl Moves {
             info.volume_moves.extend(after.map(|report| (transfer.id, report)));
             is_changed
         });
-    }
-}
-
-fn reserves_names(transfer: &Transfer, state: CopyState) -> bool {
-    match state {
-        CopyState::Sealed | CopyState::Staged | CopyState::Activating => true,
-        CopyState::Copying | CopyState::Synced => {
-            matches!(transfer.origin, Origin::Source | Origin::Backup) && !transfer.is_in_place()
-        }
-        // The volumes have been replaced on another node, and sealing them is being retried.
-        CopyState::Offered => transfer.is_failover(),
-        CopyState::Idle | CopyState::Activated => false,
     }
 }
 

@@ -127,7 +127,7 @@ impl Moves {
 
     /// Fails if a copy of the `offered` volumes would lack data that the complete copy has.
     pub(super) async fn check_offer(&self, transfer: &Transfer, offered: &[MovedVolume]) -> Result<(), ApiError> {
-        let identity = |one: &MovedVolume| (one.name.clone(), metadata::offered_identity(one));
+        let identity = |moved: &MovedVolume| (moved.name.clone(), metadata::offered_identity(moved));
         let identities: BTreeMap<_, _> = offered.iter().map(identity).collect();
         let find_lost = move |store: &MoveStore, transfer: &Transfer| -> io::Result<Option<String>> {
             for name in store

@@ -144,14 +144,22 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
 fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
     /// Keeps the message within the size of a gRPC status.
     const LISTED_MAX: usize = 30;
-    let mut volumes: Vec<String> = state.volumes_pinned_to(node.id).map(|one| one.describe()).collect();
-    let rivals = Located::on(node)
-        .filter(|one| one.is_unverified() && one.copy.kind != CopyKind::Deleted && !one.copy.user.is_empty());
-    let rivals = rivals.filter(|one| !state.record_of(one.name).is_some_and(|record| one.is_bound(record)));
-    volumes.extend(rivals.map(|one| {
+    let mut volumes: Vec<String> = state
+        .volumes_pinned_to(node.id)
+        .map(|pinned| pinned.describe())
+        .collect();
+    let rivals = Located::on(node).filter(|located| {
+        located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
+    });
+    let rivals = rivals.filter(|located| {
+        !state
+            .record_of(located.name)
+            .is_some_and(|record| located.is_bound(record))
+    });
+    volumes.extend(rivals.map(|located| {
         format!(
             "{} {} ({}), which is newer than the cluster's backup",
-            one.copy.kind, one.name, one.copy.user
+            located.copy.kind, located.name, located.copy.user
         )
     }));
     if volumes.is_empty() {

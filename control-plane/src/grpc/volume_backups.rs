@@ -112,7 +112,7 @@ fn reader(state: &State, record: &VolumeRecord) -> Result<(Node, VolumeRepositor
     let is_eligible = |node: &&Node| {
         group
             .as_ref()
-            .is_some_and(|one| one.check_eligible(state, node).is_ok())
+            .is_some_and(|candidate| candidate.check_eligible(state, node).is_ok())
     };
     let any = |problem| {
         let mut ready = state.nodes().filter(|node| state.is_ready(node.id));

@@ -169,9 +169,9 @@ struct Findings {
 
 impl Findings {
     fn of(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Self {
-        let has_data = state
-            .revisions()
-            .any(|one| one.spec.is_pinned() || (gantry_reconcile::is_exclusive(&one.spec) && !one.spec.is_leased()));
+        let has_data = state.revisions().any(|revision| {
+            revision.spec.is_pinned() || (gantry_reconcile::is_exclusive(&revision.spec) && !revision.spec.is_leased())
+        });
         // A node that was down at the time of the backup may have returned, and received data.
         let awaited = state
             .nodes()

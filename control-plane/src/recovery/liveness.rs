@@ -27,7 +27,10 @@ pub(crate) fn is_expected(state: &State, node: &Node) -> bool {
 
 /// Whether the node is down only because the hold has no response from it. It is then down since the recovery.
 pub(crate) fn is_silent(state: &State, node: &Node) -> bool {
-    let paused_at = state.recovery().filter(|one| one.hold.is_some()).map(|one| one.at);
+    let paused_at = state
+        .recovery()
+        .filter(|recovery| recovery.hold.is_some())
+        .map(|recovery| recovery.at);
     node.status == NodeStatus::Down && Some(node.status_since) == paused_at
 }
 
@@ -65,7 +68,11 @@ pub(super) async fn publish(context: &Context, replies: &[(NodeId, AnnounceRecov
 /// Returns a part of the changes; no operations if none is left. A status follows the nodes and replicas that it counts.
 fn next_write(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)], now: Timestamp) -> Transaction {
     let mut transaction = Transaction::new(now, Vec::new());
-    let Some(paused_at) = state.recovery().filter(|one| one.hold.is_some()).map(|one| one.at) else {
+    let Some(paused_at) = state
+        .recovery()
+        .filter(|recovery| recovery.hold.is_some())
+        .map(|recovery| recovery.at)
+    else {
         return transaction;
     };
     // A node that has a session still serves a former server, and has reported nothing.
@@ -88,15 +95,15 @@ fn next_write(state: &State, replies: &[(NodeId, AnnounceRecoveryReply)], now: T
             let running: BTreeSet<u64> = reply
                 .replicas
                 .iter()
-                .filter(|one| one.is_running)
-                .map(|one| one.id)
+                .filter(|reported| reported.is_running)
+                .map(|reported| reported.id)
                 .collect();
             let ended = state
                 .replicas_on(*node)
-                .filter(|one| one.observed.ready && !running.contains(&one.id.0));
+                .filter(|replica| replica.observed.ready && !running.contains(&replica.id.0));
             transaction
                 .ops
-                .extend(ended.filter(|one| one.holds_resources()).map(not_ready));
+                .extend(ended.filter(|replica| replica.holds_resources()).map(not_ready));
         }
     }
     if transaction.ops.is_empty() {
@@ -136,12 +143,14 @@ fn statuses(state: &State, now: Timestamp) -> impl Iterator<Item = Op> {
         );
         // No service misses a deadline because of the pause.
         if stored.is_none_or(|stored| stored.condition(ConditionKind::Failed).is_none()) {
-            status.conditions.retain(|one| one.kind != ConditionKind::Failed);
+            status
+                .conditions
+                .retain(|condition| condition.kind != ConditionKind::Failed);
         }
         (stored != Some(&status)).then(|| Op::put(Object::Status(status)))
     };
     state
         .services()
-        .filter(|one| one.quarantine.is_empty())
+        .filter(|service| service.quarantine.is_empty())
         .filter_map(update)
 }

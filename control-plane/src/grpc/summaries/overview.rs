@@ -82,7 +82,7 @@ fn problems<'a>(state: &State, subjects: impl Iterator<Item = (Subject<'a>, Summ
 
 /// The reason for the pause names replicas of all namespaces, so it is left to the cluster's status.
 fn pause_problem(state: &State) -> Option<Problem> {
-    let recovery = state.recovery().filter(|one| one.hold.is_some())?;
+    let recovery = state.recovery().filter(|recovery| recovery.hold.is_some())?;
     let reason = "nothing is scheduled after the recovery, and only nodes that have responded count as ready";
     Some(Problem {
         kind: Kind::Unspecified.into(),

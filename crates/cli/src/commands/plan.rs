@@ -122,7 +122,7 @@ pub(super) async fn drain_notes(
         ..PlanRequest::default()
     };
     let reply = client.plan(request).await?;
-    let staying = reply.volume_moves.iter().filter(|one| one.target.is_empty());
+    let staying = reply.volume_moves.iter().filter(|planned| planned.target.is_empty());
     let mut notes: Vec<String> = staying.map(staying_text).collect();
     if reply.removal_impacts.iter().any(|impact| impact.losing_volumes > 0) {
         notes.push("with 'x-gantry: {placement: {volumes: stay}}', a drain moves the volumes of a service".to_string());
@@ -131,9 +131,11 @@ pub(super) async fn drain_notes(
     let moved = reply
         .volume_moves
         .iter()
-        .filter(|one| !keeps_volumes && !one.target.is_empty());
-    let waiting = moved.filter(|one| !one.reason.is_empty());
-    notes.extend(waiting.map(|one| format!("the move of {} will be {}", one.volumes.join(", "), one.reason)));
+        .filter(|planned| !keeps_volumes && !planned.target.is_empty());
+    let waiting = moved.filter(|planned| !planned.reason.is_empty());
+    notes.extend(
+        waiting.map(|planned| format!("the move of {} will be {}", planned.volumes.join(", "), planned.reason)),
+    );
     Ok(notes)
 }
 

@@ -71,7 +71,9 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueBackup> {
             scheduled_after(state, volume, at).map_or(latest, |next| next.min(latest))
         });
         // The name of a moving volume may be missing on its node.
-        let is_held = state.move_of(&volume.key).is_some_and(|one| state.holds_users(one))
+        let is_held = state
+            .move_of(&volume.key)
+            .is_some_and(|volume_move| state.holds_users(volume_move))
             || gantry_reconcile::copies::dispute(state, volume).is_some();
         (now >= due_at.max(retry_at.unwrap_or_default()) && !is_held).then(|| DueBackup {
             key: volume.key.clone(),
@@ -93,7 +95,9 @@ pub fn due_checks(state: &State, now: Timestamp) -> Vec<String> {
             && volume.lost.is_none()
             && state.is_ready(volume.node)
             && state.backup_policy(volume).is_some()
-            && state.move_of(&volume.key).is_none_or(|one| one.phase.has_outcome())
+            && state
+                .move_of(&volume.key)
+                .is_none_or(|volume_move| volume_move.phase.has_outcome())
     };
     let due = state.volumes("").filter(is_due);
     due.map(|volume| volume.key.clone()).collect()
@@ -226,7 +230,7 @@ pub(crate) fn maintain(state: &State, now: Timestamp, volume: &VolumeRecord) -> 
     let found_at = status.obstacle.and(status.checked_at.max(status.failed_at));
     let has_moved = |at: Timestamp| {
         let last = state.move_of(&volume.key);
-        last.is_some_and(|one| one.phase.has_outcome() && (at..=now).contains(&one.phase_since))
+        last.is_some_and(|volume_move| volume_move.phase.has_outcome() && (at..=now).contains(&volume_move.phase_since))
     };
     if found_at.is_some_and(has_moved) {
         let mut status = status.clone();

@@ -162,7 +162,7 @@ impl Work {
     /// Queues the services that mount a volume, also as that of one slot.
     fn note_users(&mut self, state: &State, volume: &str) {
         self.dirty
-            .extend(volume_deletion::users(state, volume).iter().map(|one| one.id));
+            .extend(volume_deletion::users(state, volume).iter().map(|service| service.id));
     }
 
     /// Data that moves or is released affects the replicas that wait for it and those that must follow it.

@@ -111,7 +111,8 @@ pub(crate) fn serves(state: &State, replica: &Replica) -> bool {
 #[must_use]
 pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Option<String> {
     let spec = &service.spec;
-    let is_drained = |one: &Replica| one.node.is_some_and(|node| nodes.contains(&node)) && serves(state, one);
+    let is_drained =
+        |replica: &Replica| replica.node.is_some_and(|node| nodes.contains(&node)) && serves(state, replica);
     let must_stop = crate::is_exclusive(spec) && !spec.is_pinned() && state.replicas_of(service.id).any(is_drained);
     Budget::of(state, service).filter(|_| must_stop)?.exhausted()
 }

@@ -76,8 +76,8 @@ impl<'a> PlanBuilder<'a> {
         let mut running = by_slot
             .all()
             .iter()
-            .filter(|one| is_rolling && one.is_active() && one.node.is_some());
-        let dispute = running.find_map(|one| copies::hold(view.state, one));
+            .filter(|replica| is_rolling && replica.is_active() && replica.node.is_some());
+        let dispute = running.find_map(|replica| copies::hold(view.state, replica));
         let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
         let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
         let eviction_budget = Budget::of(view.state, service);

@@ -61,7 +61,9 @@ impl<'a> Located<'a> {
     pub fn is_in_move(&self, state: &State) -> bool {
         let retired = RetiredName::parse(self.name).filter(|name| name.kind == CopyKind::Standby);
         retired.is_some_and(|name| {
-            state.volume_move(name.id).is_some_and(|one| !one.phase.has_ended())
+            state
+                .volume_move(name.id)
+                .is_some_and(|volume_move| !volume_move.phase.has_ended())
                 || self.node.move_report(name.id).is_some()
         })
     }
@@ -148,8 +150,8 @@ pub fn list(copies: &[Located<'_>]) -> String {
 #[must_use]
 pub fn of<'a>(state: &'a State, record: &VolumeRecord) -> Vec<Located<'a>> {
     let all = state.nodes().flat_map(Located::on);
-    let mut copies: Vec<Located<'_>> = all.filter(|one| belongs_to(state, one, record)).collect();
-    copies.sort_by_key(|one| std::cmp::Reverse(one.used_at()));
+    let mut copies: Vec<Located<'_>> = all.filter(|located| belongs_to(state, located, record)).collect();
+    copies.sort_by_key(|located| std::cmp::Reverse(located.used_at()));
     copies
 }
 
@@ -192,11 +194,14 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
         by_volume.entry(located.volume_in(record)).or_default().push(located);
     }
     // A new volume does not inherit the rival of one that a user has deleted.
-    let is_deleted_since = |one: &Located<'_>| {
-        let is_recent = state.recovery().is_some_and(|recovery| one.copy.at > recovery.at);
-        one.copy.kind == CopyKind::Deleted && is_recent && !one.is_unverified() && record.covers(&one.copy.volume)
+    let is_deleted_since = |located: &Located<'_>| {
+        let is_recent = state.recovery().is_some_and(|recovery| located.copy.at > recovery.at);
+        located.copy.kind == CopyKind::Deleted
+            && is_recent
+            && !located.is_unverified()
+            && record.covers(&located.copy.volume)
     };
-    let is_rival = |one: &Located<'_>| one.copy.kind == CopyKind::Current && one.is_unverified();
+    let is_rival = |located: &Located<'_>| located.copy.kind == CopyKind::Current && located.is_unverified();
     let all = || by_volume.values().flatten();
     if record.lineages.is_empty()
         && claim_of(&record.name).is_some()
@@ -217,11 +222,11 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
     }
     // The bound copy may have been written a moment ago, before its node has forked it.
     let is_reconciled = state.recovery().is_some_and(|recovery| recovery.is_reconciled);
-    let is_in_use = |one: &Located<'_>| {
+    let is_in_use = |located: &Located<'_>| {
         let is_winner = winners
             .iter()
-            .any(|winner| (winner.node.id, winner.name) == (one.node.id, one.name));
-        one.is_bound(record) && !one.node.facts.is_outdated && !is_winner
+            .any(|winner| (winner.node.id, winner.name) == (located.node.id, located.name));
+        located.is_bound(record) && !located.node.facts.is_outdated && !is_winner
     };
     match is_reconciled && by_volume.values().flatten().any(is_in_use) {
         true => Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one"),
@@ -233,7 +238,7 @@ fn is_in_doubt(state: &State, record: &VolumeRecord) -> bool {
     let is_single =
         record.kind == LocalKind::Anonymous || (record.kind == LocalKind::Named && record.key == record.name);
     let is_checked = state.recovery().is_some() && is_single && record.pinned && record.deleted_at.is_none();
-    is_checked && (record.is_missing || unverified(state).any(|one| belongs_to(state, &one, record)))
+    is_checked && (record.is_missing || unverified(state).any(|located| belongs_to(state, &located, record)))
 }
 
 /// Iterates over the unverified copies of all nodes.
@@ -252,10 +257,11 @@ fn newest<'a>(
     volume: &str,
     copies: &[Located<'a>],
 ) -> Result<Option<Located<'a>>, &'static str> {
-    let deleted = || copies.iter().filter(|one| one.copy.kind == CopyKind::Deleted);
-    let is_deleted = |lineage: &Lineage| deleted().any(|one| one.copy.lineage.includes(lineage));
-    let is_relevant =
-        |one: &&Located<'_>| (one.is_unverified() || one.is_bound(record)) && !is_deleted(&one.copy.lineage);
+    let deleted = || copies.iter().filter(|located| located.copy.kind == CopyKind::Deleted);
+    let is_deleted = |lineage: &Lineage| deleted().any(|located| located.copy.lineage.includes(lineage));
+    let is_relevant = |located: &&Located<'_>| {
+        (located.is_unverified() || located.is_bound(record)) && !is_deleted(&located.copy.lineage)
+    };
     let relevant: Vec<&Located<'_>> = copies.iter().filter(is_relevant).collect();
     let recorded = record.lineages.get(volume).filter(|_| record.lost.is_none());
     let includes_all = |candidate: &&Located<'_>| {
@@ -267,7 +273,7 @@ fn newest<'a>(
         relevant
             .iter()
             .copied()
-            .filter(|one| one.copy.kind == CopyKind::Current)
+            .filter(|located| located.copy.kind == CopyKind::Current)
     };
     let winners: Vec<&Located<'_>> = current().filter(includes_all).collect();
     match (&winners[..], current().count()) {
@@ -317,7 +323,7 @@ pub fn records_of(state: &State, replica: &Replica) -> Vec<VolumeRecord> {
 pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
     let reason = match verdict(state, record) {
         Verdict::Unchanged => return None,
-        Verdict::Newest(winners) if winners.iter().all(|one| one.is_bound(record)) => return None,
+        Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => return None,
         Verdict::Newest(winners) => return Some(format!("adopting the newest copy: {}", list(&winners))),
         Verdict::Disputed(reason) => reason,
     };
@@ -356,7 +362,7 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
             // Until then its node would not fork the copy, so a successor from the lost history would seem to have the coming writes.
             let is_early = state
                 .recovery()
-                .is_some_and(|one| one.hold.is_none() && !one.is_reconciled);
+                .is_some_and(|recovery| recovery.hold.is_none() && !recovery.is_reconciled);
             return is_early.then(|| Explanation {
                 summary: "waiting until the recovered cluster has reconciled its volumes".to_string(),
                 hint: String::new(),
@@ -365,7 +371,7 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
         };
         let is_adopting = state
             .move_of(&record.key)
-            .is_some_and(|one| one.phase.is_running() && one.phase != MovePhase::Retiring);
+            .is_some_and(|volume_move| volume_move.phase.is_running() && volume_move.phase != MovePhase::Retiring);
         let hint = format!(
             "start any node that is missing, or choose a copy: '{}' lists them",
             list_command(record)

@@ -38,7 +38,7 @@ impl MoveGroup {
     /// Why the data cannot move.
     pub fn of(state: &State, record: &VolumeRecord) -> Result<Self, String> {
         let standby = state.standby_of(&record.key);
-        if record.lost.is_some() || standby.is_some_and(|one| state.has_lost_volume(one)) {
+        if record.lost.is_some() || standby.is_some_and(|volume_move| state.has_lost_volume(volume_move)) {
             return Err(format!("the data of {} is lost", record.kind.describe(&record.name)));
         }
         let group = Self::collect(state, record, &|key| state.volume_node(key), |_| true)?;

@@ -13,8 +13,10 @@ pub(crate) fn is_new(state: &State, volume: &VolumeClaim) -> bool {
 /// Returns the nodes that have, or are about to get, the volume of an earlier claim under this name.
 pub(crate) fn occupied_nodes(state: &State, volume: &str) -> Vec<NodeId> {
     let nodes_of = |record: &VolumeRecord| {
-        let moving = state.move_of(&record.key).filter(|one| one.phase.is_running());
-        let nodes = moving.map(|one| [one.transfer.source, one.transfer.target]);
+        let moving = state
+            .move_of(&record.key)
+            .filter(|volume_move| volume_move.phase.is_running());
+        let nodes = moving.map(|volume_move| [volume_move.transfer.source, volume_move.transfer.target]);
         nodes.unwrap_or([record.node; 2])
     };
     records(state, volume).iter().flat_map(nodes_of).collect()

@@ -431,7 +431,7 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if node.status == NodeStatus::Down {
         let claims = state.claims_of(replica);
         let replace = claims.iter().find_map(|claim| {
-            let is_standby = |one: &copies::Located<'_>| one.copy.kind == CopyKind::Standby;
+            let is_standby = |located: &copies::Located<'_>| located.copy.kind == CopyKind::Standby;
             let has_copy = copies::of(state, state.volume(&claim.key)?)
                 .into_iter()
                 .find(is_standby);
@@ -601,7 +601,7 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
         let claims = group.claims(slot);
         // A volume from a lost history gets its record, and can be moved, only once a replica waits for it.
         let is_unsettled = |claim: &VolumeClaim| {
-            state.volume(&claim.key).is_none() && copies::unverified(state).any(|one| one.name == claim.name)
+            state.volume(&claim.key).is_none() && copies::unverified(state).any(|located| located.name == claim.name)
         };
         let pinned = claims.iter().filter(|claim| claim.pinned && !is_unsettled(claim));
         let mut located = pinned.filter_map(|claim| Some((claim, state.node(group.locate(claim)?)?)));
@@ -610,7 +610,7 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
         let mut hint = format!("to start on another node without the data, {OPT_OUT}");
         let separated = located.find(|(_, other)| other.id != node.id);
         let mut movable = [claim].into_iter().chain(separated.map(|(other, _)| other));
-        if let Some(named) = movable.find(|one| one.kind == LocalKind::Named) {
+        if let Some(named) = movable.find(|volume| volume.kind == LocalKind::Named) {
             hint = format!(
                 "to take the data along, first run 'gantry volume move {} NODE'; {hint}",
                 named.name

@@ -24,8 +24,9 @@ fn injected_bugs_are_detected() {
         (InjectedBug::PruneOldCopies, "last-copy", 3),
     ];
     for (bug, invariant, first) in expected {
-        let violates =
-            |seed| run(&Script::from_seed(seed), Some(bug), false).is_some_and(|one| one.invariant == invariant);
+        let violates = |seed| {
+            run(&Script::from_seed(seed), Some(bug), false).is_some_and(|failure| failure.invariant == invariant)
+        };
         assert!(
             (first..first + SEEDS_PER_BUG).any(violates),
             "{bug:?} was not found within {SEEDS_PER_BUG} seeds"

@@ -273,6 +273,6 @@ fn postgres_loses_no_row_in_deletions_moves_and_restores_of_any_age() {
 fn installation() -> Option<PathBuf> {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     versions
-        .map(|one| one.path())
+        .map(|entry| entry.path())
         .find(|dir| dir.join("bin/pg_amcheck").exists())
 }

@@ -95,7 +95,8 @@ fn write(cluster: &Cluster, path: &str, row: &str) {
 fn assert_rows(cluster: &Cluster, host: &str, path: &str, rows: &str) {
     let found = until(&format!("db runs on {host}"), || {
         let replicas = cluster.replicas("db")?;
-        let is_there = |one: &serde_json::Value| one["observed"]["ready"] == true && cluster.host_of(one) == host;
+        let is_there =
+            |replica: &serde_json::Value| replica["observed"]["ready"] == true && cluster.host_of(replica) == host;
         let output = cluster.gantry(&["exec", "db.1", "--", "sh", "-c", &format!("cat {path}; true")]);
         match replicas.iter().any(is_there) && output.code == 0 {
             true => Ok(output.out),

@@ -131,10 +131,10 @@ impl Plan {
         let up: Names = listed.iter().filter(is_up).map(|(one, _)| one.name.clone()).collect();
         let stored: Vec<Service> = listed.into_iter().map(|(service, _)| service).collect();
         let mut deployed = selection::declared(&stored);
-        deployed.retain(|one| !one.deleting && one.spec.template.pod.is_none());
+        deployed.retain(|service| !service.deleting && service.spec.template.pod.is_none());
 
         let mut kept = BTreeMap::new();
-        for service in deployed.iter().filter(|one| selected.contains(&one.name)) {
+        for service in deployed.iter().filter(|service| selected.contains(&service.name)) {
             let (name, stored) = (&service.name, &service.spec);
             let is_forced = match named.contains(name) {
                 true => args.force_recreate || args.renew_anon_volumes,
@@ -167,10 +167,15 @@ impl Plan {
             down::warn_about_orphans(&std::mem::take(&mut orphans));
         }
         let is_decided = |one: &Service| applied.contains(&one.name) || orphans.contains(&one.name);
-        let is_renewed =
-            |one: &&Service| args.renew_anon_volumes && applied.contains(&one.name) && has_anonymous_volumes(one);
+        let is_renewed = |service: &&Service| {
+            args.renew_anon_volumes && applied.contains(&service.name) && has_anonymous_volumes(service)
+        };
         Ok(Self {
-            renewed: deployed.iter().filter(is_renewed).map(|one| one.name.clone()).collect(),
+            renewed: deployed
+                .iter()
+                .filter(is_renewed)
+                .map(|service| service.name.clone())
+                .collect(),
             prune: !orphans.is_empty() && deployed.iter().all(is_decided),
             prepared,
             selected,

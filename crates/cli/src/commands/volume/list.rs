@@ -228,7 +228,7 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
     let records: BTreeMap<_, _> = records.collect();
     let unlisted = records.iter().map(|(key, one)| (key.clone(), Entry::Recorded(one)));
     let mut entries: BTreeMap<_, _> = unlisted.collect();
-    let is_disputed = |one: &&VolumeSummary| one.status.as_ref().is_some_and(|status| status.label == DISPUTED);
+    let is_disputed = |volume: &&VolumeSummary| volume.status.as_ref().is_some_and(|status| status.label == DISPUTED);
     let disputed: Vec<&str> = summaries.iter().filter(is_disputed).map(recorded_name).collect();
     for mut volume in volumes {
         let slot = volume.name.rsplit_once('.').map(|(slot, _)| slot);

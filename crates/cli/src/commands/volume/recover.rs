@@ -155,7 +155,7 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
         ));
     }
     let is_current = |name: &str| CopyKind::of(name) == CopyKind::Current;
-    let may_be_empty = !reply.dispute.is_empty() && !reply.copies.iter().any(|one| is_current(&one.name));
+    let may_be_empty = !reply.dispute.is_empty() && !reply.copies.iter().any(|summary| is_current(&summary.name));
     output::note(&format!(
         "nothing was changed; to continue with a copy, run `gantry volume adopt {volume} --node NODE [--copy COPY]`{}",
         if may_be_empty {
@@ -235,7 +235,7 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
     // Each node may have its own volume of a name, if these were deleted together.
     let is_simultaneous = |other: &Volume| {
         let times = expiry(other).zip(expiry(copy));
-        times.is_some_and(|(one, other)| one.as_second().abs_diff(other.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
+        times.is_some_and(|(first, second)| first.as_second().abs_diff(second.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
     };
     let is_alone = !all
         .iter()

@@ -209,10 +209,10 @@ impl<'a> Applied<'a> {
 
         let first = volume.replace(VOLUME_SLOT, "1");
         let copies = state.nodes().flat_map(Located::on);
-        let deleted = copies.filter(|one| one.copy.kind == CopyKind::Deleted && one.copy.volume == first);
+        let deleted = copies.filter(|located| located.copy.kind == CopyKind::Deleted && located.copy.volume == first);
         found.extend(
             deleted
-                .max_by_key(|one| one.copy.at)
+                .max_by_key(|located| located.copy.at)
                 .map(|latest| Alternative::Deleted {
                     volume: first.clone(),
                     copy: latest.name.to_string(),

@@ -264,8 +264,8 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
     };
     if record.is_released() {
         // In a history that a recovery has lost, a later claim may have created a volume of this name.
-        let mut copies = Located::on(node).filter(|one| one.is_bound(record));
-        if copies.any(|one| !one.is_owned_by(record)) {
+        let mut copies = Located::on(node).filter(|located| located.is_bound(record));
+        if copies.any(|located| !located.is_owned_by(record)) {
             return Step::Finish;
         }
         // A pod outlives its claim if a user removes the claim's finalizer.

@@ -187,7 +187,10 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
         refused_addresses: node.facts.refused_addresses.clone(),
         volume_moves: state.move_assignments(id),
         unverified_volumes: unverified_volumes(node),
-        recovery: state.recovery().filter(|one| one.is_reconciled).map(|one| one.at),
+        recovery: state
+            .recovery()
+            .filter(|recovery| recovery.is_reconciled)
+            .map(|recovery| recovery.at),
         labels,
         internal: user_defined()
             .filter(|(_, internal)| *internal)

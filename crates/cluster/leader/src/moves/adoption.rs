@@ -45,7 +45,7 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
         .flat_map(Located::on)
         .filter(Located::is_unverified);
     let marked: BTreeSet<_> = marked
-        .map(|one| (one.copy.volume.as_str(), one.copy.lineage.uid))
+        .map(|located| (located.copy.volume.as_str(), located.copy.lineage.uid))
         .collect();
     let was_verified = |name: &String| {
         before.is_some_and(|before| before.copies.contains_key(name) && !before.unverified_copies.contains(name))
@@ -73,14 +73,14 @@ pub(crate) fn compare_report(state: &State, node: &mut Node) -> Vec<Op> {
             || is_disputed(state, replica)
     });
     // If the node has removed such a replica in the lost history, it would start it again.
-    let is_replaced = |one: &&Replica| {
-        let is_successor = |other: &Replica| other.slot == one.slot && other.created_at > one.created_at;
-        one.observed.phase.is_terminal()
-            && one.desired < Desired::Stop
+    let is_replaced = |replica: &&Replica| {
+        let is_successor = |other: &Replica| other.slot == replica.slot && other.created_at > replica.created_at;
+        replica.observed.phase.is_terminal()
+            && replica.desired < Desired::Stop
             && state
-                .service(one.service)
+                .service(replica.service)
                 .is_some_and(|service| !service.spec.mode.is_job())
-            && state.replicas_of(one.service).any(is_successor)
+            && state.replicas_of(replica.service).any(is_successor)
     };
     let replaced = state.replicas_on(node.id).filter(is_replaced);
     at_risk.chain(replaced).map(stop).collect()
@@ -135,7 +135,9 @@ fn create_record(state: &State, now: Timestamp, mut record: VolumeRecord) -> Opt
     let mut candidates = copies::of(state, &record);
     match copies::verdict(state, &record) {
         Verdict::Unchanged => return None,
-        Verdict::Newest(winners) if winners.is_empty() => candidates.retain(|one| one.copy.kind == CopyKind::Current),
+        Verdict::Newest(winners) if winners.is_empty() => {
+            candidates.retain(|located| located.copy.kind == CopyKind::Current)
+        }
         Verdict::Newest(winners) => candidates = winners,
         Verdict::Disputed(_) => {}
     }
@@ -157,24 +159,24 @@ fn resolve(
         return None;
     }
     let last = state.move_of(&record.key);
-    if last.is_some_and(|one| !one.phase.has_outcome()) {
+    if last.is_some_and(|volume_move| !volume_move.phase.has_outcome()) {
         return None;
     }
     match verdict {
         Verdict::Unchanged => None,
-        Verdict::Newest(winners) if winners.iter().all(|one| one.is_bound(record)) => {
+        Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => {
             let mut verified = record.clone();
             let lineages = winners
                 .iter()
-                .map(|one| (one.name.to_string(), one.copy.lineage.clone()));
+                .map(|located| (located.name.to_string(), located.copy.lineage.clone()));
             verified.lineages.extend(lineages);
             verified.lost.take_if(|_| !winners.is_empty());
             Some(settle(state, now, verified))
         }
         Verdict::Newest(winners) => {
-            let has_failed = |one: &VolumeMove| {
-                (one.transfer.origin, one.phase) == (Origin::Adopted, MovePhase::Aborted)
-                    && now.since(one.phase_since) < RETRY_DELAY
+            let has_failed = |volume_move: &VolumeMove| {
+                (volume_move.transfer.origin, volume_move.phase) == (Origin::Adopted, MovePhase::Aborted)
+                    && now.since(volume_move.phase_since) < RETRY_DELAY
             };
             if last.is_some_and(has_failed) || check_target(state, record, winners.first()?.node).is_err() {
                 return None;
@@ -200,7 +202,10 @@ fn resolve(
 /// Stores a record whose data is no longer in doubt, and marks all its copies as verified.
 pub(crate) fn settle(state: &State, now: Timestamp, record: VolumeRecord) -> Transaction {
     let mut nodes: BTreeMap<NodeId, Node> = BTreeMap::new();
-    for located in copies::of(state, &record).iter().filter(|one| one.is_unverified()) {
+    for located in copies::of(state, &record)
+        .iter()
+        .filter(|located| located.is_unverified())
+    {
         let node = nodes.entry(located.node.id).or_insert_with(|| located.node.clone());
         node.facts.unverified_copies.remove(located.name);
     }
@@ -238,8 +243,10 @@ pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) ->
             node.name
         ));
     }
-    let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
-    match retiring.any(|one| one.transfer.source == node.id && one.keys.contains(&record.key)) {
+    let mut retiring = state
+        .volume_moves()
+        .filter(|volume_move| volume_move.phase == MovePhase::Retiring);
+    match retiring.any(|volume_move| volume_move.transfer.source == node.id && volume_move.keys.contains(&record.key)) {
         true => Err(format!("node {} is retiring its copy from the last move", node.name)),
         false => Ok(()),
     }
@@ -253,31 +260,34 @@ pub(crate) fn new_adoption(
     record: &VolumeRecord,
     chosen: &[Located<'_>],
 ) -> VolumeMove {
-    let target = chosen.first().map_or(record.node, |one| one.node.id);
+    let target = chosen.first().map_or(record.node, |located| located.node.id);
     let mut adoption = writes::new_move(state, now, id, (record, MoveGroup::alone(record)), target);
     adoption.transfer.origin = Origin::Adopted;
-    let names = chosen.iter().map(|one| (one.volume_in(record), one.name.to_string()));
+    let names = chosen
+        .iter()
+        .map(|located| (located.volume_in(record), located.name.to_string()));
     adoption.transfer.adopted = names.collect();
     // An unrelated volume of the same name on another node is not replaced, unless it was a candidate.
-    let is_replaced = |one: &Located<'_>| {
+    let is_replaced = |located: &Located<'_>| {
         let mut known = record
             .lineages
             .values()
             .chain(chosen.iter().map(|own| &own.copy.lineage));
-        one.is_unverified()
-            || (one.node.id == target && one.copy.kind == CopyKind::Current)
-            || known.any(|lineage| lineage.uid == one.copy.lineage.uid)
+        located.is_unverified()
+            || (located.node.id == target && located.copy.kind == CopyKind::Current)
+            || known.any(|lineage| lineage.uid == located.copy.lineage.uid)
     };
     let replaced = copies::of(state, record).into_iter().filter(is_replaced);
-    adoption.replaced = replaced.map(|one| one.replaced_in(record)).collect();
+    adoption.replaced = replaced.map(|located| located.replaced_in(record)).collect();
     adoption
 }
 
 /// Records that replicas may continue on the bound copies, once those of the adopted volumes have stopped.
 fn finish(state: &State, now: Timestamp) -> Option<Transaction> {
-    let is_stopping = |one: &VolumeMove| {
-        one.phase == MovePhase::Recovering && is_reported(state, one)
-            || (one.transfer.origin == Origin::Adopted && matches!(one.phase, MovePhase::Copying | MovePhase::Stopping))
+    let is_stopping = |volume_move: &VolumeMove| {
+        volume_move.phase == MovePhase::Recovering && is_reported(state, volume_move)
+            || (volume_move.transfer.origin == Origin::Adopted
+                && matches!(volume_move.phase, MovePhase::Copying | MovePhase::Stopping))
     };
     if state.recovery()?.is_reconciled || state.volume_moves().any(is_stopping) {
         return None;
@@ -297,7 +307,7 @@ fn is_reported(state: &State, record: &VolumeMove) -> bool {
     let has_failed = |node| {
         state
             .move_report(node, record.id())
-            .is_some_and(|one| one.error.is_some())
+            .is_some_and(|report| report.error.is_some())
     };
     let nodes = [record.transfer.source, record.transfer.target];
     nodes.into_iter().all(|node| state.is_ready(node) && !has_failed(node))
@@ -307,7 +317,7 @@ fn is_reported(state: &State, record: &VolumeMove) -> bool {
 fn retire_superseded(state: &State, now: Timestamp, fresh_id: &mut dyn FnMut(NodeId) -> MoveId) -> Option<Transaction> {
     let is_heard = |node: &Node| state.is_ready(node.id) && !node.facts.is_outdated;
     let all = state.nodes().filter(|node| is_heard(node)).flat_map(Located::on);
-    let mut current = all.filter(|one| one.copy.kind == CopyKind::Current);
+    let mut current = all.filter(|located| located.copy.kind == CopyKind::Current);
     current.find_map(|stale| {
         let record = state
             .record_of(stale.name)
@@ -318,8 +328,10 @@ fn retire_superseded(state: &State, now: Timestamp, fresh_id: &mut dyn FnMut(Nod
             .facts
             .copies
             .get(stale.name)?;
-        let is_busy = |one: &VolumeMove| {
-            one.phase.is_running() && one.keys.contains(&record.key) && one.transfer.role_of(stale.node.id).is_some()
+        let is_busy = |volume_move: &VolumeMove| {
+            volume_move.phase.is_running()
+                && volume_move.keys.contains(&record.key)
+                && volume_move.transfer.role_of(stale.node.id).is_some()
         };
         if !bound.lineage.supersedes(&stale.copy.lineage)
             || state.volume_moves().any(is_busy)

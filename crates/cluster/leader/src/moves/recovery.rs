@@ -92,7 +92,10 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
 /// Returns whether the transfer's volumes are reconciled, and neither disputed nor moving.
 fn is_settled(state: &State, transfer: &Transfer) -> bool {
     let is_open = |volume: &VolumeRecord| {
-        copies::dispute(state, volume).is_some() || state.move_of(&volume.key).is_some_and(|one| one.phase.is_running())
+        copies::dispute(state, volume).is_some()
+            || state
+                .move_of(&volume.key)
+                .is_some_and(|volume_move| volume_move.phase.is_running())
     };
     let mut volumes = state.volumes("").filter(|volume| transfer.covers(volume));
     state.recovery().is_some_and(|recovery| recovery.is_reconciled) && !volumes.any(is_open)

@@ -97,9 +97,10 @@ fn replaced_copies(state: &State, record: &VolumeRecord) -> Vec<ReplacedCopy> {
         lineage: lineage.clone(),
     });
     let others = copies::of(state, record).into_iter();
-    let others =
-        others.filter(|one| one.is_bound(record) || (one.is_unverified() && one.copy.kind != CopyKind::Current));
-    bound.chain(others.map(|one| one.replaced_in(record))).collect()
+    let others = others.filter(|located| {
+        located.is_bound(record) || (located.is_unverified() && located.copy.kind != CopyKind::Current)
+    });
+    bound.chain(others.map(|located| located.replaced_in(record))).collect()
 }
 
 /// Ends a move, and leaves the volumes where they are bound.

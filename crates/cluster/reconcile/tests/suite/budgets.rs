@@ -132,7 +132,10 @@ fn a_budget_of_zero_holds_up_the_drain_of_an_exclusive_replica_but_not_its_updat
     assert!(left[0].reason.contains("disruption budget allows 0"), "{left:?}");
     update(&mut world, id);
     world.rounds(30);
-    assert_eq!(Vec::from_iter(world.endpoints(id).iter().map(|one| one.revision)), [2]);
+    assert_eq!(
+        Vec::from_iter(world.endpoints(id).iter().map(|endpoint| endpoint.revision)),
+        [2]
+    );
 }
 
 #[test]

@@ -62,6 +62,20 @@ pub struct Transfer {
 }
 
 impl Transfer {
+    /// Returns whether a node whose copy is in `state` refuses to create or mount the volumes.
+    #[must_use]
+    pub fn reserves_names(&self, state: CopyState) -> bool {
+        match state {
+            CopyState::Sealed | CopyState::Staged | CopyState::Activating => true,
+            CopyState::Copying | CopyState::Synced => {
+                matches!(self.origin, Origin::Source | Origin::Backup) && !self.is_in_place()
+            }
+            // The volumes have been replaced on another node, and sealing them is being retried.
+            CopyState::Offered => self.is_failover(),
+            CopyState::Idle | CopyState::Activated => false,
+        }
+    }
+
     /// Returns whether the volume with this name on the node moves.
     #[must_use]
     pub fn includes(&self, volume: &str) -> bool {

@@ -47,7 +47,7 @@ impl Agent {
         let mut agent = Self::default();
         agent.refresh(disk, |_| true);
         for report in disk.load().into_values() {
-            agent.set_reserved(&report.transfer, reserves_names(&report.transfer, report.state));
+            agent.set_reserved(&report.transfer, report.transfer.reserves_names(report.state));
             agent.reports.insert(report.transfer.id, report);
         }
         agent
@@ -91,7 +91,10 @@ impl Agent {
     }
 
     fn assignment(&self, id: MoveId) -> Option<&MoveAssignment> {
-        self.assigned.iter().flatten().find(|one| one.transfer.id == id)
+        self.assigned
+            .iter()
+            .flatten()
+            .find(|assignment| assignment.transfer.id == id)
     }
 
     fn state(&self, id: MoveId) -> Option<CopyState> {
@@ -103,14 +106,14 @@ impl Agent {
         let Some(assigned) = &self.assigned else {
             return Vec::new();
         };
-        let unassigned = self.reports.values().map(|one| &one.transfer);
+        let unassigned = self.reports.values().map(|report| &report.transfer);
         let unassigned = unassigned.filter(|transfer| self.assignment(transfer.id).is_none());
         let action = |transfer: &Transfer| {
-            let phase = self.assignment(transfer.id).map(|one| one.phase);
+            let phase = self.assignment(transfer.id).map(|assignment| assignment.phase);
             let part = (transfer.origin, transfer.role_of(node)?);
             Some((transfer.clone(), next_action(part, phase, self.state(transfer.id))?))
         };
-        let transfers = assigned.iter().map(|one| &one.transfer).chain(unassigned);
+        let transfers = assigned.iter().map(|assignment| &assignment.transfer).chain(unassigned);
         let actions: Vec<_> = transfers.filter_map(action).collect();
         let replications = actions.iter().filter(|(_, action)| *action == MoveAction::Replicate);
         let replicating: BTreeSet<MoveId> = replications.map(|(transfer, _)| transfer.id).collect();
@@ -123,7 +126,7 @@ impl Agent {
 
     /// Returns whether this agent, as the source, serves the pass that `action` needs.
     pub(super) fn serves(&self, id: MoveId, action: MoveAction) -> bool {
-        let (phase, state) = (self.assignment(id).map(|one| one.phase), self.state(id));
+        let (phase, state) = (self.assignment(id).map(|assignment| assignment.phase), self.state(id));
         let is_offered = matches!(state, Some(CopyState::Offered | CopyState::Sealed));
         (action == MoveAction::Replicate && phase == Some(MovePhase::Standby))
             || (action == MoveAction::Finalize
@@ -151,7 +154,9 @@ impl Agent {
             MoveAction::Activate => {
                 disk.save(transfer, CopyState::Activating)?;
                 self.report(transfer, Some(CopyState::Activating));
-                let replaced = self.assignment(transfer.id).map(|one| one.replaced.as_slice());
+                let replaced = self
+                    .assignment(transfer.id)
+                    .map(|assignment| assignment.replaced.as_slice());
                 disk.activate(transfer, replaced.unwrap_or_default(), env)?;
                 self.refresh_volumes(transfer, disk);
             }
@@ -228,7 +233,7 @@ impl Agent {
     fn replicate(&mut self, transfer: &Transfer, around: Surroundings<'_>) -> Result<(), Halt> {
         let disk = around.disk;
         if self.state(transfer.id).is_none()
-            || disk.moves.get(&transfer.id).map(|one| one.state) != Some(CopyState::Copying)
+            || disk.moves.get(&transfer.id).map(|stored| stored.state) != Some(CopyState::Copying)
         {
             disk.save(transfer, CopyState::Copying)?;
         }
@@ -238,7 +243,7 @@ impl Agent {
             named.any(|(name, own)| {
                 served
                     .get(name)
-                    .is_none_or(|one| one.copy.lineage.uid != own.copy.lineage.uid)
+                    .is_none_or(|directory| directory.copy.lineage.uid != own.copy.lineage.uid)
             })
         });
         let problem = match around.served {
@@ -280,7 +285,7 @@ impl Agent {
     }
 
     fn report(&mut self, transfer: &Transfer, state: Option<CopyState>) {
-        self.set_reserved(transfer, state.is_some_and(|state| reserves_names(transfer, state)));
+        self.set_reserved(transfer, state.is_some_and(|state| transfer.reserves_names(state)));
         let before = self.reports.remove(&transfer.id);
         let Some(state) = state else { return };
         let mut report = before.unwrap_or_else(|| MoveReport::new(transfer.clone(), state));
@@ -298,17 +303,6 @@ impl Agent {
     }
 }
 
-fn reserves_names(transfer: &Transfer, state: CopyState) -> bool {
-    match state {
-        CopyState::Sealed | CopyState::Staged | CopyState::Activating => true,
-        CopyState::Copying | CopyState::Synced => {
-            matches!(transfer.origin, Origin::Source | Origin::Backup) && !transfer.is_in_place()
-        }
-        CopyState::Offered => transfer.is_failover(),
-        CopyState::Idle | CopyState::Activated => false,
-    }
-}
-
 fn adopts(transfer: &Transfer, name: &str) -> bool {
     transfer.adopted.values().any(|copy| copy == name)
 }
@@ -316,7 +310,9 @@ fn adopts(transfer: &Transfer, name: &str) -> bool {
 fn is_same(one: &Directories, other: &Directories) -> bool {
     let mut pairs = one.values().zip(other.values());
     one.keys().eq(other.keys())
-        && pairs.all(|(one, other)| one.contents == other.contents && one.copy.lineage == other.copy.lineage)
+        && pairs.all(|(directory, other)| {
+            directory.contents == other.contents && directory.copy.lineage == other.copy.lineage
+        })
 }
 
 fn check_names(transfer: &Transfer, disk: &Disk) -> Result<(), Halt> {

@@ -26,7 +26,7 @@ impl World {
 
     /// Returns whether a disk that still exists has the write.
     pub(super) fn exists(&self, write: WriteId) -> bool {
-        let mut machines = self.machines.iter().filter(|one| one.power != Power::Destroyed);
+        let mut machines = self.machines.iter().filter(|machine| machine.power != Power::Destroyed);
         machines.any(|machine| machine.has(write))
     }
 
@@ -34,8 +34,12 @@ impl World {
     /// the cluster comes to rest, since its agent could not know better.
     pub(super) fn check_starts(&mut self, node: usize) {
         let containers = self.machines[node].containers.iter();
-        let started = containers.filter(|(_, one)| matches!(one.activity, Activity::Started | Activity::Restarted));
-        for (id, activity) in started.map(|(id, one)| (*id, one.activity)).collect::<Vec<_>>() {
+        let started =
+            containers.filter(|(_, container)| matches!(container.activity, Activity::Started | Activity::Restarted));
+        for (id, activity) in started
+            .map(|(id, container)| (*id, container.activity))
+            .collect::<Vec<_>>()
+        {
             let is_unreconciled = self.state.recovery().is_some_and(|recovery| !recovery.is_reconciled);
             if !self.is_wanted(id) || (activity == Activity::Restarted && is_unreconciled) {
                 continue;
@@ -46,7 +50,7 @@ impl World {
                 None => {
                     self.log(|| format!("n{node} serves {id}"));
                     let container = self.machines[node].containers.entry(id);
-                    container.and_modify(|one| one.activity = Activity::Serving);
+                    container.and_modify(|container| container.activity = Activity::Serving);
                     self.write_data(node);
                 }
             }
@@ -58,7 +62,7 @@ impl World {
             let machine = &self.machines[node];
             let containers = machine.containers.iter().filter(|_| machine.session.is_some());
             let mut restarted =
-                containers.filter(|(id, one)| one.activity == Activity::Restarted && self.is_wanted(**id));
+                containers.filter(|(id, container)| container.activity == Activity::Restarted && self.is_wanted(**id));
             if let Some(message) = restarted.find_map(|(id, _)| self.missing_writes(node, *id)) {
                 self.violate("older-data", message);
             }
@@ -68,7 +72,7 @@ impl World {
     /// Returns whether the cluster sends clients to the replica once it runs.
     fn is_wanted(&self, id: ReplicaId) -> bool {
         let replica = self.state.replica(id);
-        replica.is_some_and(|one| one.desired == Desired::Run && !one.observed.phase.is_terminal())
+        replica.is_some_and(|replica| replica.desired == Desired::Run && !replica.observed.phase.is_terminal())
     }
 
     fn missing_writes(&self, node: usize, id: ReplicaId) -> Option<String> {
@@ -83,14 +87,14 @@ impl World {
     /// Has each serving replica of the node acknowledge a write to each of its volumes.
     pub(super) fn write_data(&mut self, node: usize) {
         let Machine { containers, disk, .. } = &mut self.machines[node];
-        let is_serving = |one: &&Container| one.activity == Activity::Serving;
+        let is_serving = |container: &&Container| container.activity == Activity::Serving;
         // Clients find only the replicas that the leader knows, or the former leader while the cluster is paused.
         let is_known = |id: &ReplicaId| {
             let replica = self.state.replica(*id);
-            self.state.recovery_hold().is_some() || replica.is_some_and(|one| !one.observed.phase.is_terminal())
+            self.state.recovery_hold().is_some() || replica.is_some_and(|replica| !replica.observed.phase.is_terminal())
         };
         let known = containers.iter().filter(|(id, _)| is_known(id));
-        for container in known.map(|(_, one)| one).filter(is_serving) {
+        for container in known.map(|(_, container)| container).filter(is_serving) {
             for volume in &container.volumes {
                 let Some(directory) = disk.copies.get_mut(volume) else {
                     let message = format!("{volume} has left n{node} while a replica uses it");
@@ -98,7 +102,9 @@ impl World {
                 };
                 self.oracle.write(volume, &mut directory.contents);
                 let waiver = self.deleted.get(&container.service);
-                if let Some(waiver) = waiver.filter(|one| **one == Waiver::Released || is_anonymous_volume(volume)) {
+                if let Some(waiver) =
+                    waiver.filter(|waiver| **waiver == Waiver::Released || is_anonymous_volume(volume))
+                {
                     self.oracle.give_up(directory.contents.clone(), *waiver);
                 }
             }
@@ -175,13 +181,13 @@ impl World {
     pub(super) fn log_disks(&self) {
         for (node, machine) in self.machines.iter().enumerate().filter(|_| self.is_verbose) {
             let facts = self.state.node(machine.id).map(|node| &node.facts);
-            let staged = machine.disk.moves.values().flat_map(|one| &one.complete);
-            let staged = staged.map(|(name, one)| (format!("(in a move) {name}"), one));
+            let staged = machine.disk.moves.values().flat_map(|stored| &stored.complete);
+            let staged = staged.map(|(name, directory)| (format!("(in a move) {name}"), directory));
             for (name, directory) in machine
                 .disk
                 .copies
                 .iter()
-                .map(|(name, one)| (name.clone(), one))
+                .map(|(name, directory)| (name.clone(), directory))
                 .chain(staged)
             {
                 let is_unverified = facts.is_some_and(|facts| facts.unverified_copies.contains(&name));

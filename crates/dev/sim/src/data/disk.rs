@@ -84,8 +84,13 @@ impl Directory {
 impl Disk {
     /// Iterates over all complete copies, apart from downloaded snapshots.
     pub(super) fn directories(&self) -> impl Iterator<Item = &Directory> {
-        let moves = self.moves.values().filter(|one| one.transfer.origin != Origin::Backup);
-        self.copies.values().chain(moves.flat_map(|one| one.complete.values()))
+        let moves = self
+            .moves
+            .values()
+            .filter(|stored| stored.transfer.origin != Origin::Backup);
+        self.copies
+            .values()
+            .chain(moves.flat_map(|stored| stored.complete.values()))
     }
 
     /// Returns the copies that the node reports.
@@ -94,7 +99,7 @@ impl Disk {
         for (id, record) in self
             .moves
             .iter()
-            .filter(|(_, one)| one.transfer.origin == Origin::Standby)
+            .filter(|(_, stored)| stored.transfer.origin == Origin::Standby)
         {
             for (volume, directory) in &record.complete {
                 let copy = VolumeCopy {
@@ -105,7 +110,11 @@ impl Disk {
                 all.insert(CopyKind::Standby.copy_name(*id, volume), copy);
             }
         }
-        all.extend(self.copies.iter().map(|(name, one)| (name.clone(), one.copy.clone())));
+        all.extend(
+            self.copies
+                .iter()
+                .map(|(name, directory)| (name.clone(), directory.copy.clone())),
+        );
         all
     }
 
@@ -240,7 +249,7 @@ impl Disk {
         let complete = self.record(transfer).complete.keys().cloned();
         for volume in complete.chain(transfer.adopted.keys().cloned()).collect::<Vec<_>>() {
             let mut replaced = ReplacedCopy::lineages(replaced, &volume);
-            replaced.extend(self.copies.get(&volume).map(|one| one.copy.lineage.clone()));
+            replaced.extend(self.copies.get(&volume).map(|directory| directory.copy.lineage.clone()));
             let directory = match transfer.adopted.get(&volume) {
                 Some(copy) => self.copies.remove(copy),
                 None if self.copies.contains_key(&volume) && !transfer.is_in_place() => {

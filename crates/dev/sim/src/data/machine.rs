@@ -124,8 +124,13 @@ impl Assignments {
         let replicas = state.replicas_on(node);
         Self {
             moves: state.move_assignments(node),
-            recovery: state.recovery().filter(|one| one.is_reconciled).map(|one| one.at),
-            replicas: replicas.map(|one| (one.id, Container::new(state, one))).collect(),
+            recovery: state
+                .recovery()
+                .filter(|recovery| recovery.is_reconciled)
+                .map(|recovery| recovery.at),
+            replicas: replicas
+                .map(|replica| (replica.id, Container::new(state, replica)))
+                .collect(),
         }
     }
 }
@@ -168,16 +173,27 @@ impl Machine {
 
     /// Returns whether a complete copy on the disk has the write.
     pub(super) fn has(&self, write: WriteId) -> bool {
-        self.disk.directories().any(|one| one.contents.contains(&write))
+        self.disk
+            .directories()
+            .any(|directory| directory.contents.contains(&write))
     }
 
     pub(super) fn writes(&self) -> Contents {
-        self.disk.directories().flat_map(|one| &one.contents).copied().collect()
+        self.disk
+            .directories()
+            .flat_map(|directory| &directory.contents)
+            .copied()
+            .collect()
     }
 
     pub(super) fn receive(&mut self, assignments: Assignments) {
         let is_kept = |own: &Container, assigned: &Container| !own.is_removed() || assigned.desired == Desired::Remove;
-        (self.containers).retain(|id, own| assignments.replicas.get(id).is_some_and(|one| is_kept(own, one)));
+        (self.containers).retain(|id, own| {
+            assignments
+                .replicas
+                .get(id)
+                .is_some_and(|assigned| is_kept(own, assigned))
+        });
         for (id, assigned) in assignments.replicas {
             let desired = assigned.desired;
             let container = self.containers.entry(id).or_insert(assigned);
@@ -194,7 +210,11 @@ impl Machine {
         let Some(agent) = &mut self.agent else { return false };
         let is_current = self.session.as_ref().is_some_and(|session| session.has_received);
         let mut has_changed = false;
-        for container in self.containers.values_mut().filter(|one| !one.phase.is_terminal()) {
+        for container in self
+            .containers
+            .values_mut()
+            .filter(|container| !container.phase.is_terminal())
+        {
             let is_blocked = container.volumes.iter().any(|volume| agent.is_reserved(volume));
             if container.desired >= Desired::Stop {
                 container.stop();
@@ -222,17 +242,26 @@ impl Machine {
 
     /// Returns the volumes of the replicas that have not terminated.
     pub(super) fn mounted(&self) -> Vec<String> {
-        let live = self.containers.values().filter(|one| !one.phase.is_terminal());
-        live.flat_map(|one| one.volumes.clone()).collect()
+        let live = self
+            .containers
+            .values()
+            .filter(|container| !container.phase.is_terminal());
+        live.flat_map(|container| container.volumes.clone()).collect()
     }
 
     /// Forks the copies that are used after a recovery, purges the deleted copies that are due, and lists the rest.
     pub(super) fn maintain_inventory(&mut self, env: &dyn Env) {
         let Some(agent) = &mut self.agent else { return };
-        let wanted = self.containers.values().filter(|one| one.desired == Desired::Run);
-        for volume in wanted.flat_map(|one| &one.volumes).filter(|_| self.recovery.is_some()) {
+        let wanted = self
+            .containers
+            .values()
+            .filter(|container| container.desired == Desired::Run);
+        for volume in wanted
+            .flat_map(|container| &container.volumes)
+            .filter(|_| self.recovery.is_some())
+        {
             let directory = self.disk.copies.get_mut(volume);
-            if let Some(directory) = directory.filter(|one| one.copy.lineage.recovery != self.recovery) {
+            if let Some(directory) = directory.filter(|directory| directory.copy.lineage.recovery != self.recovery) {
                 directory.fork(env);
                 directory.copy.lineage.recovery = self.recovery;
             }
@@ -241,9 +270,10 @@ impl Machine {
             .disk
             .copies
             .iter()
-            .filter(|(_, one)| one.copy.kind == CopyKind::Deleted);
-        let oldest = deleted.min_by_key(|(_, one)| one.copy.at);
-        let due = oldest.filter(|(_, one)| self.has_disk_pressure || env.now().since(one.copy.at) >= COPY_RETENTION);
+            .filter(|(_, directory)| directory.copy.kind == CopyKind::Deleted);
+        let oldest = deleted.min_by_key(|(_, directory)| directory.copy.at);
+        let due = oldest
+            .filter(|(_, directory)| self.has_disk_pressure || env.now().since(directory.copy.at) >= COPY_RETENTION);
         if let Some(name) = due
             .map(|(name, _)| name.clone())
             .filter(|name| !agent.is_adopting(name))
@@ -260,7 +290,7 @@ impl Machine {
         let agent = self
             .agent
             .as_mut()
-            .filter(|one| !is_mounted && !one.is_reserved(volume))?;
+            .filter(|agent| !is_mounted && !agent.is_reserved(volume))?;
         agent.volumes.remove(volume);
         self.disk.delete(volume, env)
     }

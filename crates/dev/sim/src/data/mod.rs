@@ -63,6 +63,7 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
         layout: script.layout,
         steps,
     };
-    let fails = |steps: &[Step]| run(&with(steps.to_vec()), bug, false).is_some_and(|one| one.invariant == invariant);
+    let fails =
+        |steps: &[Step]| run(&with(steps.to_vec()), bug, false).is_some_and(|failure| failure.invariant == invariant);
     with(crate::run::shrink_steps(script.steps.clone(), fails, runs_max))
 }

@@ -36,7 +36,11 @@ impl World {
             Command::Scale(replicas) => self.scale(replicas),
             Command::Move(node) => self.any_record().and_then(|record| self.start_move(&record, node))?,
             Command::Cancel => {
-                let id = self.state.volume_moves().find(|one| one.phase.is_cancellable())?.id();
+                let id = self
+                    .state
+                    .volume_moves()
+                    .find(|volume_move| volume_move.phase.is_cancellable())?
+                    .id();
                 self.submit(volume_moves::cancel(&self.state, self.env.now(), id))?;
             }
             Command::Drain(place) => self.set_availability(self.find(place), Availability::Drain),
@@ -73,7 +77,11 @@ impl World {
     fn find(&self, place: Place) -> usize {
         match place {
             Place::Node(node) => node,
-            Place::Home => self.state.volumes("").last().map_or(0, |one| Self::index(one.node)),
+            Place::Home => self
+                .state
+                .volumes("")
+                .last()
+                .map_or(0, |volume| Self::index(volume.node)),
         }
     }
 
@@ -93,7 +101,7 @@ impl World {
 
     fn any_copy(&mut self, node: usize, is_selected: impl Fn(CopyKind) -> bool) -> Option<String> {
         let copies = self.machines[node].disk.copies.iter();
-        let selected = copies.filter(|(_, one)| is_selected(one.copy.kind));
+        let selected = copies.filter(|(_, directory)| is_selected(directory.copy.kind));
         self.any(selected.map(|(name, _)| name.clone()).collect())
     }
 
@@ -137,7 +145,7 @@ impl World {
 
     /// A service that is created again gets new anonymous volumes.
     pub(super) fn note_deleted_services(&mut self) {
-        for service in self.state.services().filter(|one| one.deleting) {
+        for service in self.state.services().filter(|service| service.deleting) {
             let anonymous = anonymous_volume(&anonymous_service_prefix(service.id), "", ANONYMOUS_TARGET);
             self.oracle.give_up(self.oracle.of(&anonymous), Waiver::Skipped);
             self.deleted.entry(service.id).or_insert(Waiver::Skipped);
@@ -148,7 +156,7 @@ impl World {
     fn down_with_volumes(&mut self) -> Option<()> {
         let named: Vec<String> = self.layout.named().iter().map(|name| format!("shop_{name}")).collect();
         let selection = Selection::new(&self.state, &namespace(), &DeleteScope::All, (&named, &[]));
-        let responding = self.machines.iter().filter(|one| one.agent.is_some());
+        let responding = self.machines.iter().filter(|machine| machine.agent.is_some());
         let inventories: BTreeMap<_, _> = responding
             .map(|machine| {
                 (
@@ -174,7 +182,7 @@ impl World {
         for service in self
             .state
             .services()
-            .filter(|one| !one.deleting)
+            .filter(|service| !service.deleting)
             .cloned()
             .collect::<Vec<_>>()
         {
@@ -230,7 +238,10 @@ impl World {
         let plan = volume_moves::plan_restore(&self.state, &request).ok()?;
         let mut downloads = Directories::new();
         for volume in plan.volumes {
-            let snapshot = self.snapshots.iter().rfind(|one| one.copy.volume == volume.name)?;
+            let snapshot = self
+                .snapshots
+                .iter()
+                .rfind(|snapshot| snapshot.copy.volume == volume.name)?;
             let mut download = Directory::new(&volume.name, &self.env);
             (download.copy.lineage.uid, download.contents) = (snapshot.copy.lineage.uid, snapshot.contents.clone());
             downloads.insert(volume.name, download);
@@ -255,10 +266,10 @@ impl World {
         if CopyKind::of(&name) == CopyKind::Current {
             name = self.remove(node, &name)?;
         }
-        let machine = Some(&mut self.machines[node]).filter(|one| one.may_change(&name))?;
+        let machine = Some(&mut self.machines[node]).filter(|machine| machine.may_change(&name))?;
         let mut last = machine.disk.copies.remove(&name)?.contents;
         self.log(|| format!("n{node} purges {name}"));
-        last.retain(|write| !(self.machines.iter()).any(|one| one.session.is_some() && one.has(*write)));
+        last.retain(|write| !(self.machines.iter()).any(|machine| machine.session.is_some() && machine.has(*write)));
         self.oracle.give_up(last.clone(), Waiver::Skipped);
         last.retain(|write| !self.exists(*write));
         self.oracle.give_up(last, Waiver::Released);
@@ -269,7 +280,10 @@ impl World {
     fn prune(&mut self, node: usize) {
         for name in self.machines[node].disk.copies.keys().cloned().collect::<Vec<_>>() {
             let machine = &mut self.machines[node];
-            let is_used = machine.containers.values().any(|one| one.volumes.contains(&name));
+            let is_used = machine
+                .containers
+                .values()
+                .any(|container| container.volumes.contains(&name));
             match CopyKind::of(&name) {
                 CopyKind::Current if !is_used => drop(self.remove(node, &name)),
                 CopyKind::Old if self.bug == Some(InjectedBug::PruneOldCopies) => machine.disk.purge(&name),
@@ -283,7 +297,7 @@ impl World {
         let node = self.any(holders.collect())?;
         let name = self.any_copy(node, |kind| kind != CopyKind::Current)?;
         let volume = self.machines[node].disk.copies[&name].copy.volume.clone();
-        let mut responding = self.machines.iter().filter(|one| one.agent.is_some());
+        let mut responding = self.machines.iter().filter(|machine| machine.agent.is_some());
         let exists = responding.any(|machine| machine.disk.copies.contains_key(&volume));
         let machine = &mut self.machines[node];
         if exists || !machine.may_change(&name) || !machine.may_change(&volume) {
@@ -302,7 +316,7 @@ impl World {
         let listed = copies::of(&self.state, &record).into_iter();
         let (node, name) = self.any(
             listed
-                .map(|one| (Self::index(one.node.id), one.name.to_string()))
+                .map(|located| (Self::index(located.node.id), located.name.to_string()))
                 .collect(),
         )?;
         self.adopt(&record, node, &name)
@@ -348,10 +362,10 @@ impl World {
         let id = self.machines[node].id;
         self.state.node(id).filter(|_| !self.state.is_ready(id))?;
         self.destroy(node)?;
-        let others = self.machines.iter().filter(|one| one.session.is_some());
-        let volumes = others.flat_map(|one| one.disk.copies.values());
-        let volumes = volumes.filter(|one| one.copy.kind == CopyKind::Current);
-        let elsewhere: Contents = volumes.flat_map(|one| &one.contents).copied().collect();
+        let others = self.machines.iter().filter(|machine| machine.session.is_some());
+        let volumes = others.flat_map(|machine| machine.disk.copies.values());
+        let volumes = volumes.filter(|directory| directory.copy.kind == CopyKind::Current);
+        let elsewhere: Contents = volumes.flat_map(|directory| &directory.contents).copied().collect();
         let mut abandoned = &self.machines[node].writes() - &elsewhere;
         abandoned.extend(
             self.state

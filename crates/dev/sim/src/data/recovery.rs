@@ -29,7 +29,7 @@ impl World {
         let (state, waived) = self.backups[backup].clone();
         self.state = state;
         self.deleted
-            .retain(|id, _| self.state.service(*id).is_none_or(|one| one.deleting));
+            .retain(|id, _| self.state.service(*id).is_none_or(|service| service.deleting));
         self.note_deleted_services();
         self.elect();
         self.write(gantry_leader::suspend_volumes(&self.state, self.env.now()));
@@ -38,7 +38,7 @@ impl World {
             is_confirmed: true,
         }));
         // The operator makes sure that each machine either responds or is off.
-        for machine in self.machines.iter_mut().filter(|one| one.power == Power::On) {
+        for machine in self.machines.iter_mut().filter(|machine| machine.power == Power::On) {
             match self.state.node(machine.id) {
                 Some(_) => machine.switch_on(),
                 None => machine.switch_off(),
@@ -74,9 +74,10 @@ impl World {
         let directories = responding
             .iter()
             .flat_map(|node| self.machines[*node].disk.directories());
-        let heard: Vec<&Contents> = directories.map(|one| &one.contents).collect();
+        let heard: Vec<&Contents> = directories.map(|directory| &directory.contents).collect();
         self.oracle.skip_unheard(&heard, waived);
-        self.may_dispute |= (self.machines.iter()).any(|one| one.power != Power::On && !one.disk.copies.is_empty());
+        self.may_dispute |=
+            (self.machines.iter()).any(|machine| machine.power != Power::On && !machine.disk.copies.is_empty());
         for node in &responding {
             self.stop_unknown_replicas(*node);
         }
@@ -92,11 +93,17 @@ impl World {
     /// Makes a node's replicas and the state agree, as the control plane's hold does.
     fn stop_unknown_replicas(&mut self, node: usize) {
         let (state, machine) = (&self.state, &mut self.machines[node]);
-        let is_known = |id| state.replica(id).is_some_and(|one| one.node == Some(machine.id));
-        machine.containers.retain(|id, one| is_known(*id) && !one.is_removed());
+        let is_known = |id| {
+            state
+                .replica(id)
+                .is_some_and(|replica| replica.node == Some(machine.id))
+        };
+        machine
+            .containers
+            .retain(|id, container| is_known(*id) && !container.is_removed());
         let gone = state
             .replicas_on(machine.id)
-            .filter(|one| !machine.containers.contains_key(&one.id));
+            .filter(|replica| !machine.containers.contains_key(&replica.id));
         let corrections = gone.filter_map(|gone| match gone.observed.phase {
             phase if phase.is_terminal() => (gone.desired < Desired::Stop).then(|| Op::SetDesiredState {
                 replica: gone.id,
@@ -135,23 +142,38 @@ impl World {
             self.settle();
             self.round(PATIENCE);
         }
-        let replicas = self.state.replicas().filter(|one| one.is_active());
+        let replicas = self.state.replicas().filter(|replica| replica.is_active());
         let replicas: Vec<_> = replicas
-            .map(|one| (one.observed.phase, one.explanation.as_ref().map(|why| &why.summary)))
+            .map(|replica| {
+                (
+                    replica.observed.phase,
+                    replica.explanation.as_ref().map(|why| &why.summary),
+                )
+            })
             .collect();
-        let moves = self.state.volume_moves().filter(|one| !one.phase.has_ended());
+        let moves = self
+            .state
+            .volume_moves()
+            .filter(|volume_move| !volume_move.phase.has_ended());
         let moves: Vec<_> = moves
-            .map(|one| gantry_reconcile::moves::describe(&self.state, one))
+            .map(|volume_move| gantry_reconcile::moves::describe(&self.state, volume_move))
             .collect();
         self.violate("convergence", format!("replicas {replicas:?}, moves {moves:?}"));
     }
 
     fn is_healthy(&self) -> bool {
         let machines = self.machines.iter().flat_map(|machine| machine.containers.values());
-        let serving = machines.filter(|one| one.activity == Activity::Serving).count();
+        let serving = machines
+            .filter(|container| container.activity == Activity::Serving)
+            .count();
         serving == manifest(self.layout, self.standby).services.len()
-            && !self.state.volume_moves().any(|one| one.phase.is_running())
-            && !retention::findings(&self.state).iter().any(|one| one.is_blocking)
+            && !self
+                .state
+                .volume_moves()
+                .any(|volume_move| volume_move.phase.is_running())
+            && !retention::findings(&self.state)
+                .iter()
+                .any(|finding| finding.is_blocking)
     }
 
     /// Lets every retention period end, so that each copy that is due is purged and checked.
@@ -181,9 +203,12 @@ impl World {
         }
         let is_lost = |record: &&VolumeRecord| record.lost.is_some() || !self.state.is_ready(record.node);
         let is_held = |record: &&VolumeRecord| {
-            (self.state.standby_of(&record.key)).is_some_and(|one| self.state.holds_users(one))
+            (self.state.standby_of(&record.key)).is_some_and(|volume_move| self.state.holds_users(volume_move))
         };
-        let lost: Vec<&VolumeRecord> = records.iter().filter(|one| is_lost(one) || is_held(one)).collect();
+        let lost: Vec<&VolumeRecord> = records
+            .iter()
+            .filter(|other| is_lost(other) || is_held(other))
+            .collect();
         if lost.into_iter().any(|record| self.promote(record).is_some()) && self.rng.one_in(2) {
             return;
         }
@@ -210,7 +235,7 @@ impl World {
         let other = self
             .state
             .volumes("")
-            .find(|one| one.node != record.node && one.lost.is_none())?;
+            .find(|other| other.node != record.node && other.lost.is_none())?;
         self.start_move(&record, Self::index(other.node))
     }
 
@@ -219,17 +244,18 @@ impl World {
         let records = self
             .state
             .volumes("")
-            .filter(|one| copies::dispute(&self.state, one).is_none());
+            .filter(|other| copies::dispute(&self.state, other).is_none());
         let duplicates = records.flat_map(|record| {
             let listed = copies::of(&self.state, record).into_iter();
-            listed.filter(|one| one.copy.kind == CopyKind::Current && !one.is_bound(record))
+            listed.filter(|located| located.copy.kind == CopyKind::Current && !located.is_bound(record))
         });
         // A volume without a record cannot be moved to the other volumes of its replica.
         let all = self.state.nodes().flat_map(Located::on);
-        let unowned = all.filter(|one| one.name.starts_with("shop_") && self.state.volume(one.name).is_none());
+        let unowned =
+            all.filter(|located| located.name.starts_with("shop_") && self.state.volume(located.name).is_none());
         let duplicates: Vec<_> = duplicates
             .chain(unowned)
-            .map(|one| (one.node.id, one.name.to_string()))
+            .map(|located| (located.node.id, located.name.to_string()))
             .collect();
         for (node, name) in duplicates {
             self.remove(Self::index(node), &name);
@@ -240,7 +266,7 @@ impl World {
     fn choose_copy(&mut self, record: &VolumeRecord) {
         let listed = copies::of(&self.state, record).into_iter();
         let listed: Vec<_> = listed
-            .map(|one| (Self::index(one.node.id), one.name.to_string()))
+            .map(|located| (Self::index(located.node.id), located.name.to_string()))
             .collect();
         if !listed
             .iter()

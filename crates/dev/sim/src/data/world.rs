@@ -250,7 +250,7 @@ impl World {
         if machine.session.is_some() {
             machine.renewed_at = now;
         } else if now.since(machine.renewed_at) >= LEASE {
-            let leased = machine.containers.values_mut().filter(|one| one.is_leased);
+            let leased = machine.containers.values_mut().filter(|container| container.is_leased);
             leased.for_each(super::machine::Container::stop);
             if now.since(self.elected_at) >= LEASE && self.proposal.is_none() {
                 self.controller.mark_node_down(machine.id);
@@ -349,7 +349,7 @@ impl World {
         let source = &self.machines[Self::index(transfer.source)];
         let own = source.disk.copies.iter().filter(|(name, _)| transfer.includes(name));
         let is_served = source.agent.as_ref()?.serves(transfer.id, action);
-        is_served.then(|| own.map(|(name, one)| (name.clone(), one.clone())).collect())
+        is_served.then(|| own.map(|(name, directory)| (name.clone(), directory.clone())).collect())
     }
 
     /// Commits the controller's proposal, or has it make one. Returns whether there was any.
@@ -372,7 +372,7 @@ impl World {
         let violations = self
             .proposal
             .as_ref()
-            .map(|one| self.controller.invariant_violations(one));
+            .map(|previous| self.controller.invariant_violations(previous));
         if let Some(violation) = violations.unwrap_or_default().first() {
             self.violate("decision", format!("{violation:?}"));
         }

@@ -181,7 +181,7 @@ pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
         return false;
     };
     records(state, &volume).any(|record| {
-        let phase = state.move_of(&record.key).map(|one| one.phase);
+        let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
         state.is_mounted(record) || matches!(phase, Some(MovePhase::Activating | MovePhase::Recovering))
     })
 }

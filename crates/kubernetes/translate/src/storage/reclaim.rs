@@ -90,7 +90,9 @@ pub(super) fn bind(
     }
     let is_unbound = records(&state, &volume).next().is_none();
     let is_available = |record: &VolumeRecord| {
-        let is_moving = state.move_of(&record.key).is_some_and(|one| !one.phase.has_outcome());
+        let is_moving = state
+            .move_of(&record.key)
+            .is_some_and(|volume_move| !volume_move.phase.has_outcome());
         record.deleted_at.is_none() && record.lost.is_none() && !is_moving
     };
     let found = state.volumes(&prefix).find(|record| is_named(record));

@@ -34,7 +34,7 @@ struct Member {
 pub(crate) fn manage_claims(state: &State, batch: &mut Batch<'_>) {
     let sets = state
         .services()
-        .filter(|one| one.spec.stateful.is_some() && !one.deleting && one.spec.has_local_data());
+        .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
     for service in sets {
         let (namespace, owner) = (service.namespace.as_str(), service.kubernetes_owner());
         let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
@@ -153,7 +153,10 @@ fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
         let named = named.filter_map(|(key, _)| Some((key, state.resource(key)?)));
         for (key, stored) in named.filter(|(_, stored)| stored.metadata.deleted_at.is_none()) {
             let digits = &key.name.as_str()[prefix.len()..];
-            let ordinal = digits.parse::<u32>().ok().filter(|one| one.to_string() == digits);
+            let ordinal = digits
+                .parse::<u32>()
+                .ok()
+                .filter(|ordinal| ordinal.to_string() == digits);
             members.extend(ordinal.map(|ordinal| Member {
                 claim: document::value_of(resource, stored),
                 has_pod: ordinal < replicas || is_in_use(state, stored),

@@ -43,7 +43,7 @@ impl Handler for Volumes {
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         match &entry.source {
             Key::Volume(key) => view(state, resource, state.volume(key)?)
-                .filter(|one| one.value.text("metadata.name") == entry.key.name),
+                .filter(|object| object.value.text("metadata.name") == entry.key.name),
             _ => document::render(state, resource, entry),
         }
     }

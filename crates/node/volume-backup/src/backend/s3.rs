@@ -247,7 +247,11 @@ impl Bucket {
     fn rejection(&self, file: Option<Name>, status: u16, body: &[u8]) -> Error {
         let rejection = instant_xml::from_str::<Rejection>(&String::from_utf8_lossy(body));
         let mut reason = format!("status {status}");
-        for text in rejection.into_iter().flat_map(|one| [one.code, one.message]).flatten() {
+        for text in rejection
+            .into_iter()
+            .flat_map(|rejection| [rejection.code, rejection.message])
+            .flatten()
+        {
             reason.push_str(": ");
             reason.extend(text.chars().filter(|c| !c.is_control()).take(200));
         }

@@ -104,7 +104,10 @@ impl Generator {
     fn edit(&mut self, version: usize) {
         match self.random.pick(&["remove", "remove", "rename", "db", "cache", "web"]) {
             "remove" => self.file.lacks_proxy ^= true,
-            "rename" => (self.file.is_renamed, self.is_db_stale) = (!self.file.is_renamed, true),
+            "rename" => {
+                self.file.is_renamed ^= true;
+                self.is_db_stale = true;
+            }
             service => {
                 self.file.versions.insert(service, version);
                 self.is_db_stale |= service == "db";

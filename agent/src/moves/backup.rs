@@ -1,7 +1,8 @@
 //! Backs volumes up on the request of a server: hooks, the freeze of the last pass, and retention.
 //!
 //! **Invariant:** a volume's removal or seal cancels its backup before it changes anything, and the backup then saves no snapshot.
-//! **Invariant:** retention removes only snapshots with the identity of the volume that has just been backed up.
+//! **Invariant:** retention removes only snapshots with the identity of the volume that has just been backed up, and none
+//! if they were taken under a later `keep` than the server knows.
 
 use std::fs::File;
 use std::io;
@@ -35,6 +36,9 @@ const HOOK_TIMEOUT: DurationMs = DurationMs::secs(300);
 
 /// How much of the end of a failed hook's output its error includes.
 const HOOK_OUTPUT_BYTES_MAX: usize = 512;
+
+/// The prefix of the tag with the latest `keep` of a volume: its time in milliseconds, `:`, and its counts.
+const TAG_KEEP: &str = "gantry.keep=";
 
 const DISTURBED: &str = "the volume was moved, restored or removed during the backup";
 
@@ -157,10 +161,17 @@ impl Moves {
         };
         let recent = history.latest.clone().filter(is_recent);
         let is_joined = recent.is_some();
+        let later_keep = history
+            .latest
+            .as_ref()
+            .and_then(|latest| later_keep_tag(latest, request));
+        let keep_tag = later_keep
+            .clone()
+            .unwrap_or_else(|| format!("{TAG_KEEP}{}:{}", request.keep_since_ms, keep_counts(request)));
         let snapshot = match recent {
             Some(snapshot) => snapshot,
             None => {
-                let save = self.save_snapshot(&repository, turn, Arc::clone(&activity));
+                let save = self.save_snapshot(&repository, turn, Arc::clone(&activity), keep_tag);
                 self.between_hooks(name, request, save, &mut reply.warnings).await?
             }
         };
@@ -170,6 +181,10 @@ impl Moves {
         if let Some(Snapshot { id, .. }) = history.latest.filter(|latest| latest.time > snapshot.time) {
             let warning = format!("snapshot {id} has a later time and counts as the latest, so none was removed");
             reply.warnings.push(warning);
+        } else if later_keep.is_some() {
+            let warning = "no snapshot was removed, because `keep` was changed after the cluster's backup: \
+                           apply the current manifest, or change `keep`";
+            reply.warnings.push(warning.to_string());
         } else if !is_joined && let Err(problem) = apply_retention(repository, &snapshot, request).await {
             reply
                 .warnings
@@ -217,6 +232,7 @@ impl Moves {
         repository: &Arc<Repository>,
         turn: &Turn,
         activity: Arc<Activity>,
+        keep_tag: String,
     ) -> Result<Snapshot, ApiError> {
         let name = turn.volume.as_str();
         let writers = Writers {
@@ -228,7 +244,7 @@ impl Moves {
             frozen: None,
         };
         let (repository, series) = (Arc::clone(repository), name.to_string());
-        let work = in_repository(name, move || writers.back_up(&repository, &series));
+        let work = in_repository(name, move || writers.back_up(&repository, &series, keep_tag));
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|problem| match activity.is_cancelled.load(Ordering::SeqCst) {
             true => volume_problem(ErrorCode::Conflict, name, DISTURBED),
@@ -275,6 +291,27 @@ fn end_of(output: &str) -> &str {
     (first..output.len()).find_map(|at| output.get(at..)).unwrap_or("")
 }
 
+fn keep_counts(request: &BackUpVolumeRequest) -> String {
+    let keep = request.keep.unwrap_or_default();
+    let counts = [
+        keep.last,
+        keep.hourly,
+        keep.daily,
+        keep.weekly,
+        keep.monthly,
+        keep.yearly,
+    ];
+    counts.map(|count| count.to_string()).join("/")
+}
+
+/// Returns the snapshot's tag if it has another `keep` than the request, and a later one. A restore of the cluster has then lost it.
+fn later_keep_tag(snapshot: &Snapshot, request: &BackUpVolumeRequest) -> Option<String> {
+    let tag = snapshot.tags.iter().find(|tag| tag.starts_with(TAG_KEEP))?;
+    let (since_ms, counts) = tag.strip_prefix(TAG_KEEP)?.split_once(':')?;
+    let is_later = since_ms.parse::<u64>().ok()? > request.keep_since_ms;
+    (is_later && counts != keep_counts(request)).then(|| tag.clone())
+}
+
 async fn apply_retention(
     repository: Arc<Repository>,
     saved: &Snapshot,
@@ -308,7 +345,7 @@ struct Writers {
 }
 
 impl Writers {
-    fn back_up(mut self, repository: &Repository, name: &str) -> Result<Snapshot, Error> {
+    fn back_up(mut self, repository: &Repository, name: &str, keep_tag: String) -> Result<Snapshot, Error> {
         let (store, activity) = (self.moves.store.clone(), Arc::clone(&self.activity));
         let (dir, data) = (store.volume(name), store.volume(name).join("_data"));
         let failed = |action, cause| Error::Io {
@@ -330,7 +367,7 @@ impl Writers {
             scratch: &scratch,
             tags: &labels
                 .chain(allocated)
-                .chain([format!("{TAG_IDENTITY}{identity}")])
+                .chain([format!("{TAG_IDENTITY}{identity}"), keep_tag])
                 .collect::<Vec<_>>(),
             cancel: &activity.is_cancelled,
         };

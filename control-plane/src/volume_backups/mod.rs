@@ -106,7 +106,8 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
     // A deposed leader must not send outdated credentials or apply an outdated retention.
     let state = context.raft.linearizable().await?;
     let record = find(&state, key)?;
-    let (series, call) = (series(&state, record)?, backup_call(&state, record, options));
+    let series = series(&state, record)?;
+    let call = backup_call(&state, context.env.now(), record, options);
     drop(state);
     let result = match call {
         Ok((node, request)) => until_saved(context, &node, request).await,
@@ -166,6 +167,7 @@ fn find<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
 
 fn backup_call(
     state: &State,
+    now: Timestamp,
     record: &VolumeRecord,
     options: BackupOptions,
 ) -> Result<(Node, BackUpVolumeRequest), ApiError> {
@@ -179,6 +181,7 @@ fn backup_call(
     let request = BackUpVolumeRequest {
         repository: Some(repository),
         keep: Some(policy.keep.to_proto()),
+        keep_since_ms: backups::keep_since(record, (namespace, policy), now).0,
         before: policy.before.clone(),
         after: policy.after.clone(),
         services: users.iter().map(|(service, _)| service.id.0).collect(),

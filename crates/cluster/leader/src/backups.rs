@@ -251,11 +251,22 @@ pub(crate) fn maintain(state: &State, now: Timestamp, volume: &VolumeRecord) -> 
     Some(store(state, now, volume, Some(status), event))
 }
 
+/// Returns since when the `keep` of this policy has applied to the volume, which is `now` if it is not stored yet.
+#[must_use]
+pub fn keep_since(volume: &VolumeRecord, policy: (&Name, &BackupPolicy), now: Timestamp) -> Timestamp {
+    with_policy(volume, policy, now).keep_since
+}
+
 /// Returns the volume's status with this policy. The outcomes at another location do not count.
 fn with_policy(volume: &VolumeRecord, (namespace, policy): (&Name, &BackupPolicy), now: Timestamp) -> BackupStatus {
     let (namespace, policy) = (namespace.clone(), policy.clone());
     match volume.backup.as_deref() {
         Some(status) if status.policy.location() == policy.location() => BackupStatus {
+            keep_since: if status.policy.keep == policy.keep {
+                status.keep_since
+            } else {
+                now
+            },
             policy,
             namespace,
             ..status.clone()

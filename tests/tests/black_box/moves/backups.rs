@@ -8,7 +8,7 @@ use std::time::Duration;
 use gantry_tests::{Cluster, ClusterSpec, CommandOutput, Lab, until, within};
 use serde_json::Value;
 
-use super::{SHAPE, full_disks, mount_volumes};
+use super::{SHAPE, full_disks, mount_volumes, recovery};
 
 const PASSWORD: &str = "open $esame";
 
@@ -414,4 +414,29 @@ fn scheduled_backups_continue_without_services_and_after_a_restart_of_the_leader
     site.cluster.start_server("h1");
     until_snapshots(2);
     assert!(site.listed()["backup"]["failure"].is_null());
+}
+
+#[test]
+fn a_restored_cluster_removes_no_snapshot_by_an_older_retention() {
+    let site = Site::start(SHAPE, MANIFEST);
+    let path = site.cluster.dir().join("shop.yaml");
+    let manifest = fs::read_to_string(&path).unwrap();
+    let keep = |count: u32| {
+        fs::write(&path, manifest.replace("keep: 2", &format!("keep: {count}"))).unwrap();
+        site.compose("up -d");
+    };
+    site.back_up();
+    recovery::back_up(&site.cluster, "old");
+    keep(30);
+    site.back_up();
+    site.back_up();
+
+    recovery::restore(&site.cluster, "old");
+    for _ in 0..2 {
+        recovery::until_output(&site.cluster, "volume backup shop_data", "no snapshot was removed");
+    }
+    assert_eq!(site.snapshots().unwrap().len(), 5);
+    keep(3);
+    site.back_up();
+    assert_eq!(site.snapshots().unwrap().len(), 3);
 }

@@ -365,7 +365,7 @@ pub fn objects() -> Vec<Object> {
             "backup": {
                 "since": AT, "succeeded_at": AT, "failed_at": AT, "failure": "the disk is full", "is_overdue": true,
                 "policy": { "to": "/srv/backups", "secret": "restic" }, "namespace": "shop", "obstacle": "new_volume",
-                "checked_at": AT, "check_failure": "a pack is missing", "is_damaged": true,
+                "keep_since": AT, "checked_at": AT, "check_failure": "a pack is missing", "is_damaged": true,
             },
         })))),
         Object::BackupSeries(Box::new(record(json!({

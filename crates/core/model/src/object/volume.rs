@@ -59,6 +59,8 @@ pub struct BackupStatus {
     pub namespace: Name,
     /// When the leader first saw the policy, or a backup was last cancelled. No backup is due for an earlier time.
     pub since: Timestamp,
+    /// When the leader first saw the policy's `keep`. Snapshots record it, so that a restored cluster does not apply an older one.
+    pub keep_since: Timestamp,
     /// When the last successful backup started.
     pub succeeded_at: Option<Timestamp>,
     /// When the last backup failed, unless it succeeded.
@@ -115,6 +117,7 @@ impl BackupStatus {
             policy,
             namespace,
             since,
+            keep_since: since,
             succeeded_at: None,
             failed_at: None,
             failure: None,

@@ -1,6 +1,6 @@
 //! Node updates and removal.
 
-use gantry_model::object::{Availability, Node, NodeStatus, Role, check_label};
+use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
@@ -162,6 +162,17 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
             located.copy.kind, located.name, located.copy.user
         )
     }));
+    let is_duplicate = |located: &Located<'_>| {
+        let is_unrelated = |record: &VolumeRecord| {
+            let known = record.lineages.get(located.name);
+            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
+        };
+        located.copy.kind == CopyKind::Current
+            && !located.is_unverified()
+            && state.record_of(located.name).is_some_and(is_unrelated)
+    };
+    let duplicates = Located::on(node).filter(is_duplicate);
+    volumes.extend(duplicates.map(|located| format!("a duplicate of volume {} with data of its own", located.name)));
     if volumes.is_empty() {
         return Ok(None);
     }

@@ -6,7 +6,7 @@ use gantry_leader::admission::Decision;
 use gantry_leader::admission::volume_adoption::{self, AdoptRequest};
 use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_model::object::VolumeRecord;
-use gantry_model::spec::LocalKind;
+use gantry_model::spec::{LocalKind, MountKind};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId};
 use gantry_proto::{Convert, api};
@@ -208,7 +208,16 @@ fn unique_name(record: &VolumeRecord) -> String {
     resource.map_or_else(|| record.name.clone(), |resource| resource.metadata.name.to_string())
 }
 
-/// Finds a volume by its name on the node, by that name without its namespace, or by the name of its resource.
+/// Returns whether a service mounts the volume under this key, and its manifest gives it another `name`.
+fn has_manifest_key(state: &State, record: &VolumeRecord, key: &str) -> bool {
+    let containers = state.volume_users(&record.name).flat_map(|user| user.spec.containers());
+    containers.flat_map(|container| &container.mounts).any(|mount| {
+        matches!(&mount.kind, MountKind::Volume { name: Some(name), node_name: Some(on_node), .. }
+            if name.as_str() == key && *on_node == record.name)
+    })
+}
+
+/// Finds a volume by its name on the node, by its key in the manifest, or by the name of its resource.
 pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a VolumeRecord, ApiError> {
     let (namespace, name) = find::qualify(namespace, name);
     let is_named = |record: &&VolumeRecord| match record.kind {
@@ -219,6 +228,7 @@ pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> 
             record.name == name
                 || short.and_then(|rest| rest.strip_prefix('_')) == Some(name)
                 || unique_name(record) == name
+                || has_manifest_key(state, record, name)
         }
     };
     let within = state

@@ -196,7 +196,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
             return volume::purge(&client, &reply.volumes).await;
         }
         if !reply.volumes.is_empty() {
-            output::note("`gantry volume undelete NAME` recovers a deleted volume for 24 hours");
+            output::note(volume::RECOVERY_NOTE);
         }
         return Ok(());
     }

@@ -28,6 +28,10 @@ use crate::args::{Global, ShortFormat};
 use crate::failure::Outcome;
 use crate::output::{self, InspectedObject, age};
 
+/// What a command prints after it has deleted volumes.
+pub const RECOVERY_NOTE: &str =
+    "`gantry volume undelete NAME` recovers a deleted volume for 24 hours, unless its disk is nearly full";
+
 /// Interval between checks whether a deleted volume has been removed.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -294,7 +298,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     note_unverified(&reply.unverified);
     output::note(&match args.now || reply.removed.is_empty() {
         true => format!("{} freed", ByteSize(reply.freed_bytes)),
-        false => "`gantry volume undelete NAME` recovers them for 24 hours; then their space is freed".to_string(),
+        false => format!("{RECOVERY_NOTE}; then its space is freed"),
     });
     Ok(())
 }

@@ -90,7 +90,7 @@ fn earlier_volume_gate(
 
 /// Uses the words of the Kubernetes scheduler.
 fn not_found(claim: &str) -> Explanation {
-    let hint = "create the claim; the pods then start".to_string();
+    let hint = "create the claim, and the pods start on an empty volume; if it was deleted, first recover its data with `gantry volume undelete`".to_string();
     waiting(format!("persistentvolumeclaim {claim:?} not found"), hint)
 }
 

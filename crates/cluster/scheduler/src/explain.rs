@@ -190,7 +190,7 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
             format!("start node {name} again; to discard the data, 'gantry node rm --abandon-volumes {name}'")
         }
         FilterFailure::Paused | FilterFailure::Drained => format!("run 'gantry node activate {name}'"),
-        _ => format!("free up resources on {name} or relax the service's placement rules"),
+        _ => format!("free up resources on {name}, relax the service's placement rules, or use 'gantry volume move'"),
     };
     Explanation {
         summary: format!("waiting for node {name}{reason}: pinned by {what}"),

@@ -173,6 +173,30 @@ fn a_deleted_volume_is_recovered_also_after_its_service_has_started_empty() {
 }
 
 #[test]
+fn undelete_finds_the_successor_of_a_moved_volume_and_names_other_copies() {
+    let cluster = start();
+    let down = format!("compose -f {} down -v", cluster.dir().join("shop.yaml").display());
+    apply(&cluster, NAMED, "{ name: rows }");
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "node activate h3");
+    until_done(&cluster, "volume move shop/data h3");
+    run(&cluster, &down);
+    let first = run(&cluster, "volume ls --deleted -q --node h3");
+    run(&cluster, "node pause h3");
+    apply(&cluster, NAMED, "{ name: rows }");
+    assert_rows(&cluster, "h2", "/data/rows", "");
+    let refusal = cluster.gantry(&["volume", "undelete", "rows"]);
+    assert!(refusal.code != 0 && refusal.err.contains("exists again"), "{refusal:?}");
+
+    run(&cluster, &down);
+    let recovered = cluster.gantry(&["volume", "undelete", "rows"]);
+    assert!(
+        recovered.code == 0 && recovered.err.contains(first.trim()),
+        "{recovered:?}"
+    );
+}
+
+#[test]
 fn the_anonymous_volume_of_a_deleted_service_is_adopted_by_its_successor() {
     let cluster = start();
     apply(&cluster, "/private", "{}");

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use gantry_client::Client;
-use gantry_model::object::{NodeStatus, Service};
+use gantry_model::object::{NodeCondition, NodeStatus, Service};
 use gantry_model::spec::{LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
 use gantry_model::{ApiError, DurationMs, Name};
 use gantry_proto::api::DeleteServicesRequest;
@@ -136,6 +136,20 @@ impl Removal<'_> {
             patterns.iter().any(|pattern| is_instance(name, pattern))
                 || prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
+        for node in nodes
+            .iter()
+            .filter(|node| node.facts.conditions.contains(&NodeCondition::DiskPressure))
+        {
+            let affected = listed
+                .iter()
+                .filter(|volume| volume.node == node.name && existing.contains(&volume.name));
+            for volume in affected {
+                output::note(&format!(
+                    "volume {} cannot be recovered: node {} is short of disk space, and removes deleted volumes at once",
+                    volume.name, node.name
+                ));
+            }
+        }
         request.volumes = true;
         request.manifest_volumes = patterns.into_iter().collect();
         Ok(existing.into_iter().cloned().collect())
@@ -154,7 +168,7 @@ impl Removal<'_> {
         if !deleted.is_empty() {
             output::note(&format!("deleting volumes: {}", Vec::from_iter(deleted).join(", ")));
             if !self.is_final {
-                output::note("`gantry volume undelete NAME` recovers a deleted volume for 24 hours");
+                output::note(volume::RECOVERY_NOTE);
             }
         }
         let abandons = |service: &&Service| self.volumes == Volumes::None && has_anonymous_volumes(service);

@@ -193,7 +193,7 @@ fn print(global: &Global, reply: &VolumeMoveReply, origin: &str) -> Outcome {
         let copies: Vec<String> = what.names.iter().map(|name| format!("moved.{id}.{name}")).collect();
         let condition = if what.is_in_place() { "" } else { ", if it returns," };
         format!(
-            "{what}: restored on node {target} from {origin}\nnode {source}{condition} keeps the replaced data for at least 24 hours as {}\n",
+            "{what}: restored on node {target} from {origin}\nnode {source}{condition} keeps any replaced data for at least 24 hours as {}\n",
             copies.join(", ")
         )
     };

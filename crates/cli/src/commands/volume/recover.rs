@@ -204,6 +204,12 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
             "volume {}: recovered on node {} from {}\n",
             volume.name, volume.node, copy.name
         ))?;
+        for other in deleted_siblings(copy, &all) {
+            output::note(&format!(
+                "node {} has another deleted copy of it, {}; `gantry volume ls --deleted` shows its size and expiry",
+                other.node, other.name
+            ));
+        }
         if is_anonymous_volume(&volume.name) {
             output::note(&format!(
                 "a service that is created again has new anonymous volumes; to replace those, run `gantry volume adopt NEW_NAME --copy {}`",
@@ -211,6 +217,7 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
             ));
         }
     }
+    output::note("backups and standby copies resume when a manifest with their policy is applied");
     Ok(())
 }
 
@@ -237,9 +244,7 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
         let times = expiry(other).zip(expiry(copy));
         times.is_some_and(|(first, second)| first.as_second().abs_diff(second.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
     };
-    let is_alone = !all
-        .iter()
-        .any(|other| other.node != copy.node && original(other) == original(copy) && is_simultaneous(other));
+    let is_alone = !deleted_siblings(copy, all).any(|other| other.node != copy.node && is_simultaneous(other));
     let is_successor =
         |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
     all.iter().find(is_successor).map_or(Ok(copy), |current| {
@@ -249,6 +254,13 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
              `gantry volume rm {0} --node {2}`, and then `gantry volume undelete {1}`",
             current.name, copy.name, current.node
         )))
+    })
+}
+
+/// Returns the other deleted copies of volumes with the same name.
+fn deleted_siblings<'a>(copy: &'a Volume, all: &'a [Volume]) -> impl Iterator<Item = &'a Volume> {
+    all.iter().filter(move |other| {
+        other.name != copy.name && CopyKind::of(&other.name) == CopyKind::Deleted && original(other) == original(copy)
     })
 }
 

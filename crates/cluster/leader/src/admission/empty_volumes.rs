@@ -56,7 +56,7 @@ impl fmt::Display for Alternative {
             ),
             Self::Unreported { node } => write!(
                 formatter,
-                "node {node} has not reported its volumes since the cluster was recovered, and may have this one (start that node first)"
+                "node {node} has not reported its volumes since the cluster was recovered, and the service keeps its data if that node has it and reports before the service starts"
             ),
             Self::Snapshots { volume } => write!(
                 formatter,
@@ -151,7 +151,12 @@ impl<'a> Applied<'a> {
                 let alternatives = self.alternatives(key, &volume);
                 if !alternatives.is_empty() {
                     let shown = volume.replace(VOLUME_SLOT, "N");
-                    found.push((format!("starts on the empty volume {shown}"), alternatives));
+                    let verb = if self.state.recovery_hold().is_some() {
+                        "may start"
+                    } else {
+                        "starts"
+                    };
+                    found.push((format!("{verb} on the empty volume {shown}"), alternatives));
                 }
             }
         }
@@ -223,8 +228,10 @@ impl<'a> Applied<'a> {
         found.extend(unreported.map(|node| Alternative::Unreported {
             node: node.name.clone(),
         }));
+        // Restoring a snapshot would replace what such a node has.
+        let is_known = !state.nodes().any(|node| node.facts.is_outdated);
         let policy = self.spec.volume_policy(namespace, &first);
-        if policy.is_some_and(|policy| policy.backup.is_some()) {
+        if is_known && policy.is_some_and(|policy| policy.backup.is_some()) {
             found.push(Alternative::Snapshots { volume: first });
         }
         found

@@ -2,8 +2,10 @@
 
 use gantry_model::object::VolumeRecord;
 use gantry_model::spec::LocalKind;
+use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
+use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating, unfenced_user};
 use gantry_state::{State, Transaction};
 
@@ -188,6 +190,13 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
     };
     if state.backup_policy(volume).is_none() {
         return Err(refused("it has no backup policy".to_string()).hint("set x-gantry.backup on the volume"));
+    }
+    let is_available =
+        |located: &Located<'_>| located.copy.kind == CopyKind::Current && state.is_ready(located.node.id);
+    if copies::dispute(state, volume).is_some() && copies::of(state, volume).iter().any(is_available) {
+        let reason = "it is disputed, and its copies may be newer than its snapshots";
+        let hint = format!("first choose a copy with `{}`", copies::list_command(volume));
+        return Err(refused(reason.to_string()).hint(hint));
     }
     let (group, target) = if state.is_ready(volume.node) {
         if request.target.is_some_and(|target| target != volume.node) {

@@ -694,6 +694,46 @@ fn missing_image_is_fetched_from_another_node() {
     });
 }
 
+#[test]
+fn an_image_that_is_not_the_pinned_one_does_not_run() {
+    isolated(|| async {
+        let host = Host::new("pinned").await;
+        let agent = host.start();
+        let (mut client, pinned) = host.with_image().await;
+        let start = import_image_chunk::Chunk::Start(ImportImageStart {
+            format: Format::Rootfs.into(),
+            reference: "other:test".into(),
+            ..ImportImageStart::default()
+        });
+        // Two zero blocks are an empty tar archive.
+        let chunks = [start, import_image_chunk::Chunk::Data(vec![0; 1024].into())];
+        let chunks = chunks.map(|chunk| ImportImageChunk { chunk: Some(chunk) });
+        let reply = client.import_image(tokio_stream::iter(chunks)).await;
+        let other = reply.expect("imported").into_inner().images[0].digest.clone();
+
+        let replica = |slot: u32, named: &str| {
+            let mut item = shell(slot, SERVE);
+            let container = &mut Arc::make_mut(&mut item.spec).template.containers[0].spec;
+            container.image = format!("busybox@{named}");
+            container.image_digest = Some(pinned.clone());
+            Assignment::Replica(item)
+        };
+        until("a session", || host.server.state().sessions > 0).await;
+        host.server
+            .send(vec![replica(5, &pinned), replica(6, &other)], vec![], 0);
+        host.until_phase(5, Phase::Running).await;
+        until("the other replica is refused", || {
+            format!("{:?}", host.server.state().received).contains("is not the pinned image")
+        })
+        .await;
+
+        host.server.send_full(vec![host.node()]);
+        let dir = host.data_dir().join("replicas").join(ReplicaId(5).to_string());
+        until("it is removed", || !dir.exists()).await;
+        agent.stop().await;
+    });
+}
+
 /// Returns the import messages for an archive of the test image, without its name.
 async fn untagged_archive(client: &mut NodeAgentClient<Channel>) -> Vec<ImportImageChunk> {
     let request = ExportImageRequest {

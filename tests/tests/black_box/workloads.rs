@@ -484,7 +484,7 @@ fn replicas_follow_a_changed_placement_strategy() {
     assert_eq!(
         shown,
         "placement        binpack\nrebalance        off\nimage-copies     2\ningress-nodes    auto\nallow-address    none\n\
-         heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  4\n"
+         heartbeat        500ms\nlease            20s\nelection-timeout 750ms\nmax-token-ttl    8760h\ncluster-version  5\n"
     );
 
     let nodes = cluster.json(&["node", "ls"]).expect("the nodes");

@@ -9,6 +9,7 @@ mod kubernetes_schema;
 mod layers;
 mod package;
 mod printing;
+mod promises;
 mod rocksdb;
 mod signing;
 mod sources;
@@ -32,7 +33,7 @@ commands:
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
   tidy      Check file headers, file lengths, terminology, stored types, the CLI's printing, connections, the
-            dependencies between crates and import cycles";
+            tests that SECURITY.md names, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -63,6 +64,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(connections::check));
+    findings.extend(promises::check(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));
     if findings.is_empty() {

@@ -1,15 +1,17 @@
 //! The dialer for the addresses that users make an agent connect to.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use gantry_datapath::LocalNetwork;
 use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_rpc::ServerPool;
 
 use crate::shared::Shared;
 
-/// Returns a dialer that follows the node's assignments. `bridge` is that of its standalone containers.
-pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, bridge: String) -> Dialer {
+/// Returns a dialer that follows the node's assignments. `local_run_dir` is that of the network of standalone containers.
+pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, local_run_dir: PathBuf) -> Dialer {
     Dialer::restricted(move || {
         let view = shared.cluster_view.load_full();
         let node = view.node.as_ref()?;
@@ -18,10 +20,11 @@ pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, bridge: Strin
             virtual_ips.extend(network.vip.map(IpAddr::V4));
             virtual_ips.extend(network.vip_ipv6.map(IpAddr::V6));
         }
+        let mut pools = vec![node.replica_pool, node.service_pool];
+        pools.extend(LocalNetwork::chosen_pool(&local_run_dir));
         Some(AddressPolicy {
-            pools: vec![node.replica_pool, node.service_pool],
+            pools,
             virtual_ips,
-            bridge: Some(bridge.clone()),
             nodes: view.peers.values().map(|peer| peer.address).collect(),
             servers: servers.addresses().to_vec(),
             allowed: node.allowed_addresses.clone(),

@@ -238,7 +238,7 @@ impl Agent {
         let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes, containers.clone(), standalone.clone());
-        let dialer = dialer::restricted(Arc::clone(&shared), servers.clone(), local_link(&config.bridge));
+        let dialer = dialer::restricted(Arc::clone(&shared), servers.clone(), local_run_dir(&config));
         let moves = Moves::new(
             member.id,
             node,
@@ -541,7 +541,7 @@ async fn engine(
     let network = gantry_datapath::LocalConfig {
         link: local_link(&config.bridge),
         table: format!("{}_local", table_of(&config.bridge)),
-        run_dir: config.run_dir.join("netns-local"),
+        run_dir: local_run_dir(config),
         pool: config.local_pool,
     };
     let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::problem(&error))?;
@@ -572,6 +572,11 @@ fn datapath(config: &AgentConfig) -> Result<NodeDatapath, ApiError> {
         tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
     };
     NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
+}
+
+/// Returns the run directory of the network of standalone containers.
+fn local_run_dir(config: &AgentConfig) -> PathBuf {
+    config.run_dir.join("netns-local")
 }
 
 /// Derives the nftables table name from the bridge name: `gantry` for `gantry0`.

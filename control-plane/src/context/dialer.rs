@@ -17,7 +17,6 @@ impl Context {
             Some(AddressPolicy {
                 pools: vec![config.replica_pool, config.service_pool],
                 virtual_ips: Vec::new(),
-                bridge: None,
                 nodes: nodes.collect(),
                 servers: servers.collect(),
                 allowed: config.allowed_addresses.clone(),

@@ -17,6 +17,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
             print(self.server.server_port, self.path, file=log)
         if self.server.server_port == 8099:
             self.send_response(404)
+        elif "server" in self.path:
+            self.send_response(307)
+            self.send_header("Location", "http://10.77.0.1:7600/healthz")
         elif "redirect" in self.path:
             self.send_response(307)
             self.send_header("Location", "http://127.0.0.1:8099/redirected")

@@ -246,7 +246,7 @@ async fn request_token(
     let request = request
         .body(payload.open(Arc::default()))
         .map_err(|error| Cause::malformed(format!("invalid realm: {error}")))?;
-    let client = transport.client(realm, transport.tls_policy_at(realm, call.endpoint))?;
+    let client = transport.client(realm, call.endpoint)?;
     let stall = transport.options.timing.stall;
     let response = transport
         .exchange(&client, request, stall, &Arc::default(), realm)

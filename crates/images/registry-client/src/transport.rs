@@ -79,7 +79,8 @@ pub(crate) struct Transport {
     dialer: Dialer,
     /// Mirrors that are being skipped, each with the monotonic time at which it is tried again.
     failed_mirrors: Mutex<HashMap<String, DurationMs>>,
-    clients: Mutex<HashMap<(String, TlsPolicy), HttpClient>>,
+    /// By host, TLS policy, and whether the host is the endpoint itself.
+    clients: Mutex<HashMap<(String, TlsPolicy, bool), HttpClient>>,
     /// Whether a host with [`TlsPolicy::Insecure`] supports TLS.
     has_tls: Mutex<HashMap<String, bool>>,
     downloads: Mutex<HashMap<String, Arc<Semaphore>>>,
@@ -98,7 +99,7 @@ impl std::fmt::Debug for Transport {
 impl Transport {
     pub(crate) fn new(options: Options, dialer: Dialer, env: Arc<dyn Env>) -> Self {
         Self {
-            dialer: dialer.with_registries(options.configured.iter().cloned()),
+            dialer,
             options,
             env,
             auth: Auth::default(),
@@ -221,11 +222,13 @@ impl Transport {
             return Ok(*known);
         }
         let url = endpoint.url("");
-        let with_tls = self.probe(&url).await;
+        let with_tls = self.probe(&url, endpoint).await;
         let has_tls = match with_tls {
             Ok(()) => true,
             Err(tls_error @ (Cause::Tls { .. } | Cause::PlainHttp { .. } | Cause::Connect { .. })) => {
-                self.probe(&with_scheme(&url, "http")).await.map_err(|_| tls_error)?;
+                self.probe(&with_scheme(&url, "http"), endpoint)
+                    .await
+                    .map_err(|_| tls_error)?;
                 false
             }
             Err(other) => return Err(other),
@@ -234,10 +237,10 @@ impl Transport {
         Ok(has_tls)
     }
 
-    async fn probe(&self, url: &Url) -> Result<(), Cause> {
+    async fn probe(&self, url: &Url, endpoint: &Endpoint) -> Result<(), Cause> {
         let request = Request::get(url.as_str()).body(Payload::EMPTY.open(Arc::default()));
         let request = request.map_err(|error| Cause::malformed(error.to_string()))?;
-        let client = self.client(url, TlsPolicy::Insecure)?;
+        let client = self.client(url, endpoint)?;
         self.exchange(&client, request, self.options.timing.stall, &Arc::default(), url)
             .await
             .map(drop)
@@ -262,7 +265,7 @@ impl Transport {
         };
         for _ in 0..=REDIRECTS_MAX {
             let from_endpoint = url.origin() == base.origin();
-            let client = self.client(&url, self.tls_policy_at(&url, call.endpoint))?;
+            let client = self.client(&url, call.endpoint)?;
             let request = self.request(call, &url, authorization.filter(|_| from_endpoint))?;
             let response = self
                 .exchange(&client, request, call.timeout, &call.bytes_sent, &url)
@@ -298,15 +301,6 @@ impl Transport {
             return Err(Cause::UnsafeRedirect { to: redacted_url(&url) });
         }
         Ok(url)
-    }
-
-    /// Returns the TLS policy for connecting to this URL on behalf of the endpoint.
-    pub(crate) fn tls_policy_at(&self, url: &Url, endpoint: &Endpoint) -> TlsPolicy {
-        let is_same_host = url.host() == endpoint.base.host() && url.port() == endpoint.base.port();
-        if is_same_host {
-            return endpoint.tls_policy;
-        }
-        tls_policy_for(&host_of(url), &self.options)
     }
 
     fn request(
@@ -359,17 +353,29 @@ impl Transport {
         }
     }
 
-    /// Returns the HTTP client for a host.
-    pub(crate) fn client(&self, url: &Url, tls_policy: TlsPolicy) -> Result<HttpClient, Cause> {
+    /// Returns the HTTP client for requesting a URL on behalf of the endpoint. The exceptions for the endpoint do not extend to the
+    /// hosts that it refers to.
+    pub(crate) fn client(&self, url: &Url, endpoint: &Endpoint) -> Result<HttpClient, Cause> {
         let name = host_of(url);
-        let key = (name, tls_policy);
+        let is_endpoint = url.host() == endpoint.base.host() && url.port() == endpoint.base.port();
+        let tls_policy = match is_endpoint {
+            true => endpoint.tls_policy,
+            false => tls_policy_for(&name, &self.options),
+        };
+        let key = (name, tls_policy, is_endpoint);
         if let Some(client) = lock(&self.clients).get(&key) {
             return Ok(client.clone());
         }
         let config = tls::client_config(&key.0, tls_policy, &self.options)?;
         let connector = Connector {
             tls: Arc::new(config),
-            dialer: self.dialer.clone(),
+            dialer: match is_endpoint {
+                true => self
+                    .dialer
+                    .clone()
+                    .with_registries(self.options.configured.iter().cloned()),
+                false => self.dialer.clone(),
+            },
             timeout: self.options.timing.connect,
         };
         let client: HttpClient = connector.into_client();

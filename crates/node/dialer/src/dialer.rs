@@ -1,6 +1,8 @@
 //! Resolves a target, checks its addresses, and opens a TCP connection to one of them or to the proxy.
 
+use std::error::Error as _;
 use std::fmt;
+use std::future::ready;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, mpsc};
@@ -9,18 +11,22 @@ use std::time::Duration;
 use gantry_model::system_ports::host_of;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::Service;
 
-use crate::policy::Surroundings;
+use crate::policy::local_addresses;
 use crate::{AddressPolicy, ConnectError, Proxies, Scheme, Target, with_sources};
 
 /// Timeout for resolving a name that a proxy will resolve again. Machines behind a proxy often have no working resolver, and then
 /// wait this long for each connection.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time for the addresses of one family, which share it equally. Linux sends a SYN four times within it.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(12);
 
 type PolicySource = Arc<dyn Fn() -> Option<AddressPolicy> + Send + Sync>;
 
@@ -64,6 +70,7 @@ impl Dialer {
     }
 
     /// Also allows the registries that an admin has set up: the cluster's own, and `configured`, each as `HOST[:PORT]`.
+    /// Use it only for a registry's own address, not for one that the registry refers to.
     #[must_use]
     pub fn with_registries(mut self, configured: impl IntoIterator<Item = String>) -> Self {
         self.registries = Some(configured.into_iter().collect());
@@ -89,7 +96,7 @@ impl Dialer {
         &self.proxies
     }
 
-    /// Opens a connection. If a proxy applies, it is a tunnel for HTTPS, and leads to the proxy for HTTP. It has no timeout.
+    /// Opens a connection. If a proxy applies, it is a tunnel for HTTPS, and leads to the proxy for HTTP. The caller sets a timeout.
     ///
     /// # Errors
     /// As for [`Dialer::resolve`], or if no connection can be established.
@@ -102,7 +109,7 @@ impl Dialer {
         let addresses = resolving.await.map_err(|error| ConnectError::Tcp(error.into()))??;
         let stream = match self.proxies.proxy_for_target(target) {
             Some(proxy) => connect_to_proxy(&proxy, target).await?,
-            None => TcpStream::connect(addresses.as_slice())
+            None => connect_to_any(addresses, target.port)
                 .await
                 .map_err(ConnectError::Tcp)?,
         };
@@ -124,12 +131,11 @@ impl Dialer {
             (Some(_), None) => Vec::new(),
         };
         if let Some(policy) = policy {
-            let mut surroundings =
-                Surroundings::of_this_machine(policy.bridge.as_deref()).map_err(ConnectError::Tcp)?;
+            let mut members = local_addresses().map_err(ConnectError::Tcp)?;
             let servers = policy.servers.iter().map(|server| look_up(host_of(server), 0));
             let servers = servers.filter_map(Result::ok).flatten();
-            surroundings.members.extend(servers.map(|server| server.ip()));
-            let checked = policy.check(&target.host, &addresses, &surroundings);
+            members.extend(servers.map(|server| server.ip()));
+            let checked = policy.check(&target.host, &addresses, &members);
             checked.map_err(ConnectError::Refused)?;
         }
         Ok(addresses)
@@ -173,6 +179,20 @@ fn look_up_proxied(target: &Target) -> io::Result<Vec<SocketAddr>> {
     Ok(found.ok().and_then(Result::ok).unwrap_or_default())
 }
 
+/// Races the two address families (RFC 8305), so that a route that drops packets does not use up the caller's time.
+async fn connect_to_any(addresses: Vec<SocketAddr>, port: u16) -> io::Result<TcpStream> {
+    let resolver = tower::service_fn(move |_: Name| ready(Ok::<_, io::Error>(addresses.clone().into_iter())));
+    let mut connector = HttpConnector::new_with_resolver(resolver);
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    // The resolver ignores the name.
+    let uri = format!("http://checked.invalid:{port}").parse::<Uri>();
+    let connected = connector.call(uri.map_err(io::Error::other)?).await;
+    connected.map(TokioIo::into_inner).map_err(|error| {
+        let cause = error.source().unwrap_or(&error);
+        io::Error::other(cause.to_string())
+    })
+}
+
 /// Connects to a proxy, and for HTTPS opens a `CONNECT` tunnel through it.
 async fn connect_to_proxy(proxy: &Intercept, target: &Target) -> Result<TcpStream, ConnectError> {
     let mut connector = HttpConnector::new();
@@ -204,7 +224,7 @@ mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
 
@@ -261,6 +281,23 @@ mod tests {
     fn nothing_is_allowed_before_the_policy_is_known() {
         let resolved = Dialer::restricted(|| None).resolve(&Target::new(Scheme::Other, "198.51.100.1", 80));
         assert!(matches!(resolved, Err(ConnectError::NoPolicy)));
+    }
+
+    #[tokio::test]
+    async fn an_address_that_does_not_respond_is_skipped() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let open = listener.local_addr().expect("local address");
+        // The kernel drops connection requests while the backlog is full.
+        let silent = SocketAddr::from(([127, 0, 0, 2], open.port()));
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(silent).expect("the port is free");
+        let _full = socket.listen(0).expect("the socket listens");
+        let _queued = TcpStream::connect(silent).await.expect("the backlog has room for one");
+        // Many addresses leave each a short time.
+        let addresses = [silent].into_iter().chain([open; 23]).collect();
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect_to_any(addresses, open.port())).await;
+        let stream = connected.expect("in time").expect("the second address accepts");
+        assert_eq!(stream.peer_addr().expect("a peer"), open);
     }
 
     /// Opens a tunnel through a proxy that sends `response`. Returns the request and the result.

@@ -5,11 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use gantry_model::net::{AddressRange, Ipv4Net, MAPPED_IPV6_PREFIX, METADATA_ADDRESSES};
-use ipnet::IpNet;
 use nix::sys::socket::SockaddrStorage;
-
-/// The prefix of the default names of an agent's bridges.
-const BRIDGE_PREFIX: &str = "gantry";
 
 /// The well-known prefix of NAT64 (RFC 6052), which an IPv4 address follows.
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
@@ -17,12 +13,10 @@ const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
 /// The addresses of a cluster, which are refused, and the exceptions.
 #[derive(Debug, Clone, Default)]
 pub struct AddressPolicy {
-    /// The pools of replica addresses and virtual IPs.
+    /// The pools of replica addresses, of virtual IPs, and of the node's standalone containers.
     pub pools: Vec<Ipv4Net>,
     /// The virtual IPs, some of which may be outside the pools.
     pub virtual_ips: Vec<IpAddr>,
-    /// The bridge of this machine's standalone containers, if it is known.
-    pub bridge: Option<String>,
     /// The addresses of the nodes.
     pub nodes: Vec<IpAddr>,
     /// The servers, as `HOST:PORT`.
@@ -55,28 +49,14 @@ pub struct Refusal {
     pub addresses: Vec<SocketAddr>,
 }
 
-/// The addresses that the policy lacks, because they take system calls to find.
-#[derive(Debug, Default)]
-pub(crate) struct Surroundings {
-    /// The addresses of this machine and of the servers.
-    pub(crate) members: Vec<IpAddr>,
-    /// The networks of this machine's containers, including standalone ones.
-    pub(crate) bridges: Vec<IpNet>,
-}
-
 impl AddressPolicy {
-    /// Checks all addresses of a host.
-    pub(crate) fn check(
-        &self,
-        host: &str,
-        addresses: &[SocketAddr],
-        surroundings: &Surroundings,
-    ) -> Result<(), Refusal> {
+    /// Checks all addresses of a host. `members` are those of this machine and of the servers.
+    pub(crate) fn check(&self, host: &str, addresses: &[SocketAddr], members: &[IpAddr]) -> Result<(), Refusal> {
         let mut refused = Vec::new();
         let mut first_class = None;
         for address in addresses {
             let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-            if let Some(class) = self.classify(address.ip(), surroundings)
+            if let Some(class) = self.classify(address.ip(), members)
                 && !self.allowed.iter().any(|range| range.contains(address))
                 && !refused.contains(&address)
             {
@@ -93,7 +73,7 @@ impl AddressPolicy {
         })
     }
 
-    fn classify(&self, address: IpAddr, surroundings: &Surroundings) -> Option<AddressClass> {
+    fn classify(&self, address: IpAddr, members: &[IpAddr]) -> Option<AddressClass> {
         let address = without_nat64(address);
         let is_loopback = match address {
             // Linux connects to this machine for 0.0.0.0.
@@ -108,14 +88,13 @@ impl AddressPolicy {
             IpAddr::V4(address) => self.pools.iter().any(|pool| pool.contains(address)),
             IpAddr::V6(address) => address.segments().starts_with(&MAPPED_IPV6_PREFIX),
         };
-        let is_on_bridge = surroundings.bridges.iter().any(|network| network.contains(&address));
         if is_loopback {
             Some(AddressClass::Loopback)
         } else if is_link_local || METADATA_ADDRESSES.contains(&address) {
             Some(AddressClass::LinkLocal)
-        } else if self.nodes.contains(&address) || surroundings.members.contains(&address) {
+        } else if self.nodes.contains(&address) || members.contains(&address) {
             Some(AddressClass::Member)
-        } else if is_in_pool || is_on_bridge || self.virtual_ips.contains(&address) {
+        } else if is_in_pool || self.virtual_ips.contains(&address) {
             Some(AddressClass::Workload)
         } else {
             None
@@ -132,24 +111,10 @@ fn without_nat64(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Surroundings {
-    /// Lists the addresses of this machine's interfaces.
-    pub(crate) fn of_this_machine(bridge: Option<&str>) -> io::Result<Self> {
-        let mut surroundings = Self::default();
-        for interface in nix::ifaddrs::getifaddrs()? {
-            let Some(address) = interface.address.as_ref().and_then(ip_of) else {
-                continue;
-            };
-            surroundings.members.push(address);
-            if interface.interface_name.starts_with(BRIDGE_PREFIX) || bridge == Some(interface.interface_name.as_str())
-            {
-                let netmask = interface.netmask.as_ref().and_then(ip_of);
-                let network = netmask.and_then(|netmask| IpNet::with_netmask(address, netmask).ok());
-                surroundings.bridges.extend(network);
-            }
-        }
-        Ok(surroundings)
-    }
+/// Lists the addresses of this machine's interfaces.
+pub(crate) fn local_addresses() -> io::Result<Vec<IpAddr>> {
+    let interfaces = nix::ifaddrs::getifaddrs()?;
+    Ok(interfaces.filter_map(|interface| ip_of(&interface.address?)).collect())
 }
 
 fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
@@ -188,16 +153,12 @@ mod tests {
             pools: vec!["10.128.0.0/10".parse().unwrap()],
             virtual_ips: vec!["172.30.0.5".parse().unwrap()],
             nodes: vec!["192.0.2.1".parse().unwrap()],
-            bridge: None,
             servers: Vec::new(),
             allowed: allowed.iter().map(|range| range.parse().unwrap()).collect(),
         };
-        let surroundings = Surroundings {
-            members: vec!["2001:db8::2".parse().unwrap()],
-            bridges: vec!["172.20.0.1/16".parse().unwrap()],
-        };
+        let members = ["2001:db8::2".parse().unwrap()];
         let addresses: Vec<SocketAddr> = addresses.iter().map(|address| address.parse().unwrap()).collect();
-        policy.check("host", &addresses, &surroundings)
+        policy.check("host", &addresses, &members)
     }
 
     #[test]
@@ -218,7 +179,6 @@ mod tests {
             ("10.130.0.7", Some(Workload)),
             ("[::ffff:10.130.0.7]", Some(Workload)),
             ("[fd67:616e:7472:7900::a82:7]", Some(Workload)),
-            ("172.20.3.4", Some(Workload)),
             ("172.30.0.5", Some(Workload)),
             ("10.0.0.7", None),
             ("192.0.2.2", None),

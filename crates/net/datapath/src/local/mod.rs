@@ -212,10 +212,16 @@ impl LocalNetwork {
         Ok(smallest.unwrap_or(MTU_DEFAULT))
     }
 
+    /// Returns the pool of the network with this [`LocalConfig::run_dir`], once it has been used. Reads a file.
+    #[must_use]
+    pub fn chosen_pool(run_dir: &Path) -> Option<Ipv4Net> {
+        fs::read_to_string(run_dir.join(POOL_FILE)).ok()?.trim().parse().ok()
+    }
+
     /// Returns the configured pool, else the previously used one, else the first default pool without a conflict.
     async fn choose_pool(&self, avoid: &[Ipv4Net]) -> Result<Ipv4Net, NetworkError> {
         let path = self.names.run_dir().join(POOL_FILE);
-        let before: Option<Ipv4Net> = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
+        let before = Self::chosen_pool(self.names.run_dir());
         let wanted = self.configured.or(before);
         if let (Some(before), Some(wanted)) = (before, wanted)
             && before == wanted

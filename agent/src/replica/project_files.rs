@@ -1,5 +1,6 @@
 //! Prepares a container's project mounts: a copy of shipped files, and the initial content of seeded volumes.
 //!
+//! **Invariant:** files reach only the namespace that they were uploaded for.
 //! **Invariant:** a copy appears complete or not at all, and never replaces one that exists.
 
 use std::fs::{self, File, Metadata};
@@ -11,7 +12,8 @@ use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
-    ContainerSpec, Delivery, Mount, MountKind, PROJECT_CONTENT, ProjectMount, Propagation, anonymous_prefix,
+    ContainerSpec, Delivery, LABEL_PROJECT_NAMESPACE, Mount, MountKind, PROJECT_CONTENT, ProjectMount, Propagation,
+    anonymous_prefix,
 };
 use gantry_model::{Name, ReplicaId};
 use gantry_sys::path::{Kind, Resolve, ensure_in_root};
@@ -36,10 +38,10 @@ pub(super) async fn prepare(
             Delivery::Copy { target, read_only, .. } => {
                 let volume = mount.volume(&anonymous_prefix(item.service, item.slot));
                 let path = match volume.filter(|_| item.spec.keeps_anonymous_volumes()) {
-                    Some(volume) => install_for_slot(shared, mount, &volume, id).await?,
+                    Some(volume) => install_for_slot(shared, &item.namespace, mount, &volume, id).await?,
                     None => {
                         let path = shared.disk.replica(item.id).join(format!("project/{id}-{index}"));
-                        install(shared, mount, &path, id).await?;
+                        install(shared, &item.namespace, mount, &path, id).await?;
                         path
                     }
                 };
@@ -57,7 +59,7 @@ pub(super) async fn prepare(
                 let name = volumes::name_on_node(Some(&item.namespace), Some(volume), None).unwrap_or_default();
                 shared.volume_gate.check(&name)?;
                 let data = shared.disk.volume_data(&name);
-                install(shared, mount, &data, id).await?;
+                install(shared, &item.namespace, mount, &data, id).await?;
                 volumes::label(&data, LABEL_SEEDED, &item.namespace)?;
                 create_subpaths(&container.mounts, volume, &data)?;
             }
@@ -126,6 +128,7 @@ fn inspect(layer: &Path, path: &str) -> io::Result<Metadata> {
 /// Returns the path of a writable copy, which outlives the replica in a volume of its slot.
 async fn install_for_slot(
     shared: &Shared,
+    namespace: &Name,
     mount: &ProjectMount,
     volume: &str,
     id: ReplicaId,
@@ -134,7 +137,7 @@ async fn install_for_slot(
     let data = shared.disk.volume_data(volume);
     volumes::shipped::claim(&data, volumes::shipped::Purpose::Copy)?;
     let path = data.join(PROJECT_CONTENT);
-    install(shared, mount, &path, id).await?;
+    install(shared, namespace, mount, &path, id).await?;
     let recorded = blocking(move || volumes::shipped::record_original(&data)).await;
     recorded.map_err(|problem| Failure {
         reason: format!("failed to copy {} on this node: {}", mount.source, problem.reason),
@@ -144,7 +147,13 @@ async fn install_for_slot(
 }
 
 /// Copies the content of a mount's image to `destination`, unless that exists.
-async fn install(shared: &Shared, mount: &ProjectMount, destination: &Path, id: ReplicaId) -> Result<(), Failure> {
+async fn install(
+    shared: &Shared,
+    namespace: &Name,
+    mount: &ProjectMount,
+    destination: &Path,
+    id: ReplicaId,
+) -> Result<(), Failure> {
     if destination.exists() {
         return Ok(());
     }
@@ -154,6 +163,15 @@ async fn install(shared: &Shared, mount: &ProjectMount, destination: &Path, id: 
         ..ContainerSpec::default()
     };
     let image = shared.drivers.images.ensure(&holder).await?;
+    if image.config.labels.get(LABEL_PROJECT_NAMESPACE).map(String::as_str) != Some(namespace.as_str()) {
+        return Err(Failure {
+            reason: format!(
+                "the image {} was not uploaded for namespace {namespace}: apply the project again",
+                holder.image
+            ),
+            retryable: false,
+        });
+    }
     let [layer] = &image.layers[..] else {
         return Err(Failure {
             reason: format!("the image {} must have exactly one layer", holder.image),

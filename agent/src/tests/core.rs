@@ -574,3 +574,29 @@ async fn unhealthy_container_is_restarted() {
     assert!(agent.observed(1).ready_since.get() > Some(Timestamp(0)));
     agent.stop().await;
 }
+
+/// The black-box tests of bind mounts show that files with the label arrive.
+#[tokio::test]
+async fn project_files_without_the_label_of_the_namespace_are_refused() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    let mut assigned = replica(1);
+    let container = &mut Arc::make_mut(&mut assigned.spec).template.containers[0].spec;
+    container.project_mounts.push(gantry_model::spec::ProjectMount {
+        source: "./app.conf".to_string(),
+        delivery: gantry_model::spec::Delivery::Copy {
+            image: format!("sha256:{}", "a".repeat(64)),
+            target: "/app.conf".to_string(),
+            read_only: true,
+        },
+    });
+    agent.send_full(vec![Assignment::Replica(assigned)]).await;
+    until("the reason is reported", || {
+        agent.shared.outbox.phase(ReplicaId(1)).is_some()
+            && agent.observed(1).message.contains("was not uploaded for namespace")
+    })
+    .await;
+    assert_eq!(fixture.machine.state().launches, 0);
+    agent.stop().await;
+}

@@ -410,6 +410,7 @@ impl Resolver<'_> {
         let archive = self.temporary.path().join(self.shipped.len().to_string());
         let inner_roots = self.roots.keys().filter(|other| *other != root);
         let content = Content {
+            namespace: self.namespace.as_str(),
             root,
             emptied: inner_roots.map(PathBuf::as_path).collect(),
             required: self.writable.iter().map(PathBuf::as_path).collect(),

@@ -69,7 +69,9 @@ pub use pod::{
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};
 pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
-pub use project_mount::{Delivery, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount};
+pub use project_mount::{
+    Delivery, LABEL_PROJECT_NAMESPACE, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount,
+};
 pub use provenance::{Provenance, ProvenanceError};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{

@@ -10,6 +10,9 @@ use crate::{Name, NodeId};
 /// Name of the file or directory in the root of the layer that holds the content.
 pub const PROJECT_CONTENT: &str = "content";
 
+/// Label of the image that names the namespace of the files. An agent gives them to no other, whoever knows the digest.
+pub const LABEL_PROJECT_NAMESPACE: &str = "io.gantry.project.namespace";
+
 /// Largest total size in bytes of the files of one source. Every replica gets its own copy, so this also bounds its start time.
 pub const PROJECT_BYTES_MAX: u64 = 1 << 30;
 

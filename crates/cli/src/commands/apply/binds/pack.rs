@@ -1,6 +1,6 @@
 //! Packs a file or directory of the project as an OCI image layout with one uncompressed layer.
 //!
-//! **Invariant:** the digest depends only on names, contents, modes and owners, unless modification times are requested.
+//! **Invariant:** the digest depends only on the namespace and on names, contents, modes and owners, unless modification times are requested.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
@@ -8,7 +8,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use gantry_model::spec::{PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX};
+use gantry_model::spec::{LABEL_PROJECT_NAMESPACE, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX};
 use gantry_model::{ByteSize, Digest};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -19,6 +19,8 @@ const WHITEOUT_PREFIX: &[u8] = b".wh.";
 
 /// The content to pack.
 pub struct Content<'a> {
+    /// The namespace whose services may mount it.
+    pub namespace: &'a str,
     /// The file or directory. A symbolic link is followed here, but not below.
     pub root: &'a Path,
     /// Directories at or below `root` that are packed as empty directories, whatever they contain.
@@ -43,7 +45,7 @@ pub fn pack(content: &Content<'_>, archive: &Path) -> io::Result<Digest> {
     entry.finish()?;
     // The image is never run, and a fixed platform gives the same digest on every machine.
     let config = json!({
-        "architecture": "amd64", "os": "linux", "config": {},
+        "architecture": "amd64", "os": "linux", "config": { "Labels": { LABEL_PROJECT_NAMESPACE: content.namespace } },
         "rootfs": { "type": "layers", "diff_ids": [diff_id.to_string()] },
     });
     let config = append_document(&mut layout, "config.json", &config)?;

@@ -77,10 +77,13 @@ impl BuildJob<'_> {
             auth: &self.request.registry_auth,
             is_local: self.request.is_local,
         };
-        let digest = config
-            .images
-            .ensure(&wanted, &progress)
-            .map_err(|problem| self.with_hint(reference, problem))?;
+        let digest = match self.image_of_layout(reference, platform)? {
+            Some(digest) => digest,
+            None => config
+                .images
+                .ensure(&wanted, &progress)
+                .map_err(|error| self.with_hint(reference, error))?,
+        };
         self.lease.retain(GcNode::Manifest(digest))?;
         let info = config.store.info(digest)?;
         let bytes = read(&config.store, info.config_digest)?;

@@ -3,6 +3,7 @@
 //!
 //! Like a context, a layout is announced as a file list; only blobs missing from the store are requested.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -77,19 +78,25 @@ impl<'a> Layout<'a> {
     }
 
     /// Imports an image into the store. For an index, imports the images that are present in the layout and match one
-    /// of the platforms.
-    pub(crate) fn import(&self, target: Digest, platforms: Option<&[Platform]>) -> Result<()> {
+    /// of the platforms. Returns the manifests that the layout has supplied.
+    pub(crate) fn import(&self, target: Digest, platforms: Option<&[Platform]>) -> Result<BTreeSet<Digest>> {
         self.import_recursive(target, platforms, INDEX_DEPTH_MAX)
     }
 
-    fn import_recursive(&self, target: Digest, platforms: Option<&[Platform]>, depth: usize) -> Result<()> {
+    fn import_recursive(
+        &self,
+        target: Digest,
+        platforms: Option<&[Platform]>,
+        depth: usize,
+    ) -> Result<BTreeSet<Digest>> {
+        let mut supplied = BTreeSet::from([target]);
         self.lease.retain(GcNode::Manifest(target))?;
         let bytes = self.document(&blob_path(target))?;
         let info = ManifestInfo::parse(&bytes)?;
         for listed in &info.manifests {
             let is_present = self.tree.node(&blob_path(listed.digest))?.is_some();
             if depth > 0 && is_present && matches_platform(listed, platforms) {
-                self.import_recursive(listed.digest, platforms, depth - 1)?;
+                supplied.extend(self.import_recursive(listed.digest, platforms, depth - 1)?);
             }
         }
         for blob in info.blobs() {
@@ -99,7 +106,7 @@ impl<'a> Layout<'a> {
             }
         }
         self.store.put_manifest(self.lease, &bytes, Some(target))?;
-        Ok(())
+        Ok(supplied)
     }
 
     fn document(&self, path: &Path) -> Result<Vec<u8>> {

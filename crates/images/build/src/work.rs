@@ -64,8 +64,8 @@ pub(crate) struct BuildJob<'a> {
     steps: &'a StepIds,
     paths: AtomicU32,
     contexts: Mutex<BTreeMap<String, Arc<ContextTree>>>,
-    /// Named contexts that are image layouts, as images of the store.
-    layouts: Mutex<BTreeMap<String, ImageReference>>,
+    /// Named contexts that are image layouts, as images of the store, each with the manifests that its layout has supplied.
+    layouts: Mutex<BTreeMap<String, (ImageReference, BTreeSet<Digest>)>>,
     /// Loaded images by reference and platform.
     pub(crate) images: Mutex<BTreeMap<(ImageReference, Platform), Arc<BaseImage>>>,
     /// Downloads by URL.
@@ -270,16 +270,42 @@ impl<'a> BuildJob<'a> {
     /// Imports the image of an image layout into the store.
     fn layout_image(&self, name: &str, wanted: &ImageLayout) -> Result<ImageReference> {
         let mut layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(reference) = layouts.get(name) {
+        if let Some((reference, _)) = layouts.get(name) {
             return Ok(reference.clone());
         }
         let layout = Layout::open(self.builder, &*self.client, self.lease, name)?;
         let target = layout.find(wanted.image.as_deref())?;
         let platforms = [self.graph.platform.clone(), Platform::host()];
-        layout.import(target, Some(&platforms))?;
+        let supplied = layout.import(target, Some(&platforms))?;
         let reference = layout::reference(name, target);
-        layouts.insert(name.to_string(), reference.clone());
+        layouts.insert(name.to_string(), (reference.clone(), supplied));
         Ok(reference)
+    }
+
+    /// Returns the image for a platform if `reference` stands for an image layout. An index may list other images of the store, which
+    /// the build may have no access to, so only those that the layout has supplied count.
+    pub(crate) fn image_of_layout(&self, reference: &ImageReference, platform: &Platform) -> Result<Option<Digest>> {
+        let layouts = self.layouts.lock().unwrap_or_else(PoisonError::into_inner);
+        let layout = layouts.values().find(|(imported, _)| imported == reference);
+        let (Some((_, supplied)), Some(target)) = (layout, reference.digest()) else {
+            return Ok(None);
+        };
+        let store = &self.builder.config.store;
+        let mut images = store.images_below(target);
+        images.retain(|image| supplied.contains(image));
+        let matching = images
+            .iter()
+            .find(|image| store.for_platform(**image, platform).is_some());
+        match matching.or(images.first()) {
+            Some(image) => Ok(Some(*image)),
+            None => Err(BuildError::rejected(
+                format!(
+                    "the image layout of {} has no image for {platform}",
+                    reference.familiar()
+                ),
+                "copy the image's manifest and blobs into the layout",
+            )),
+        }
     }
 
     /// Opens a source tree.

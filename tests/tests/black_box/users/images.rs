@@ -108,3 +108,20 @@ fn a_cluster_wide_editor_cannot_change_the_tag_of_a_privileged_service() {
     );
     let _ = admin(cluster, &format!("build -t busybox:1 {dir}")).ok();
 }
+
+#[test]
+fn an_editor_builds_from_an_image_layout() {
+    let cluster = &start(1);
+    let alice = User::add(cluster, "alice", "--role edit -n team");
+    let layout = cluster.dir().join("layout").display().to_string();
+    let _ = admin(cluster, &format!("image save --oci busybox:1 --to {layout}.tar")).ok();
+    let _ = admin(cluster, "image rm busybox:1").ok();
+    let script = format!("mkdir {layout} && tar -xf {layout}.tar -C {layout}");
+    let _ = cluster.lab.exec("h1", &["sh", "-c", &script]).ok();
+    let dir = context(cluster, "tool", "FROM base\nRUN echo built > /built\n");
+    let _ = alice
+        .run(&format!(
+            "build --build-context base=oci-layout://{layout} -t gantry.local/team/tool {dir}"
+        ))
+        .ok();
+}

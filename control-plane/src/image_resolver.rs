@@ -17,10 +17,12 @@ use gantry_proto::Convert;
 use gantry_proto::api::{NamedImage, PullImageRequest};
 use gantry_proto::internal::FetchManifestRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_registry_client::limits::MANIFEST_BYTES_MAX;
 use gantry_registry_client::{Client, FetchedManifest, Keychain, Options};
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 
+use crate::call::Call;
 use crate::context::Context;
 
 /// Maximum nesting depth of indexes, as in the registry client.
@@ -28,6 +30,9 @@ const INDEX_DEPTH_MAX: usize = 4;
 
 /// Time for a node to fetch a manifest. It exceeds the retries of the registry client for an unreachable registry.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Time for a registry to confirm a tag. It is below the 30 s for which a client waits, so that the client learns the reason.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a reference means for one platform.
 pub(crate) struct Resolved {
@@ -90,7 +95,7 @@ pub(crate) async fn resolve(
 /// Checks that the registry of a tag has the image that a node has reported for it.
 ///
 /// # Errors
-/// Fails if it has another one, or cannot be asked.
+/// Fails if it has another one or cannot be asked, or if the caller's memory budget is used up.
 pub(crate) async fn confirm(context: &Context, pulled: &PullImageRequest, tag: &NamedImage) -> Result<(), ApiError> {
     let object = format!("image {}", truncate(&tag.reference, IDENTIFIER_BYTES_MAX));
     let reference = tag.reference.parse::<ImageReference>();
@@ -100,7 +105,17 @@ pub(crate) async fn confirm(context: &Context, pulled: &PullImageRequest, tag: &
         .plain_http
         .extend(pulled.plain_http.then(|| reference.registry().to_string()));
     let auth = BTreeMap::<String, RegistryAuth>::from_proto(pulled.registry_auth.clone())?;
-    let manifest = fetch(context, options, auth, &reference).await?;
+    // The caller chooses the registry, which may be slow to send a large manifest.
+    let _memory = Call::current_share().reserve(MANIFEST_BYTES_MAX as usize)?;
+    let fetched = tokio::time::timeout(CONFIRM_TIMEOUT, fetch(context, options, auth, &reference)).await;
+    let manifest = fetched.map_err(|_| {
+        ApiError::new(
+            ErrorCode::Timeout,
+            object.clone(),
+            "its registry did not confirm the tag to the server",
+        )
+        .hint("choose a node with --node")
+    })??;
     if tag.digest.parse::<Digest>().is_ok_and(|digest| manifest.covers(digest)) {
         return Ok(());
     }

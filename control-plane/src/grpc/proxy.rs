@@ -8,6 +8,7 @@ use std::pin::Pin;
 use futures::stream::{self, Stream, StreamExt};
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_leader::catalog::digest_of;
+use gantry_leader::image_access::default_builder;
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
 use gantry_proto::api::import_image_start::Format;
@@ -193,7 +194,7 @@ pub async fn import_image(
 }
 
 /// Selects the node that stores an image: the requested node, else the node on the caller's machine (where the user
-/// expects the image), else the ready node with the fewest images, to spread imports.
+/// expects the image), else the default builder. A node is trusted for what it stores, so its own reports must not get it selected.
 pub(super) fn select_storage_node<'a>(
     state: &'a State,
     requested: &str,
@@ -210,22 +211,19 @@ pub(super) fn select_storage_node<'a>(
             )),
         };
     }
-    let image_count = |node: &Node| state.images().filter(|image| image.nodes.contains(&node.id)).count();
-    let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
-    let is_remote = |node: &Node| {
-        let address = node.address.parse::<SocketAddr>().ok();
-        caller.is_none() || address.map(|address| address.ip().to_canonical()) != caller
+    let is_local = |node: &&Node| {
+        let address = node.address.parse::<SocketAddr>();
+        node.status == NodeStatus::Ready && address.is_ok_and(|address| Some(address.ip().to_canonical()) == caller)
     };
-    ready
-        .min_by_key(|node| (is_remote(node), image_count(node), node.id))
-        .ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Unavailable,
-                "image",
-                "no ready node is available to store it",
-            )
-            .hint("start an agent with `gantry agent --join`")
-        })
+    let local = state.nodes().find(is_local);
+    local.or_else(|| default_builder(state)).ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            "image",
+            "no ready node is available to store it",
+        )
+        .hint("start an agent with `gantry agent --join`")
+    })
 }
 
 /// Yields the client's messages until the stream ends or fails. A disconnect counts as end of input.

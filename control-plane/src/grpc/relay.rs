@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
-use gantry_leader::image_access::default_builder;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_rpc::Remote;
@@ -107,12 +106,6 @@ fn node_of_replica<'a>(
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {
-    if requested.is_empty()
-        && matches!(method, "Build" | "PullImage")
-        && let Some(builder) = default_builder(state)
-    {
-        return Ok(builder);
-    }
     if !requested.is_empty() || ANY_NODE.contains(&method) {
         return proxy::select_storage_node(state, requested, None);
     }

@@ -168,7 +168,7 @@ pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(),
     Ok(())
 }
 
-/// Returns the node that builds and pulls for a user who names none: the oldest that can, preferably one that is
+/// Returns the node that builds, pulls and imports for a user who names none: the oldest that can, preferably one that is
 /// [trusted](Node::is_trusted_for_images). The cache is local to a node, so on another one a build of unchanged files would yield a new
 /// image, which replaces the replicas that use it.
 #[must_use]

@@ -46,6 +46,9 @@ const RENEWAL_INTERVAL_MAX: DurationMs = DurationMs::secs(24 * 3600);
 /// The most that is added to a pod's grace period for the draining of its connections. Kubernetes always adds this much.
 const DRAIN_ALLOWANCE_MAX: DurationMs = DurationMs::secs(60);
 
+/// The longest grace period that counts for tokens. The author of a pod chooses its own, and a forced deletion may not shorten it.
+const GRACE_MAX: DurationMs = DurationMs::secs(3600);
+
 /// The end of something that has none.
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
@@ -187,7 +190,11 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
         requested => own_grace.max(requested.unwrap_or_default()),
     };
     let requested_at = replica.desired_since.get().filter(|_| replica.desired > Desired::Run)?;
-    Some(requested_at.after(grace).after(grace.min(DRAIN_ALLOWANCE_MAX)))
+    Some(
+        requested_at
+            .after(grace.min(GRACE_MAX))
+            .after(grace.min(DRAIN_ALLOWANCE_MAX)),
+    )
 }
 
 /// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no requested token may be bound to it.

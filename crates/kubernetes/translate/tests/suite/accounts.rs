@@ -111,6 +111,27 @@ fn a_token_ends_with_the_grace_period_of_its_pod_whatever_the_node_reports() {
 }
 
 #[test]
+fn a_long_grace_period_keeps_a_token_for_only_an_hour() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "Deployment/a",
+        "spec: {template: {spec: {terminationGracePeriodSeconds: 86400}}}",
+    );
+    let pod = cluster.pod("Ready");
+    let token = default_token(&cluster, &pod);
+    cluster.delay_stops(true);
+    cluster.delete(&format!("Pod/{pod}"));
+    cluster.skip(3600);
+    assert!(holder(&cluster, &token).is_some());
+    cluster.skip(60);
+    assert!(holder(&cluster, &token).is_none());
+    assert_eq!(
+        refusal(request(&cluster, &pod, &TokenProjection::AUTOMOUNTED)),
+        Some(ErrorCode::Denied)
+    );
+}
+
+#[test]
 fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
     for name in ["default", "reader"] {
         let mut cluster = Cluster::new();

@@ -99,8 +99,8 @@ impl Layer {
 }
 
 impl HttpCall {
-    /// Returns the caller's credential, with which the tokens that it requests end.
-    pub fn creator(&self) -> Creator {
+    /// Returns the caller's credential, with which the tokens that it requests end; `None` if it may request none.
+    pub fn creator(&self) -> Option<Creator> {
         self.open.credential.creator()
     }
 

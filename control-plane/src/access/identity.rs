@@ -68,13 +68,13 @@ impl Credential {
         }
     }
 
-    /// Returns the credential as the creator of a service account's token.
-    pub fn creator(&self) -> Creator {
+    /// Returns the credential as the creator of a service account's token. A session is none, since the token would outlive its logout.
+    pub fn creator(&self) -> Option<Creator> {
         match self {
-            Self::Certificate(peer) => Creator::Certificate(peer.role, peer.id.clone()),
-            Self::Bearer(secret) => Creator::Bearer(secret.id()),
-            Self::Account(token) => Creator::Account(token.clone()),
-            Self::Session(token) => Creator::Bearer(token.token_id()),
+            Self::Certificate(peer) => Some(Creator::Certificate(peer.role, peer.id.clone())),
+            Self::Bearer(secret) => Some(Creator::Bearer(secret.id())),
+            Self::Account(token) => Some(Creator::Account(token.clone())),
+            Self::Session(_) => None,
         }
     }
 

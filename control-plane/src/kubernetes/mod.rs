@@ -159,7 +159,7 @@ impl Api {
             (Access::ReadWrite, "", Verb::DeleteCollection) if resource.built_in_kind() != "Namespace" => {
                 delete::collection(request, http.into_body()).await
             }
-            (_, "token", Verb::Create) => tokens::create(request, &admitted.creator(), http.into_body()).await,
+            (_, "token", Verb::Create) => tokens::create(request, admitted.creator(), http.into_body()).await,
             (_, "log", Verb::Get) | (_, "attach" | "exec" | "portforward", Verb::Get | Verb::Create) => {
                 streams::serve(request, &self.sessions, admitted.until_denied(), http).await
             }

@@ -24,7 +24,9 @@ const API_VERSION: &str = "authentication.k8s.io/v1";
 const KIND: &str = "TokenRequest";
 
 /// Issues a token for a service account.
-pub async fn create(request: &Request, creator: &Creator, body: Body) -> Result<Response, Status> {
+pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> Result<Response, Status> {
+    let why = "a console session cannot request a token: use a certificate or a bearer token";
+    let creator = creator.ok_or_else(|| Status::forbidden(request.resource(), &request.target.name, why))?;
     let (bytes, state) = (read_body(body).await?, request.linearizable().await?);
     let parse = || {
         let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
@@ -61,7 +63,7 @@ pub async fn create(request: &Request, creator: &Creator, body: Body) -> Result<
             &state,
             request.context.env.as_ref(),
             &account.value,
-            creator,
+            &creator,
             &mut asked,
         )
     };

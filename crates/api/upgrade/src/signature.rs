@@ -74,7 +74,7 @@ impl ReleaseKeys {
         Ok(Self(keys))
     }
 
-    fn read(path: &Path) -> Result<Self, Rejection> {
+    pub(crate) fn read(path: &Path) -> Result<Self, Rejection> {
         let path = path.to_path_buf();
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,

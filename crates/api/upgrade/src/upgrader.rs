@@ -20,7 +20,7 @@ use tonic::Streaming;
 
 use crate::binary::{self, RUNNING_BINARY};
 use crate::guard::{Description, Plan, Step, TRIAL_VARIABLE, failure_file, same_command};
-use crate::signature::{Rejection, SignedRelease};
+use crate::signature::{Rejection, ReleaseKeys, SignedRelease};
 
 /// Several times the size of a debug build.
 const BINARY_BYTES_MAX: usize = 1 << 30;
@@ -144,14 +144,17 @@ impl Upgrader {
         if let Some(signature) = &request.signature {
             self.check_signature(signature)?;
         }
-        let refusal = match self.policy {
-            RemoteUpgrade::Refused(reason) => reason,
-            RemoteUpgrade::SignedBy(_) => "",
+        let refusal = match &self.policy {
+            RemoteUpgrade::Refused(reason) => (*reason).to_string(),
+            RemoteUpgrade::SignedBy(keys_file) => match ReleaseKeys::read(keys_file) {
+                Ok(_) => String::new(),
+                Err(rejection) => format!("{rejection} (pin one with `gantry node add --release-key FILE USER@HOST`)"),
+            },
         };
         let mut status = UpgradeStatus {
             release: env!("CARGO_PKG_VERSION").to_string(),
             architecture: binary::architecture_of(Path::new(RUNNING_BINARY)).unwrap_or_default(),
-            refusal: refusal.to_string(),
+            refusal,
             failure: fs::read_to_string(failure_file(&self.data_dir)).unwrap_or_default(),
             in_progress: is_in_progress(),
             ..UpgradeStatus::default()

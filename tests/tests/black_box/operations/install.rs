@@ -294,7 +294,7 @@ fn release_keys_are_pinned_and_replaced(site: &Site) {
     );
     let error = site
         .local("gantry node add --release-key next.key root@10.77.0.6")
-        .fails_with(2);
+        .fails_with(1);
     assert!(error.contains("is not a minisign public key"), "{error}");
 }
 

@@ -34,9 +34,9 @@ pub struct InstallArgs {
     /// Debian package to install over SSH [default: copy this binary and the systemd units]
     #[arg(long, value_name = "FILE")]
     package: Option<PathBuf>,
-    /// Minisign public keys to pin for `gantry cluster upgrade`, replacing those of the machine [default: the key of the first package]
-    #[arg(long, value_name = "FILE", value_parser = read_release_keys)]
-    release_key: Option<String>,
+    /// Minisign public keys to pin for `gantry cluster upgrade`, replacing those of the machine [default: the package's, or those of this machine]
+    #[arg(long, value_name = "FILE")]
+    release_key: Option<PathBuf>,
     /// Option for ssh, such as IdentityFile=FILE or StrictHostKeyChecking=accept-new
     #[arg(long, value_name = "KEY=VALUE")]
     ssh_option: Vec<String>,
@@ -49,10 +49,20 @@ pub struct InstallArgs {
 }
 
 /// Returns the content of a file with public keys. Anything else, such as a secret key, is never sent to a machine.
-fn read_release_keys(path: &str) -> Result<String, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    ReleaseKeys::parse(&text).map_err(|error| error.to_string())?;
+fn read_release_keys(path: &Path) -> Result<String, ApiError> {
+    let text = std::fs::read_to_string(path).map_err(|error| file_error("be read", path, &error))?;
+    ReleaseKeys::parse(&text).map_err(|error| {
+        ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
+            .hint("use the release.pub that `cargo xtask package` writes")
+    })?;
     Ok(text)
+}
+
+/// Returns the keys that this machine has pinned, or else the key with which `cargo xtask package` signs on it.
+fn local_release_keys() -> Option<PathBuf> {
+    let signing = std::env::home_dir().map(|home| home.join(".minisign/gantry.pub"));
+    let mut files = [PathBuf::from(RELEASE_KEYS_FILE)].into_iter().chain(signing);
+    files.find(|file| file.exists())
 }
 
 /// A machine and its state before this command changed it.
@@ -177,13 +187,28 @@ impl<'a> Machine<'a> {
         self.facts.has("installed") && (self.has_identity(Role::Server) || self.has_identity(Role::Agent))
     }
 
+    /// Pins the keys of `--release-key`, or those of this machine if neither the machine nor a package provides any.
+    async fn pin_release_keys(&self) -> Result<(), ApiError> {
+        let installs_package = self.args.package.is_some() && !self.keeps_installation();
+        if self.args.release_key.is_none() && (installs_package || self.facts.has("release_keys")) {
+            return Ok(());
+        }
+        let Some(path) = self.args.release_key.clone().or_else(local_release_keys) else {
+            self.note(
+                "warning: no release key is pinned, so `gantry cluster upgrade` will skip this machine; \
+                 to pin one, repeat this command with --release-key FILE",
+            );
+            return Ok(());
+        };
+        let keys = read_release_keys(&path)?;
+        self.note(&format!("pinning the release keys of {}", path.display()));
+        let words = ["pin_release_keys", RELEASE_KEYS_FILE, keys.as_str()];
+        self.ssh.call("pin the release keys", &words).await.map(drop)
+    }
+
     /// Pins the release keys, and installs the package, or this binary and the units.
     pub async fn install(&self) -> Result<(), ApiError> {
-        if let Some(keys) = &self.args.release_key {
-            self.note("pinning the release keys");
-            let words = ["pin_release_keys", RELEASE_KEYS_FILE, keys.as_str()];
-            self.ssh.call("pin the release keys", &words).await?;
-        }
+        self.pin_release_keys().await?;
         if self.keeps_installation() {
             self.note("keeping the installed version; change it with `gantry cluster upgrade`");
             return Ok(());

@@ -45,6 +45,7 @@ facts() {
     echo "addresses=$(hostname -I)"
     [ ! -d /run/systemd/system ] || echo systemd=yes
     [ ! -x /usr/bin/gantry ] || [ ! -e $units/gantry-agent.service ] || echo installed=yes
+    [ ! -e /etc/gantry/release.pub ] || echo release_keys=yes
     if grep -qw overlay /proc/filesystems || modprobe -n overlay 2>/dev/null; then echo overlay=yes; fi
     echo "controllers=$(cat /sys/fs/cgroup/cgroup.controllers 2>/dev/null || awk '$3 == "cgroup" { printf "%s,", $4 }' /proc/mounts)"
     for protocol in tcp udp; do

@@ -141,14 +141,13 @@ async fn plan(
     }
     plan.servers.sort_by_key(|(member, _)| member.object.clone());
     plan.agents.sort_by_key(|(member, _)| member.object.clone());
-    for batch in plan
-        .servers
-        .chunks(INSPECTIONS_MAX)
-        .chain(plan.agents.chunks(INSPECTIONS_MAX))
-    {
+    let pending: Vec<_> = plan.servers.iter().chain(&plan.agents).collect();
+    let mut outcomes = Vec::new();
+    for batch in pending.chunks(INSPECTIONS_MAX) {
         let checks = batch.iter().map(|(member, binary)| member.check(binary));
-        first_failure(futures::future::join_all(checks).await)?;
+        outcomes.extend(futures::future::join_all(checks).await);
     }
+    first_failure(outcomes)?;
     Ok(plan)
 }
 

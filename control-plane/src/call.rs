@@ -37,7 +37,7 @@ pub struct Call {
     /// The namespace in the call's audit record; `None` if the call is only audited when it is denied.
     pub audited_namespace: Option<String>,
     /// The name of the object that the call creates or revokes, if that was unknown when it was authorized.
-    pub created_name: Mutex<String>,
+    pub target_name: Mutex<String>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
     /// Whether it was authorized on a linearizable view, so that the server's state has every write that preceded the call.
@@ -123,15 +123,15 @@ impl Call {
     /// Names the target of the current call for its audit record, unless the request's permission has.
     pub(crate) fn set_target(name: &str) {
         if let Some(call) = Self::current() {
-            name.clone_into(&mut call.created_name.lock().unwrap_or_else(PoisonError::into_inner));
+            name.clone_into(&mut call.target_name.lock().unwrap_or_else(PoisonError::into_inner));
         }
     }
 
     /// Gives a record without a name that from [`Self::set_target`].
     pub(crate) fn name_target(&self, record: &mut AuditRecord) {
         if record.name.is_empty() {
-            let created = self.created_name.lock().unwrap_or_else(PoisonError::into_inner);
-            record.name.clone_from(&created);
+            let target = self.target_name.lock().unwrap_or_else(PoisonError::into_inner);
+            record.name.clone_from(&target);
         }
     }
 

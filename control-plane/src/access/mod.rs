@@ -5,6 +5,7 @@
 //! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`, which `accounts` serves), keeping results inside the authorized namespace (`grpc`), and Pod Security (`Context::commit`).
 
 mod accounts;
+mod audit_limit;
 mod body;
 mod grant;
 mod http;
@@ -263,6 +264,10 @@ impl Layer {
     /// Starts an authorized call. Returns it with the check that applies if it stays open.
     async fn begin(&self, admitted: Admitted, auditor: &mut Auditor) -> Result<(Arc<Call>, OpenCall), Status> {
         let (principal, grant) = (&admitted.identity.principal, admitted.grant);
+        if auditor.audit != Audit::Read {
+            audit_limit::check(&self.context.raft.state(), principal, &auditor.record)
+                .map_err(|error| from_error(&error))?;
+        }
         if auditor.audit == Audit::Before {
             auditor.record_now(principal).await?;
         }
@@ -274,7 +279,7 @@ impl Layer {
             is_shared_only: grant.is_shared_only,
             audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
             audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
-            created_name: Mutex::default(),
+            target_name: Mutex::default(),
             replica: admitted.requirement.replica.clone(),
             is_synchronized: admitted.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),

@@ -9,6 +9,7 @@ use gantry_proto::api::{
     exec_input,
 };
 use gantry_rpc::Idempotency;
+use gantry_state::AUDIT_ACTIONS_PER_DAY_MAX;
 use tonic::Code;
 
 use crate::agent::IMAGE;
@@ -217,6 +218,47 @@ async fn enrollment_and_revocation_name_the_identity_and_its_token() {
     assert!(cluster.join(&token).await.is_err());
     let refused = cluster.until_denied(ANONYMOUS).await;
     assert!(refused.iter().any(|record| record.name == "laptop"), "{refused:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_is_refused_before_its_calls_push_its_record_out() {
+    const CLIENTS: usize = 32;
+    let cluster = Cluster::start(1).await;
+    let mallory = cluster.add_user("mallory", "admin", "shop").await;
+    let flood = |client: usize| {
+        let mallory = &mallory;
+        async move {
+            // Several times the limit, because the day may change meanwhile.
+            for index in 0..3 * AUDIT_ACTIONS_PER_DAY_MAX / CLIENTS {
+                let read = mallory.get(Kind::Secret, "shop", &format!("s{client}-{index}")).await;
+                match read.expect_err("there is no such secret") {
+                    status if status.code() == Code::NotFound => {}
+                    status => return status,
+                }
+            }
+            panic!("the flood was not refused");
+        }
+    };
+    let secret = api::resource::Spec::Secret(api::Secret::default());
+    mallory
+        .create(resource("shop", "canary", secret))
+        .await
+        .expect("created");
+    for status in futures::future::join_all((0..CLIENTS).map(flood)).await {
+        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+        assert!(status.message().contains("different audited calls"), "{status}");
+    }
+    assert_eq!(
+        code(mallory.get(Kind::Secret, "shop", "canary").await),
+        Code::ResourceExhausted
+    );
+    mallory.who_am_i().await.expect("a call without a record is served");
+    let request = ListAuditRecordsRequest {
+        search: "create canary".into(),
+        ..Default::default()
+    };
+    let found = cluster.admin().access().list_audit_records(request).await;
+    assert_eq!(found.expect("readable").into_inner().records.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

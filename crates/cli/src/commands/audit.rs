@@ -108,7 +108,7 @@ async fn follow(global: &Global, client: &Client, mut request: ListAuditRecordsR
                 request.after_sequence = 0;
             }
             Ok((records, last_sequence)) => {
-                let received = records.iter().filter(|record| !record.summary).count() as u64;
+                let received = records.len() as u64;
                 let missed = (last_sequence - request.after_sequence).saturating_sub(received);
                 if is_complete && request.after_sequence > 0 && missed > 0 {
                     let missed = plural(missed, "record");

@@ -1,42 +1,40 @@
 //! The audit log.
 //!
-//! A record is among the latest ones at first, whatever the limits. It then moves to the archive if that has room for it.
+//! A record is among the latest ones at first. It then moves to the archive, where a repeat only counts toward the day's first record.
 //!
-//! **Invariant:** a user's calls never remove an archived record of that user, nor one of a user who has fewer records.
-//! **Invariant:** denied and failed calls never remove archived records of allowed calls.
+//! **Invariant:** the record of an allowed call stays until the end of the next day, unless owners exceed [`AUDIT_ACTIONS_PER_DAY_MAX`],
+//! or so many use it up that the archive holds nothing older. Servers refuse the calls beyond that limit.
+//! **Invariant:** denied and failed calls never evict archived records of allowed calls.
 //! **Invariant:** a log is determined by its records, so a server that restores a snapshot continues like the others.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use gantry_model::audit::{AuditOutcome, AuditRecord};
-use gantry_model::{DurationMs, Timestamp};
-use imbl::{OrdMap, OrdSet, Vector};
+use imbl::{OrdMap, Vector};
+
+/// The number of different allowed calls of one owner on one day (UTC), after which servers refuse further ones.
+pub const AUDIT_ACTIONS_PER_DAY_MAX: usize = 10_000;
 
 /// Number of latest records. A client that follows the log misses nothing unless it falls further behind.
 const LATEST_MAX: usize = 2_000;
 
-/// Maximum number of archived records of allowed calls. At about 400 bytes each, they take 4 MB.
-const ALLOWED_MAX: usize = 10_000;
+/// Maximum number of archived records of one owner: two days, each with the calls that were admitted before they were archived.
+const OWNER_RECORDS_MAX: usize = 2 * (AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX + 1_000);
+
+/// Maximum number of archived records of allowed calls. At about 500 bytes each, they take 30 MB.
+const ALLOWED_MAX: usize = 60_000;
 
 /// Maximum number of archived records of denied and failed calls.
 const REJECTED_MAX: usize = 2_000;
 
-/// Maximum number of summaries.
-const SUMMARIES_MAX: usize = 2_000;
+// An editor is two owners: the user, and the service accounts of the namespace.
+const _: () = assert!(2 * OWNER_RECORDS_MAX < ALLOWED_MAX);
 
-/// Maximum number of records of one owner, verb and resource in a partition, so that a busy loop leaves room for other actions.
-const ACTION_RECORDS_MAX: usize = 1_000;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// How many of an owner's latest summaries are searched for the one that counts a record. Bounds the time to apply an entry.
-const SUMMARIES_SEARCHED_MAX: usize = 256;
-
-const DAY: DurationMs = DurationMs::secs(24 * 60 * 60);
-
-/// How long an archived record is kept.
-const RETENTION: DurationMs = DurationMs(30 * DAY.0);
-
-/// Records that expire from a partition per new record. More than one, so that it shrinks; few, so that a wrong clock costs little.
-const EXPIRIES_MAX: usize = 2;
+/// Controllers write Kubernetes events with ever new names. Like the usual audit policies of Kubernetes, the archive omits that.
+const EVENT_RESOURCES: [&str; 2] = ["events.core", "events.events.k8s.io"];
 
 /// A bounded audit log. Clones are cheap and independent.
 #[derive(Debug, Clone, Default)]
@@ -44,8 +42,6 @@ pub(crate) struct AuditLog {
     latest: Vector<Arc<AuditRecord>>,
     allowed: Partition,
     rejected: Partition,
-    /// Counts the allowed calls for which `allowed` had no room.
-    summaries: Partition,
     /// Total number of records, which is also the last sequence number.
     recorded: u64,
 }
@@ -53,8 +49,8 @@ pub(crate) struct AuditLog {
 /// A part of the archive.
 #[derive(Debug, Clone, Default)]
 struct Partition {
-    /// By sequence number.
-    records: OrdMap<u64, Arc<AuditRecord>>,
+    /// The current value of `suppressed` of each record.
+    repeats: OrdMap<Action, u32>,
     /// By [`owner`].
     shares: OrdMap<String, Share>,
 }
@@ -62,10 +58,15 @@ struct Partition {
 /// The records of one owner in a partition.
 #[derive(Debug, Clone, Default)]
 struct Share {
-    sequences: OrdSet<u64>,
-    /// The number of records by [`action`].
-    actions: OrdMap<String, usize>,
+    /// Oldest first.
+    actions: Vector<Action>,
+    /// The number of records by [`day`].
+    days: OrdMap<u64, usize>,
 }
+
+/// A record that equals its repeats on the same day.
+#[derive(Debug, Clone)]
+struct Action(Arc<AuditRecord>);
 
 impl AuditLog {
     /// Restores a log from what remains of `recorded` records, oldest first.
@@ -77,8 +78,6 @@ impl AuditLog {
         for record in records {
             if recorded.saturating_sub(record.sequence) < LATEST_MAX as u64 {
                 log.latest.push_back(record);
-            } else if record.summary {
-                log.summaries.insert(record);
             } else if record.outcome == AuditOutcome::Allowed {
                 log.allowed.insert(record);
             } else {
@@ -94,126 +93,145 @@ impl AuditLog {
 
     pub(crate) fn append(&mut self, record: &AuditRecord) {
         self.recorded += 1;
-        self.latest.push_back(Arc::new(AuditRecord {
-            sequence: self.recorded,
-            summary: false,
-            ..record.clone().bounded()
-        }));
+        let mut record = record.clone().bounded();
+        record.sequence = self.recorded;
+        self.latest.push_back(Arc::new(record));
         if self.latest.len() > LATEST_MAX
             && let Some(oldest) = self.latest.pop_front()
         {
-            self.archive(oldest);
+            self.archive(&oldest);
         }
     }
 
-    fn archive(&mut self, record: Arc<AuditRecord>) {
-        for partition in [&mut self.allowed, &mut self.rejected, &mut self.summaries] {
-            partition.expire(record.at);
-        }
+    fn archive(&mut self, record: &Arc<AuditRecord>) {
         if record.outcome != AuditOutcome::Allowed {
-            self.rejected.admit(record, REJECTED_MAX);
-        } else if let Some(excess) = self.allowed.admit(record, ALLOWED_MAX) {
-            self.summarize(&excess);
+            self.rejected.insert(Arc::clone(record));
+            if self.rejected.repeats.len() > REJECTED_MAX {
+                self.rejected.evict_from_largest(|_| true);
+            }
+        } else if !is_event_write(record) {
+            self.allowed.insert(Arc::clone(record));
+            let share = self.allowed.shares.get(owner(record));
+            if share.is_some_and(|share| share.actions.len() > OWNER_RECORDS_MAX) {
+                self.allowed.evict(owner(record));
+            } else if self.allowed.repeats.len() > ALLOWED_MAX {
+                self.allowed.evict_from_largest(|oldest| day(oldest) + 1 < day(record));
+            }
         }
     }
 
-    fn summarize(&mut self, record: &AuditRecord) {
-        if let Some(summary) = self.summaries.summary_of(record) {
-            summary.suppressed = summary.suppressed.saturating_add(record.suppressed).saturating_add(1);
-            return;
-        }
-        let summary = AuditRecord {
-            credential: String::new(),
-            source: String::new(),
-            method: String::new(),
-            name: "*".to_string(),
-            summary: true,
-            ..record.clone()
-        };
-        self.summaries.admit(Arc::new(summary), SUMMARIES_MAX);
+    /// Returns whether an allowed call stays within [`AUDIT_ACTIONS_PER_DAY_MAX`]. A repeat always does.
+    pub(crate) fn has_room(&self, record: &AuditRecord) -> bool {
+        let share = self.allowed.shares.get(owner(record));
+        let today = share.and_then(|share| share.days.get(&day(record)));
+        today.is_none_or(|count| *count < AUDIT_ACTIONS_PER_DAY_MAX)
+            || is_event_write(record)
+            || (self.allowed.repeats).contains_key(&Action(Arc::new(record.clone().bounded())))
     }
 
     /// Returns the records, oldest first.
     pub(crate) fn records(&self) -> Vec<Arc<AuditRecord>> {
-        let partitions = [&self.allowed, &self.rejected, &self.summaries];
-        let archived = partitions.into_iter().flat_map(|partition| partition.records.values());
-        let mut records: Vec<Arc<AuditRecord>> = archived.chain(&self.latest).cloned().collect();
+        let archived = self.allowed.repeats.iter().chain(self.rejected.repeats.iter());
+        let mut records: Vec<_> = archived.map(|(action, repeats)| action.counting(*repeats)).collect();
         records.sort_by_key(|record| record.sequence);
+        records.extend(self.latest.iter().cloned());
         records
     }
 }
 
 impl Partition {
-    /// Adds a record if it is within its owner's share. Returns the record that has no room: this one, or the newest one of the
-    /// owner with the most records.
-    fn admit(&mut self, record: Arc<AuditRecord>, capacity: usize) -> Option<Arc<AuditRecord>> {
-        let share = self.shares.get(owner(&record));
-        let same_action = share.and_then(|share| share.actions.get(&action(&record)));
-        if same_action.is_some_and(|count| *count >= ACTION_RECORDS_MAX) {
-            return Some(record);
-        }
-        let mut evicted = None;
-        if self.records.len() >= capacity {
-            let own = share.map_or(0, |share| share.sequences.len());
-            let largest = self.shares.values().max_by_key(|share| share.sequences.len());
-            let largest = largest.filter(|share| share.sequences.len() > own + 1);
-            let Some(newest) = largest.and_then(|share| share.sequences.get_max().copied()) else {
-                return Some(record);
-            };
-            evicted = self.remove(newest);
-        }
-        self.insert(record);
-        evicted
-    }
-
     fn insert(&mut self, record: Arc<AuditRecord>) {
-        let share = self.shares.entry(owner(&record).to_string()).or_default();
-        share.sequences.insert(record.sequence);
-        *share.actions.entry(action(&record)).or_default() += 1;
-        self.records.insert(record.sequence, record);
+        let action = Action(record);
+        let record = action.0.as_ref();
+        if let Some(repeats) = self.repeats.get_mut(&action) {
+            *repeats = repeats.saturating_add(record.suppressed).saturating_add(1);
+            return;
+        }
+        let share = self.shares.entry(owner(record).to_string()).or_default();
+        *share.days.entry(day(record)).or_default() += 1;
+        share.actions.push_back(action.clone());
+        self.repeats.insert(action.clone(), record.suppressed);
     }
 
-    fn remove(&mut self, sequence: u64) -> Option<Arc<AuditRecord>> {
-        let record = self.records.remove(&sequence)?;
-        let share = self.shares.get_mut(owner(&record))?;
-        share.sequences.remove(&sequence);
-        let action = action(&record);
-        if let Some(count) = share.actions.remove(&action).filter(|count| *count > 1) {
-            share.actions.insert(action, count - 1);
-        }
-        if share.sequences.is_empty() {
-            self.shares.remove(owner(&record));
-        }
-        Some(record)
-    }
-
-    /// A record from the far future expires too, because it would keep all later ones from expiring.
-    fn expire(&mut self, now: Timestamp) {
-        for _ in 0..EXPIRIES_MAX {
-            let oldest = self.records.values().next();
-            let expired = oldest.filter(|record| record.at.0.abs_diff(now.0) > RETENTION.0);
-            let Some(sequence) = expired.map(|record| record.sequence) else {
-                return;
-            };
-            self.remove(sequence);
+    /// Evicts from the largest share whose oldest record `is_dispensable`, or else from the largest of all.
+    fn evict_from_largest(&mut self, is_dispensable: impl Fn(&AuditRecord) -> bool) {
+        let largest = self.shares.iter().max_by_key(|(_, share)| {
+            let oldest = share.actions.front();
+            (
+                oldest.is_some_and(|action| is_dispensable(&action.0)),
+                share.actions.len(),
+            )
+        });
+        if let Some(owner) = largest.map(|(owner, _)| owner.clone()) {
+            self.evict(&owner);
         }
     }
 
-    fn summary_of(&mut self, record: &AuditRecord) -> Option<&mut AuditRecord> {
-        let counts_record = |summary: &Arc<AuditRecord>| {
-            summary.at.0 / DAY.0 == record.at.0 / DAY.0
-                && summary.user == record.user
-                && summary.verb == record.verb
-                && summary.resource == record.resource
-                && summary.namespace == record.namespace
+    /// Removes the oldest record of an owner.
+    fn evict(&mut self, owner: &str) {
+        let Some(share) = self.shares.get_mut(owner) else {
+            return;
         };
-        let sequences = self.shares.get(owner(record))?.sequences.iter().rev().copied();
-        let sequence = sequences
-            .take(SUMMARIES_SEARCHED_MAX)
-            .find(|sequence| self.records.get(sequence).is_some_and(counts_record))?;
-        self.records.get_mut(&sequence).map(Arc::make_mut)
+        if let Some(action) = share.actions.pop_front() {
+            let day = day(&action.0);
+            if let Some(count) = share.days.remove(&day).filter(|count| *count > 1) {
+                share.days.insert(day, count - 1);
+            }
+            self.repeats.remove(&action);
+        }
+        if share.actions.is_empty() {
+            self.shares.remove(owner);
+        }
     }
 }
+
+impl Action {
+    /// The address is not part of the key, because a caller can have any number of them.
+    fn key(&self) -> (u64, u8, [&str; 7]) {
+        let record = self.0.as_ref();
+        let texts = [
+            &record.name,
+            &record.user,
+            &record.credential,
+            &record.method,
+            &record.verb,
+            &record.resource,
+            &record.namespace,
+        ];
+        (day(record), record.outcome as u8, texts.map(String::as_str))
+    }
+
+    /// Returns the record with its current count.
+    fn counting(&self, suppressed: u32) -> Arc<AuditRecord> {
+        if suppressed == self.0.suppressed {
+            return Arc::clone(&self.0);
+        }
+        Arc::new(AuditRecord {
+            suppressed,
+            ..AuditRecord::clone(&self.0)
+        })
+    }
+}
+
+impl Ord for Action {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.key().cmp(&other.key())
+    }
+}
+
+impl PartialOrd for Action {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Action {
+    fn eq(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Action {}
 
 /// Returns whose share a record counts toward. The service accounts of a namespace have one share, and so have all nodes, because one
 /// caller can create many of them.
@@ -226,12 +244,21 @@ fn owner(record: &AuditRecord) -> &str {
     }
 }
 
-fn action(record: &AuditRecord) -> String {
-    format!("{} {}", record.verb, record.resource)
+/// Returns the number of whole days between the Unix epoch and the call.
+const fn day(record: &AuditRecord) -> u64 {
+    record.at.0 / DAY_MS
+}
+
+fn is_event_write(record: &AuditRecord) -> bool {
+    EVENT_RESOURCES.contains(&record.resource.as_str()) && !record.verb.starts_with("delete")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
+    use gantry_model::Timestamp;
+
     use super::*;
     use crate::{NewEvent, Op, State, Transaction};
 
@@ -243,78 +270,86 @@ mod tests {
         }
     }
 
-    /// Appends `count` calls on objects with different names, spread over `resources` resources.
-    fn flood(log: &mut AuditLog, caller: &AuditRecord, resources: usize, count: usize) {
-        for index in 0..count {
+    fn call(user: &str, day: u64, name: usize) -> AuditRecord {
+        AuditRecord {
+            at: Timestamp(day * DAY_MS),
+            name: name.to_string(),
+            ..record(user, AuditOutcome::Allowed)
+        }
+    }
+
+    /// Appends the calls that a server would admit, and returns their number.
+    fn flood(log: &mut AuditLog, user: &str, day: u64, names: Range<usize>) -> usize {
+        let mut admitted = 0;
+        for record in names.map(|name| call(user, day, name)) {
+            if log.has_room(&record) {
+                log.append(&record);
+                admitted += 1;
+            }
+        }
+        admitted
+    }
+
+    fn count(log: &AuditLog, user: &str, wanted_day: u64) -> usize {
+        let is_counted = |record: &&Arc<AuditRecord>| record.user == user && day(record) == wanted_day;
+        log.records().iter().filter(is_counted).count()
+    }
+
+    #[test]
+    fn a_flood_is_refused_before_it_evicts_a_record_of_today_or_yesterday() {
+        const ADMITTED: usize = AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX;
+        let mut log = AuditLog::default();
+        flood(&mut log, "alice", 0, 0..10);
+        for day in 0..3 {
+            assert_eq!(flood(&mut log, "mallory", day, 0..ADMITTED + 100), ADMITTED);
+        }
+        assert!(log.has_room(&call("mallory", 2, 0)), "a repeat needs no room");
+        assert!(log.has_room(&call("alice", 2, 0)));
+        for name in 0..2 * (LATEST_MAX + REJECTED_MAX) {
             log.append(&AuditRecord {
-                resource: format!("resource-{}", index % resources),
-                name: format!("name-{index}"),
-                ..caller.clone()
+                outcome: AuditOutcome::Denied,
+                ..call("stranger", 2, name)
             });
         }
-    }
-
-    fn count(log: &AuditLog, predicate: impl Fn(&AuditRecord) -> bool) -> usize {
-        log.records().iter().filter(|record| predicate(record)).count()
-    }
-
-    #[test]
-    fn a_flood_removes_no_earlier_record_of_any_user_and_its_calls_are_counted() {
-        const CALLS: usize = 15_000;
-        for resources in [1, 20] {
-            let mut log = AuditLog::default();
-            for outcome in [AuditOutcome::Allowed, AuditOutcome::Denied] {
-                for user in ["alice", "mallory"] {
-                    flood(&mut log, &record(user, outcome), resources, 50);
-                }
-            }
-            let earlier = log.records();
-            for outcome in [AuditOutcome::Allowed, AuditOutcome::Denied] {
-                flood(&mut log, &record("mallory", outcome), resources, CALLS);
-            }
-            let records = log.records();
-            assert_eq!(records[..earlier.len()], earlier[..]);
-            assert!(records.len() <= LATEST_MAX + ALLOWED_MAX + REJECTED_MAX + resources);
-            assert_eq!(count(&log, |record| record.summary), resources);
-            let allowed = records.iter().filter(|record| record.outcome == AuditOutcome::Allowed);
-            let calls: usize = allowed.map(|record| 1 + record.suppressed as usize).sum();
-            assert_eq!(calls, 100 + CALLS);
+        assert_eq!(count(&log, "stranger", 2), LATEST_MAX + REJECTED_MAX);
+        assert_eq!(count(&log, "alice", 0), 10);
+        assert_eq!(count(&log, "mallory", 0), OWNER_RECORDS_MAX - 2 * ADMITTED);
+        for day in [1, 2] {
+            assert_eq!(count(&log, "mallory", day), ADMITTED);
         }
     }
 
     #[test]
-    fn a_full_archive_makes_room_for_other_users_also_after_a_snapshot() {
+    fn repeats_are_counted_also_after_a_snapshot() {
         let mut log = AuditLog::default();
-        for index in 0..200 {
-            let account = record(&format!("system:serviceaccount:shop:{index}"), AuditOutcome::Allowed);
-            flood(&mut log, &account, 20, 100);
+        for _ in 0..LATEST_MAX {
+            flood(&mut log, "ci", 0, 0..2);
         }
-        assert_eq!(log.allowed.records.len(), ALLOWED_MAX);
         let mut restored = AuditLog::from_records(log.records(), log.recorded());
         for log in [&mut log, &mut restored] {
-            flood(log, &record("alice", AuditOutcome::Allowed), 1, 500);
-            flood(
-                log,
-                &record("system:serviceaccount:shop:new", AuditOutcome::Allowed),
-                30,
-                4_000,
-            );
+            flood(log, "ci", 1, 0..LATEST_MAX);
         }
-        assert_eq!(count(&log, |record| record.user == "alice" && !record.summary), 500);
-        assert!(log.records().len() <= LATEST_MAX + ALLOWED_MAX + SUMMARIES_MAX);
-        assert_eq!(log.records(), restored.records());
+        let records = log.records();
+        assert_eq!(records, restored.records());
+        assert_eq!(count(&log, "ci", 0), 2);
+        assert_eq!(records[0].suppressed as usize, LATEST_MAX - 1);
     }
 
     #[test]
-    fn archived_records_expire_after_the_retention() {
+    fn a_full_archive_evicts_old_records_first() {
         let mut log = AuditLog::default();
-        let mut caller = record("alice", AuditOutcome::Allowed);
-        flood(&mut log, &caller, 1, 10);
-        for (age, remaining) in [(RETENTION.0, 10), (RETENTION.0 + 1, 0)] {
-            caller.at = Timestamp(age);
-            flood(&mut log, &caller, 1, LATEST_MAX + 10);
-            assert_eq!(count(&log, |record| record.at == Timestamp(0)), remaining);
+        flood(&mut log, "alice", 0, 0..10);
+        flood(&mut log, "bob", 1, 0..10);
+        for namespace in 0..7 {
+            for account in 0..10 {
+                let user = format!("system:serviceaccount:team-{namespace}:{account}");
+                flood(&mut log, &user, 2, 0..900);
+            }
         }
+        assert_eq!(log.records().len(), ALLOWED_MAX + LATEST_MAX);
+        assert_eq!(log.allowed.shares.len(), 1 + 7);
+        assert_eq!(count(&log, "alice", 0), 0);
+        assert_eq!(count(&log, "bob", 1), 10);
     }
 
     #[test]

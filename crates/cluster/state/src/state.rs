@@ -315,6 +315,12 @@ impl State {
         self.audit.records()
     }
 
+    /// Whether the caller of an allowed call is within [`crate::AUDIT_ACTIONS_PER_DAY_MAX`], so that its record evicts no recent one.
+    #[must_use]
+    pub fn audit_has_room(&self, record: &AuditRecord) -> bool {
+        self.audit.has_room(record)
+    }
+
     /// The retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
         self.history.events()

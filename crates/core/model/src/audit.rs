@@ -35,11 +35,8 @@ pub struct AuditRecord {
     pub name: String,
     /// The result.
     pub outcome: AuditOutcome,
-    /// Number of further calls of this user that were merged into this record, by the rate limit or as a summary.
+    /// Number of further calls of this user that were merged into this record: repeats on the same day, or calls beyond a rate limit.
     pub suppressed: u32,
-    /// Whether the record counts one day's calls of its user, verb, resource and namespace whose own records did not fit into the log.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub summary: bool,
 }
 
 /// The result of an audited call.

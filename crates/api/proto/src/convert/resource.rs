@@ -100,7 +100,6 @@ impl From<AuditRecord> for api::AuditRecord {
             name: record.name,
             outcome: api::AuditOutcome::from(record.outcome).into(),
             suppressed: record.suppressed,
-            summary: record.summary,
         }
     }
 }
@@ -128,7 +127,6 @@ impl TryFrom<api::AuditRecord> for AuditRecord {
             name: message.name,
             outcome,
             suppressed: message.suppressed,
-            summary: message.summary,
         })
     }
 }

@@ -84,6 +84,7 @@ impl DiagnosticsService {
         if request.servers {
             reply.volumes = volumes(&state, context.env.now());
             reply.volume_findings = volume_findings(&state);
+            reply.is_ingress_unserved = gantry_leader::dispatch::is_ingress_unserved(&state);
         }
         if request.workloads {
             (reply.services, reply.replicas) = workloads(&state);

@@ -99,10 +99,24 @@ fn a_node_that_joins_later_gets_tls_keys_only_from_an_admin() {
     });
     until_ingress_is(&cluster, "h3", false);
 
+    let removal = cluster.gantry(&["node", "rm", "--force", "h2"]);
+    assert!(
+        removal.code == 0 && removal.err.contains("no other ready node runs the ingress"),
+        "{removal:?}"
+    );
+    let is_reported = || {
+        cluster
+            .gantry(&["doctor"])
+            .out
+            .contains("no ready node runs the ingress")
+    };
+    assert!(is_reported());
+
     let _ = cluster
         .gantry(&["node", "update", "h3", "--label-add", "gantry.ingress=true"])
         .ok();
     until_ingress_is(&cluster, "h3", true);
+    assert!(!is_reported());
 }
 
 /// Imports the image, creates a certificate, and returns the path of a manifest that serves it.

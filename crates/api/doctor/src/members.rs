@@ -122,6 +122,12 @@ pub fn nodes(survey: &Survey) -> Check {
         let remedy = "repair or remove the members that do not respond, and run `gantry doctor` again";
         check.add(Status::Warning, "cluster", reason, remedy);
     }
+    if survey.best().is_some_and(|best| best.reply.is_ingress_unserved) {
+        let reason = "has ingress rules, but no ready node runs the ingress";
+        let remedy =
+            "run `gantry node update NODE --label-add gantry.ingress=true` for the nodes that may have the TLS keys";
+        check.add(Status::Error, "cluster", reason, remedy);
+    }
     // Otherwise a missing session is an effect of what `quorum` reports.
     let accepts_sessions = survey.has_quorum() && survey.status().is_some_and(|status| status.recovery_hold.is_empty());
     for node in nodes {

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{Availability, Node};
+use gantry_model::object::{Availability, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest, change_server_request::Action};
@@ -135,6 +135,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
             .await
         }
         Command::Drain(args) => {
+            warn_of_last_ingress_node(&client, &args.nodes.nodes).await;
             for note in plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await? {
                 output::note(&note);
             }
@@ -305,7 +306,45 @@ async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
     })
 }
 
+/// Lets a node that the caller has just installed run the ingress, if the leader excluded it when it joined.
+///
+/// # Errors
+/// Fails if the node cannot be read or updated.
+pub(super) async fn include_in_ingress(client: &Client, node: &str) -> Result<(), ApiError> {
+    if IngressNodes::Auto.includes(&client.node(node).await?) {
+        return Ok(());
+    }
+    let request = UpdateNodeRequest {
+        labels: vec![format!("{LABEL_INGRESS}=true")],
+        ..request(node, None)
+    };
+    client
+        .call(Idempotency::Idempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.update_node(request).await }
+        })
+        .await?;
+    Ok(())
+}
+
+/// Warns if all other ready nodes are excluded from the ingress. The command itself reports a node that cannot be read.
+async fn warn_of_last_ingress_node(client: &Client, leaving: &[String]) {
+    let mut others = client.nodes().await.unwrap_or_default();
+    let mut runs_ingress = false;
+    for name in leaving {
+        let Ok(node) = client.node(name).await else { return };
+        runs_ingress |= IngressNodes::Auto.includes(&node);
+        others.retain(|other| other.id != node.id && other.status == NodeStatus::Ready);
+    }
+    if runs_ingress && !others.is_empty() && !others.iter().any(|other| IngressNodes::Auto.includes(other)) {
+        output::note(&format!(
+            "warning: no other ready node runs the ingress; include one with `gantry node update NODE --label-add {LABEL_INGRESS}=true`"
+        ));
+    }
+}
+
 async fn remove(client: &Client, args: &RemoveArgs) -> Outcome {
+    warn_of_last_ingress_node(client, &args.nodes.nodes).await;
     for node in &args.nodes.nodes {
         let request = RemoveNodeRequest {
             node: node.clone(),
@@ -330,7 +369,7 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Outcome {
 mod tests {
     use super::*;
     use gantry_model::net::Ipv4Net;
-    use gantry_model::object::{NodeFacts, NodeStatus};
+    use gantry_model::object::NodeFacts;
     use gantry_model::{ByteSize, MilliCpu, NodeId};
     use std::net::Ipv4Addr;
 

@@ -12,6 +12,7 @@ use serde_json::json;
 use super::machine::{InstallArgs, Machine};
 use super::ssh::Destination;
 use crate::args::Global;
+use crate::commands::node::include_in_ingress;
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, Column, Table};
 
@@ -114,7 +115,11 @@ async fn add(
     }
     machine.install().await?;
     for member in &mut members {
-        member.id = Some(machine.ensure_ready(client, member.role, member.id.take()).await?);
+        let id = machine.ensure_ready(client, member.role, member.id.take()).await?;
+        if member.role == Role::Agent && new_roles.contains(&Role::Agent) {
+            include_in_ingress(client, &id).await?;
+        }
+        member.id = Some(id);
         // A running agent would report the server only after some later restart, and replicas would move then.
         if member.role == Role::Server && new_roles.contains(&Role::Server) && machine.facts.has("agent.active") {
             machine.restart_agent().await?;

@@ -49,6 +49,9 @@ pub async fn run(global: &Global, client: &Client, args: &CloudInitArgs) -> Outc
         "The user data contains an agent token that is valid for one machine and for {}.",
         args.ttl
     ));
+    output::note(
+        "If an ingress rule has TLS, the node by default runs the ingress only once you label it gantry.ingress=true.",
+    );
     Ok(())
 }
 

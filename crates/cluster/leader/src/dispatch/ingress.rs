@@ -163,6 +163,15 @@ pub fn runs_on(state: &State, node: NodeId) -> bool {
     state.node(node).is_some_and(|node| selection(state).includes(node))
 }
 
+/// Returns whether there are ingress rules and ready nodes, but none of those runs the ingress.
+#[must_use]
+pub fn is_unserved(state: &State) -> bool {
+    let ready = || state.nodes().filter(|node| state.is_ready(node.id));
+    ready().next().is_some()
+        && !ready().any(|node| selection(state).includes(node))
+        && state.all_claimants().flat_map(Claimant::rules).next().is_some()
+}
+
 /// Returns the cluster's choice of ingress nodes.
 pub fn selection(state: &State) -> IngressNodes {
     let selection = state.cluster().map(|cluster| cluster.config.ingress_nodes);

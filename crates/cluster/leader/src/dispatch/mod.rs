@@ -24,6 +24,7 @@ pub use acks::Acknowledgements;
 pub use assignments::common_assignment;
 pub use cache::Cache;
 pub use endpoint_status::EndpointStatus;
+pub use ingress::is_unserved as is_ingress_unserved;
 pub(crate) use ingress::runs_on as runs_ingress;
 pub use peers::Page;
 pub use sent::HashedAssignment;

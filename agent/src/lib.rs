@@ -191,7 +191,7 @@ impl Agent {
             Arc::new(blocking(move || Store::open(dir)).await?)
         };
         let images = NodeImages::new(store, servers.clone(), channels.clone());
-        let datapath = datapath(&config)?;
+        let datapath = datapath(&config, member.id)?;
         datapath.init_encryption().await;
         let tunnels = datapath.tunnels();
         let socket_holder = DnsSocketHolder::new(config.run_dir.join("names"));
@@ -563,13 +563,15 @@ async fn engine(
     .await
 }
 
-fn datapath(config: &AgentConfig) -> Result<NodeDatapath, ApiError> {
+fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError> {
     let config = gantry_datapath::Config {
         link: config.bridge.clone(),
         table: table_of(&config.bridge),
         run_dir: config.run_dir.join("netns"),
         underlay: None,
         tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
+        // A clone that joins as a new node must not have the keys of its original.
+        key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
     };
     NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
 }

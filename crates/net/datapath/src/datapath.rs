@@ -53,6 +53,9 @@ pub struct Config {
     /// Arguments that make this executable call [`run_tunnel_daemon`](crate::run_tunnel_daemon), which encrypts traffic
     /// if the kernel lacks WireGuard. Each such link has a directory named after it, next to `run_dir`.
     pub tunnel_daemon_args: Option<Vec<String>>,
+    /// Directory that keeps the private WireGuard keys across reboots, created if missing. Without it, other nodes need a server to
+    /// learn the new keys of a rebooted node.
+    pub key_dir: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -63,6 +66,7 @@ impl Default for Config {
             run_dir: PathBuf::from("/run/gantry/netns"),
             underlay: None,
             tunnel_daemon_args: None,
+            key_dir: None,
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::NetworkError;
 use crate::links::Links;
 use crate::node::Names;
 use crate::tunnel::{add, ensure_link, on_thread};
-use crate::wireguard::{Device, Peer, UserspaceLink};
+use crate::wireguard::{Device, KeyFile, Peer, UserspaceLink};
 
 /// UDP ports of the two links on every node, next to the VXLAN port (7602).
 pub(crate) const PORTS: [u16; 2] = gantry_model::system_ports::WIREGUARD_PORTS;
@@ -39,6 +39,7 @@ pub(crate) struct EncryptedLinks {
     names: [String; 2],
     /// Userspace fallbacks, used if the kernel lacks WireGuard.
     userspace: [Option<UserspaceLink>; 2],
+    key_files: [KeyFile; 2],
     status: ArcSwap<TunnelStatus>,
     applied: Mutex<AppliedState>,
 }
@@ -64,6 +65,9 @@ impl EncryptedLinks {
             })
         });
         Self {
+            key_files: names
+                .each_ref()
+                .map(|name| KeyFile(node.key_dir.as_ref().map(|dir| dir.join(name)))),
             userspace,
             names,
             status: ArcSwap::default(),
@@ -92,7 +96,10 @@ impl EncryptedLinks {
                 (added, _) => added?,
             }
         }
-        let key = self.on_device(links, index, Device::ensure_key).await?;
+        let file = self.key_files[index].clone();
+        let key = self
+            .on_device(links, index, move |device| device.ensure_key(&file))
+            .await?;
         let is_in_kernel = links.find(name).await?.is_some_and(|link| !link.is_tun);
         self.update_status(|status| {
             status.keys[index] = Some(key);
@@ -183,7 +190,10 @@ impl EncryptedLinks {
         if links.find(name).await?.is_none() {
             self.init_link(links, index).await?;
         }
-        let key = self.on_device(links, index, Device::rotate_key).await?;
+        let file = self.key_files[index].clone();
+        let key = self
+            .on_device(links, index, move |device| device.rotate_key(&file))
+            .await?;
         self.update_status(|status| status.keys[index] = Some(key));
         applied.links[index] = Default::default();
         applied.rotated_in = Some(epoch.number);

@@ -33,6 +33,7 @@ pub(crate) struct Names {
     run_dir: PathBuf,
     underlay: Option<String>,
     pub(crate) tunnel_daemon_args: Option<Vec<String>>,
+    pub(crate) key_dir: Option<PathBuf>,
     /// Two-letter prefix of replica link names.
     prefix: &'static str,
 }
@@ -47,6 +48,7 @@ impl Names {
             run_dir,
             underlay,
             tunnel_daemon_args,
+            key_dir,
         } = config;
         Ok(Self {
             link,
@@ -54,6 +56,7 @@ impl Names {
             run_dir,
             underlay,
             tunnel_daemon_args,
+            key_dir,
             prefix,
         })
     }

@@ -89,6 +89,18 @@ fn the_default_encrypts_within_a_subnet_if_the_kernel_has_wireguard() {
 }
 
 #[test]
+fn a_node_has_the_same_keys_after_a_reboot() {
+    let mut lab = Lab::start(1);
+    lab.exchange_keys();
+    let keys = lab.nodes[0].datapath.tunnels().keys;
+    assert_ne!(keys[0], keys[1]);
+    lab.nodes[0].teardown();
+    lab.nodes[0].restart();
+    lab.exchange_keys();
+    assert_eq!(lab.nodes[0].datapath.tunnels().keys, keys);
+}
+
+#[test]
 fn node_without_keys_is_unreachable_when_encryption_is_required() {
     let mut lab = Lab::start(2);
     let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));

@@ -119,6 +119,7 @@ impl LocalNetwork {
             run_dir: config.run_dir,
             underlay: None,
             tunnel_daemon_args: None,
+            key_dir: None,
         };
         Ok(Self {
             firewall: Firewall::new(&names.table),

@@ -5,6 +5,7 @@
 
 mod daemon;
 mod kernel;
+mod key_file;
 mod sessions;
 mod userspace;
 
@@ -12,12 +13,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 
-use gantry_env::{Env, System};
 use gantry_model::TunnelKey;
 use gantry_model::net::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 pub use daemon::run_tunnel_daemon;
+pub(crate) use key_file::KeyFile;
 pub(crate) use userspace::UserspaceLink;
 
 /// Keepalives show that an unused link works. The interval is shorter than any firewall's state timeout (`man wg`).
@@ -41,19 +42,19 @@ pub(crate) enum Device {
 }
 
 impl Device {
-    /// Generates a private key unless the device has one. Returns the public key.
-    pub(crate) fn ensure_key(&self) -> io::Result<TunnelKey> {
+    /// Gives the device the private key from `file` unless it has one. Returns the public key.
+    pub(crate) fn ensure_key(&self, file: &KeyFile) -> io::Result<TunnelKey> {
         match self {
-            Self::Kernel { link, port } => kernel::ensure_key(link, random_secret(), *port),
-            Self::Userspace(carried) => carried.ensure_key(random_secret()),
+            Self::Kernel { link, port } => kernel::ensure_key(link, file.load(), *port),
+            Self::Userspace(carried) => carried.ensure_key(file.load()),
         }
     }
 
-    /// Generates a new private key and removes all peers. Returns the public key.
-    pub(crate) fn rotate_key(&self) -> io::Result<TunnelKey> {
+    /// Generates a new private key, stores it in `file` and removes all peers. Returns the public key.
+    pub(crate) fn rotate_key(&self, file: &KeyFile) -> io::Result<TunnelKey> {
         match self {
-            Self::Kernel { link, .. } => kernel::rotate_key(link, random_secret()),
-            Self::Userspace(carried) => carried.rotate_key(random_secret()),
+            Self::Kernel { link, .. } => kernel::rotate_key(link, file.replace()),
+            Self::Userspace(carried) => carried.rotate_key(file.replace()),
         }
     }
 
@@ -72,10 +73,4 @@ impl Device {
             Self::Userspace(carried) => carried.handshaken_peers(),
         }
     }
-}
-
-fn random_secret() -> [u8; 32] {
-    let mut random_secret = [0; 32];
-    System.fill_random(&mut random_secret);
-    random_secret
 }

@@ -362,6 +362,7 @@ impl Node {
         let run_dir = tempfile::tempdir().expect("create a temporary directory");
         let config = Config {
             run_dir: run_dir.path().join("netns"),
+            key_dir: Some(run_dir.path().join("keys")),
             // Runs the `tunnel_daemon` entry point in the encryption tests.
             tunnel_daemon_args: Some(["--exact", "tunnel_daemon", "--ignored"].map(String::from).into()),
             ..Config::default()

@@ -1,5 +1,6 @@
 //! Log streaming for replicas, and for services whose set of replicas changes.
 
+mod connections;
 mod limit;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::proxy::{ResponseStream, agent, node_of};
+use self::connections::Connections;
+use super::proxy::{ResponseStream, node_of};
 use crate::context::Context;
 use crate::find::{self, qualify};
 
@@ -81,11 +83,13 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
     sources.retain(|(replica, _)| replica.node.is_some());
     let omitted = limit::split_off(&mut sources, limit::of(&request)).len();
     let notice = (omitted > 0).then(|| Ok::<_, Status>(limit::exceeded(&request, omitted)));
+    let connections = Connections::new(context);
     let mut opening = Vec::new();
     for source in sources {
-        opening.push(open(context, &state, source, &request).boxed());
+        opening.push(open(&connections, &state, source, &request).boxed());
     }
-    Ok(Box::pin(merge(open_all(opening).await)?.chain(stream::iter(notice))))
+    let opened = open_all(opening).await;
+    Ok(Box::pin(merge(opened)?.chain(stream::iter(notice))))
 }
 
 /// A replica and the name of one of its containers, which is empty for the first.
@@ -151,9 +155,10 @@ async fn removed(
         replica: name.to_string(),
         ..request.clone()
     };
+    let connections = Connections::new(context);
     let mut opening = Vec::new();
     for node in state.nodes() {
-        opening.push(open_on(context, node, request.clone()).boxed());
+        opening.push(open_on(&connections, node, request.clone()).boxed());
     }
     let mut opened = open_all(opening).await;
     // A node that fails for any reason may have had the logs.
@@ -173,10 +178,13 @@ struct OpenFailure {
 }
 
 impl OpenFailure {
-    /// Returns the warning for a node that is unreachable. Other failures mean that there is no such log.
+    /// Returns the warning for a node that is unreachable, or whose logs exceed the caller's share. Other failures mean that there is no such log.
     fn warning(&self) -> Option<LogRecord> {
-        let is_unreachable = matches!(self.problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
-        (is_unreachable && !self.node.is_empty()).then(|| LogRecord {
+        let is_missing = matches!(
+            self.problem.code,
+            ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Exhausted
+        );
+        (is_missing && !self.node.is_empty()).then(|| LogRecord {
             node: self.node.clone(),
             ..warning(format!(
                 "logs from node {} are missing: {}",
@@ -224,7 +232,7 @@ fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
         }
     }
     match last_error.filter(|_| streams.is_empty()) {
-        Some(_) if warnings.len() > 1 => {
+        Some(error) if warnings.len() > 1 && error.code != ErrorCode::Exhausted => {
             let nodes: Vec<String> = warnings.into_keys().collect();
             let object = format!("nodes {}", nodes.join(", "));
             Err(ApiError::new(
@@ -298,7 +306,12 @@ impl Merge {
     }
 }
 
-async fn open(context: &Context, state: &State, (replica, container): Source<'_>, request: &LogsRequest) -> Opened {
+async fn open(
+    connections: &Connections,
+    state: &State,
+    (replica, container): Source<'_>,
+    request: &LogsRequest,
+) -> Opened {
     let agent_request = LogsRequest {
         replica: replica.id.to_string(),
         container: container.to_string(),
@@ -310,7 +323,7 @@ async fn open(context: &Context, state: &State, (replica, container): Source<'_>
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
         Box::new(OpenFailure { node, problem })
     })?;
-    let records = open_on(context, node, agent_request).await?;
+    let records = open_on(connections, node, agent_request).await?;
     // The agent names a global replica after its node's id.
     let (by_id, by_name) = (replica.name(), gantry_reconcile::replica_name(state, replica));
     if by_id == by_name {
@@ -329,12 +342,12 @@ pub(crate) async fn open_log(
     node: &Node,
     request: LogsRequest,
 ) -> Result<ResponseStream<LogRecord>, ApiError> {
-    let opened = open_on(context, node, request).await;
+    let opened = open_on(&Connections::new(context), node, request).await;
     opened.map_err(|failure| failure.problem)
 }
 
 /// Calls a node. Its errors name the node, also those in the stream.
-async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened {
+async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -> Opened {
     let object = format!("node {}", node.name);
     let failure = |problem: ApiError| {
         let node = node.name.clone();
@@ -347,7 +360,7 @@ async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened
             "the node is down",
         )));
     }
-    let mut client = agent(context, node);
+    let (mut client, memory) = connections.client(node).map_err(failure)?;
     let response = match tokio::time::timeout(OPEN_TIMEOUT, client.logs(request)).await {
         Ok(response) => response.map_err(|status| failure(to_error(&status, &object)))?,
         Err(_) => {
@@ -358,12 +371,17 @@ async fn open_on(context: &Context, node: &Node, request: LogsRequest) -> Opened
             )));
         }
     };
-    let named = move |status: Status| from_error(&to_error(&status, &object));
+    let named = move |status: Status| {
+        // The stream owns this closure, and so counts for as long as it exists.
+        let _counted = &memory;
+        from_error(&to_error(&status, &object))
+    };
     Ok(Box::pin(futures::TryStreamExt::map_err(response.into_inner(), named)))
 }
 
 struct LogFollower {
     context: Arc<Context>,
+    connections: Connections,
     request: LogsRequest,
     selection: Selection,
     /// The containers whose log streams have been opened.
@@ -381,6 +399,7 @@ impl LogFollower {
     fn new(context: &Arc<Context>, request: LogsRequest, selection: Selection) -> Self {
         Self {
             context: Arc::clone(context),
+            connections: Connections::new(context),
             request,
             selection,
             opened: BTreeSet::new(),
@@ -448,7 +467,7 @@ impl LogFollower {
         let (ids, mut opening) = (self.new_sources(state), Vec::new());
         for (id, container) in &ids {
             let replica = state.replica(*id).expect("the sources are from this state");
-            opening.push(open(&self.context, state, (replica, container.as_str()), &self.request).boxed());
+            opening.push(open(&self.connections, state, (replica, container.as_str()), &self.request).boxed());
         }
         let opened = open_all(opening).await;
         let mut last_error = None;

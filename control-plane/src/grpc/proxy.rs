@@ -36,6 +36,12 @@ pub(super) fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> 
     NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 
+/// Like [`agent`], with a connection of its own. A few streams that a user does not read would exhaust the flow control window of the
+/// shared one, and so block every other call to that node.
+pub(crate) fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
+    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
+}
+
 pub(super) fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")
 }
@@ -79,7 +85,7 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         sets_user: !start.user.is_empty(),
     };
     let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
-    let mut client = agent(context, node_of(&state, replica)?);
+    let mut client = streaming_agent(context, node_of(&state, replica)?);
     let start = ExecStart {
         replica: replica.id.to_string(),
         ..start
@@ -135,9 +141,7 @@ pub async fn port_forward(
     let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
     let node = node_of(&state, replica)?;
     start.replica = replica.id.to_string();
-    // A few stalled streams would exhaust the flow control window of the shared connection.
-    let channel = context.channels.user_channel(&node.address, Remote::Agent(node.id));
-    let mut client = NodeAgentClient::new(channel).with_limits();
+    let mut client = streaming_agent(context, node);
     let first = stream::iter([PortForwardInput {
         input: Some(port_forward_input::Input::Start(start)),
     }]);
@@ -261,7 +265,7 @@ pub async fn export_image(
         let object = format!("images {}", request.images.join(", "));
         ApiError::new(ErrorCode::Unavailable, object, "no ready node has all of them").hint("save them separately")
     })?;
-    let response = agent(context, node)
+    let response = streaming_agent(context, node)
         .export_image(request)
         .await
         .map_err(|status| agent_error(&status))?;

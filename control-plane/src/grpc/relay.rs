@@ -12,6 +12,7 @@ use std::task::{Context as TaskContext, Poll};
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_proto::MethodType;
 use gantry_rpc::Remote;
 use gantry_rpc::status::from_error;
 use gantry_state::State;
@@ -31,10 +32,6 @@ const NODE_HEADER: &str = "gantry-node";
 
 /// Calls that any node can serve, because their results are visible cluster-wide.
 const ANY_NODE: [&str; 3] = ["PullImage", "PushImage", "Build"];
-
-/// Calls of a namespace's users that get a connection of their own. A few stalled ones would exhaust the flow control window of the
-/// shared connection, and so block everyone's logs and commands on that node.
-const BULK_STREAMS: [&str; 3] = ["Attach", "CopyFrom", "CopyTo"];
 
 /// Relays `gantry.api.v1.Engine` calls to an agent.
 #[derive(Clone)]
@@ -71,7 +68,10 @@ impl EngineRelay {
         };
         let node = node.map_err(|problem| from_error(&problem))?;
         let (channels, agent) = (&self.context.channels, Remote::Agent(node.id));
-        let channel = match call.replica.is_some() && BULK_STREAMS.contains(&method.as_str()) {
+        // A few stalled streams or unread replies would exhaust the flow control window of the shared connection.
+        let definition = MethodType::of(request.uri().path());
+        let is_stream = definition.is_some_and(|method| method.has_request_stream() || method.has_response_stream());
+        let channel = match is_stream || !call.has_host_access {
             true => channels.user_channel(&node.address, agent),
             false => channels.channel(&node.address, agent),
         };

@@ -17,8 +17,9 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{
-    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, RELAY_CONNECTION_WINDOW_BYTES,
-    RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, USER_STREAM_WINDOW_BYTES,
+    CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LOG_WINDOW_BYTES,
+    RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX,
+    USER_STREAM_WINDOW_BYTES,
 };
 use crate::liveness::MonitoredStream;
 use crate::{Credentials, CredentialsError, Revocations, tls};
@@ -225,10 +226,21 @@ impl Channels {
     /// Like [`Channels::uncached`], for streams that are passed on to a user, who may stop reading them.
     #[must_use]
     pub fn user_channel(&self, address: &str, remote: Remote) -> Channel {
+        self.with_windows(address, remote, USER_STREAM_WINDOW_BYTES, 4)
+    }
+
+    /// Like [`Channels::user_channel`], for many logs. Some may be left unread while the others are read.
+    #[must_use]
+    pub fn log_channel(&self, address: &str, remote: Remote) -> Channel {
+        self.with_windows(address, remote, LOG_WINDOW_BYTES, STREAMS_MAX)
+    }
+
+    /// Returns a channel whose connection has room for the windows of this many streams.
+    fn with_windows(&self, address: &str, remote: Remote, window_bytes: u32, streams: u32) -> Channel {
         let config = self.config.clone();
         let endpoint = endpoint()
-            .initial_stream_window_size(USER_STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(4 * USER_STREAM_WINDOW_BYTES);
+            .initial_stream_window_size(window_bytes)
+            .initial_connection_window_size(streams * window_bytes);
         let name = remote.certificate_name();
         lazy(endpoint, address, &name, self.revocations.clone(), move || config())
     }

@@ -42,8 +42,8 @@ pub use connect::{Channels, ConnectFailure, Remote};
 pub use credentials::{Credentials, CredentialsError};
 pub use enroll::{Enrolled, enroll, enroll_again, enroll_channel, enroll_with_secret};
 pub use limits::{
-    CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, REPLY_BYTES_MAX,
-    REQUEST_BYTES_MAX, WithLimits,
+    CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LOG_WINDOW_BYTES,
+    REPLY_BYTES_MAX, REQUEST_BYTES_MAX, WithLimits,
 };
 pub use pool::{Idempotency, ServerPool};
 pub use retry::RetryPolicy;

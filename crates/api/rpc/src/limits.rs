@@ -140,6 +140,9 @@ pub(crate) const PENDING_HANDSHAKES_BASE: usize = 512;
 /// The same for a large cluster. After a failover all agents connect at once, and users must not wait behind the slow ones.
 pub(crate) const PENDING_HANDSHAKES_MAX: usize = 16_384;
 
+/// HTTP/2 flow control window of one log from a node. A request may read thousands at once.
+pub const LOG_WINDOW_BYTES: u32 = 32 << 10;
+
 /// HTTP/2 flow control window of a user's stream from a node, which a server buffers while the user does not read.
 pub(crate) const USER_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 

@@ -54,6 +54,14 @@ fn logs_and_metrics_are_those_of_one_container_and_run() {
     assert!(logs("-c prepare --timestamps").ok().ends_with("Z prepared\n"));
     assert!(logs("-c web --previous").fails_with(1).contains("not found"));
 
+    // Each follower has its own connection to the node, so that those that stop reading block no other call.
+    let followers =
+        "for _ in $(seq 8); do kubectl logs app -c web --follow >/dev/null & followers=\"$followers $!\"; done
+        trap 'kill $followers' EXIT
+        timeout 60 sh -c 'until [ $(ss -Htn state established dport = :7601 | wc -l) -ge 8 ]; do sleep 0.1; done'
+        kubectl exec app -c web -- echo alive";
+    assert_eq!(shell(&cluster, &[], followers).ok(), "alive\n");
+
     let usage = cluster.kubectl(&["top", "pod", "--containers"]).ok();
     let has = |container: &str| usage.contains(container);
     assert!(has("web") && has("flaky") && !has("prepare"), "{usage}");

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::limiter::Connection;
 
@@ -21,7 +22,9 @@ pub(crate) struct PacedStream<T> {
     turn_bytes: usize,
     read_bytes: usize,
     /// Keeps the request of an upgraded connection counted until the socket is closed.
-    _connection: Arc<Connection>,
+    connection: Arc<Connection>,
+    /// Set once the connection is upgraded, after which the listener can no longer close it.
+    aborted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<T> PacedStream<T> {
@@ -34,7 +37,20 @@ impl<T> PacedStream<T> {
                 TURN_BYTES
             },
             read_bytes: 0,
-            _connection: connection,
+            connection,
+            aborted: None,
+        }
+    }
+
+    /// Fails if the limiter has evicted an upgraded connection.
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if !self.connection.is_upgraded() {
+            return Ok(());
+        }
+        let watch = || Box::pin(self.connection.abort.clone().cancelled_owned());
+        match self.aborted.get_or_insert_with(watch).as_mut().poll(context) {
+            Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
+            Poll::Pending => Ok(()),
         }
     }
 }
@@ -45,6 +61,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for PacedStream<T> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check(context)?;
         if self.read_bytes >= self.turn_bytes {
             self.read_bytes = 0;
             context.waker().wake_by_ref();
@@ -62,6 +79,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for PacedStream<T> {
 
 impl<T: AsyncWrite + Unpin> AsyncWrite for PacedStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_write(context, data)
     }
 

@@ -1,9 +1,10 @@
 //! Counts the memory that requests hold, for each account and for each class of accounts.
 //!
 //! **Invariant:** classes do not borrow from each other, so users can take nothing from members and admins.
-//! **Invariant:** the last quarter of a class's pool goes only to accounts that hold little, so floods leave room for ordinary requests.
+//! **Invariant:** an account takes at most as much as it leaves free in its pool, so floods leave room for others. If many floods leave
+//! too little, the largest account loses its oldest requests, and cannot take their room back.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -16,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use super::lock;
 use crate::status;
 
-/// An account holds little if it has at most this fraction of its pool.
-const SMALL_ACCOUNT_DIVISOR: usize = 64;
+/// An account that has less than this fraction of its pool unsent never waits for the clients of others.
+const SMALL_UNSENT_DIVISOR: usize = 512;
 
 /// An account gets this much even from a full pool: enough for an enrolment or a health check. Connection limits bound the sum.
 const GUARANTEED_BYTES: usize = 160 << 10;
@@ -80,7 +81,7 @@ impl Class {
                 account: 4 << 20,
             },
             Self::User => Limits {
-                pool: 64 * mebibyte,
+                pool: 68 * mebibyte,
                 account: 34 * mebibyte,
             },
             Self::Admin => Limits {
@@ -116,7 +117,8 @@ pub(super) struct Ledger {
     pools: [Usage; 5],
     balances: Mutex<HashMap<Account, Weak<Balance>>>,
     deadlines: Mutex<HashMap<u64, WriteDeadline>>,
-    next_deadline: AtomicU64,
+    /// Numbers the deadlines and the requests.
+    next_number: AtomicU64,
 }
 
 /// When a part of a response must have been sent.
@@ -137,6 +139,8 @@ struct Balance {
     /// Wakes the next stream that waits for room.
     sent: Notify,
     turn: tokio::sync::Mutex<()>,
+    /// What closes the connection of each open request, oldest first.
+    requests: Mutex<BTreeMap<u64, CancellationToken>>,
 }
 
 /// An account's part of the memory. The default belongs to no listener and has no limit.
@@ -155,6 +159,12 @@ pub(super) struct Unsent {
     share: Share,
     bytes: usize,
     deadline: u64,
+}
+
+/// A request that can be evicted until this is dropped.
+pub(super) struct OpenRequest {
+    share: Share,
+    number: u64,
 }
 
 /// A refusal that counts against a share until this is dropped.
@@ -180,9 +190,24 @@ impl Ledger {
             usage: Usage::default(),
             sent: Notify::new(),
             turn: tokio::sync::Mutex::new(()),
+            requests: Mutex::default(),
         });
         balances.insert(account, Arc::downgrade(&balance));
         Share(balance)
+    }
+
+    /// Closes the connections of the older half of the requests of a class's largest account, if that holds more than `bytes`. Until
+    /// they have ended, another call selects the same ones.
+    fn evict(&self, class: Class, bytes: usize) {
+        let held = |balance: &Arc<Balance>| balance.usage.bytes.load(Relaxed);
+        let balances = lock(&self.balances);
+        let of_class = balances.iter().filter(|(account, _)| account.class == class);
+        let largest = of_class.filter_map(|(_, balance)| balance.upgrade()).max_by_key(held);
+        if let Some(largest) = largest.filter(|largest| held(largest) > bytes) {
+            let requests = lock(&largest.requests);
+            let older = requests.values().take(requests.len().div_ceil(2));
+            older.for_each(CancellationToken::cancel);
+        }
     }
 
     /// Closes the connections that have missed a write deadline, and forgets idle accounts.
@@ -240,7 +265,7 @@ impl Share {
     pub(super) fn has_room(&self) -> bool {
         let limits = self.limits();
         let [own, pool] = self.usages().map(|usage| usage.unsent.load(Relaxed));
-        let is_small = own < limits.pool / SMALL_ACCOUNT_DIVISOR / UNSENT_DIVISOR;
+        let is_small = own < limits.pool / SMALL_UNSENT_DIVISOR;
         is_small || (own < limits.account / UNSENT_DIVISOR && pool < limits.pool / UNSENT_DIVISOR)
     }
 
@@ -250,6 +275,16 @@ impl Share {
             self.0.sent.notified().await;
         }
         self.0.sent.notify_one();
+    }
+
+    /// Registers a request, whose connection `abort` closes.
+    pub(super) fn open(&self, abort: &CancellationToken) -> OpenRequest {
+        let number = self.0.ledger.next_number.fetch_add(1, Relaxed);
+        lock(&self.0.requests).insert(number, abort.clone());
+        OpenRequest {
+            share: self.clone(),
+            number,
+        }
     }
 
     /// Counts a refusal; `None` if too many are unsent.
@@ -268,14 +303,16 @@ impl Share {
         [&self.0.usage, &self.0.ledger.pools[self.0.account.class as usize]]
     }
 
-    /// Returns whether the account and its class are still within their limits.
+    /// Returns whether the account and its class are still within their limits. If not, makes room for the next attempt.
     fn add(&self, bytes: usize) -> bool {
         let limits = self.limits();
         let [own, pool] = self.usages().map(|usage| usage.bytes.fetch_add(bytes, Relaxed) + bytes);
-        match own <= limits.pool / SMALL_ACCOUNT_DIVISOR {
-            true => pool <= limits.pool || own <= GUARANTEED_BYTES,
-            false => own <= limits.account && pool <= limits.pool / 4 * 3,
+        let fits = own <= GUARANTEED_BYTES || own <= limits.account.min(limits.pool.saturating_sub(pool));
+        // Members and admins are never evicted.
+        if !fits && matches!(self.0.account.class, Class::Anonymous | Class::User) {
+            self.0.ledger.evict(self.0.account.class, 2 * own);
         }
+        fits
     }
 
     fn subtract(&self, bytes: usize) {
@@ -346,7 +383,7 @@ impl Unsent {
             usage.bytes.fetch_add(bytes, Relaxed);
             usage.unsent.fetch_add(bytes, Relaxed);
         }
-        let number = share.0.ledger.next_deadline.fetch_add(1, Relaxed);
+        let number = share.0.ledger.next_number.fetch_add(1, Relaxed);
         lock(&share.0.ledger.deadlines).insert(number, deadline);
         Self {
             share,
@@ -364,6 +401,12 @@ impl Drop for Unsent {
             usage.unsent.fetch_sub(self.bytes, Relaxed);
         }
         self.share.0.sent.notify_one();
+    }
+}
+
+impl Drop for OpenRequest {
+    fn drop(&mut self) {
+        lock(&self.share.0.requests).remove(&self.number);
     }
 }
 

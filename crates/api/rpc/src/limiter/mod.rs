@@ -29,8 +29,8 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use tokio_util::sync::CancellationToken;
 
-use self::ledger::Ledger;
 pub use self::ledger::{Account, Class, Reservation, Share};
+use self::ledger::{Ledger, OpenRequest};
 pub use self::refusal::OVERLOADED_CAUSE;
 use self::refusal::Refusal;
 use self::route::Route;
@@ -89,6 +89,7 @@ struct Ticket {
     /// Closes the connection.
     abort: CancellationToken,
     _request: Reservation,
+    _open: OpenRequest,
     /// Covers the largest request message so far, because decoders keep their buffers.
     message: Mutex<Reservation>,
     /// Why the request body was cut off. It replaces whatever the handler makes of that.
@@ -236,6 +237,10 @@ impl Connection {
         lock(&self.slot).is_none()
     }
 
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.upgrade.get().is_some()
+    }
+
     /// Stops counting a connection that has been closed or upgraded.
     pub(crate) fn release_slot(&self) {
         lock(&self.slot).take();
@@ -246,6 +251,7 @@ impl Ticket {
     fn new(route: Route, share: &Share, connection: &Connection) -> Result<Arc<Self>, ApiError> {
         Ok(Arc::new(Self {
             _request: share.reserve(route.request_bytes(share.account().class))?,
+            _open: share.open(&connection.abort),
             message: Mutex::new(share.empty_reservation()),
             route,
             share: share.clone(),

@@ -249,15 +249,27 @@ fn floods_leave_room_for_small_users_and_for_the_reserved_classes() {
     let ledger = Arc::<Ledger>::default();
     let share = |class, name: &str| ledger.share(Account::new(class, name));
     let mut held = Vec::new();
-    for name in 0..8 {
-        let flood = share(Class::User, &name.to_string());
-        held.extend(std::iter::from_fn(|| flood.reserve(MIB).ok()));
-        assert!(is_overloaded(&flood.reserve(MIB).unwrap_err()));
-    }
-    assert!((48..64).contains(&held.len()), "{}", held.len());
-    assert!(share(Class::User, "alice").reserve(MIB).is_ok());
-    held.extend((8..100).filter_map(|name| share(Class::User, &name.to_string()).reserve(MIB).ok()));
-    assert_eq!(held.len(), 64);
+    let mut connections = Vec::new();
+    let mut flood = |name: &str| {
+        let flooding = share(Class::User, name);
+        while let Ok(reservation) = flooding.reserve(MIB / 2) {
+            let abort = CancellationToken::new();
+            held.push((reservation, flooding.open(&abort), abort.clone()));
+            connections.push(abort);
+        }
+        connections.iter().filter(|abort| abort.is_cancelled()).count()
+    };
+    // An editor has two accounts.
+    assert_eq!(flood("editor") + flood("namespace"), 0);
+    let alice = share(Class::User, "alice");
+    assert!(alice.reserve(8 * MIB).is_ok());
+
+    // With more floods, the first loses the older half of its requests, and cannot repeat them.
+    assert_eq!(["third", "fourth", "fifth"].map(&mut flood), [34; 3]);
+    assert!(is_overloaded(&alice.reserve(8 * MIB).unwrap_err()));
+    held.retain(|(_, _, abort)| !abort.is_cancelled());
+    let _upload = alice.reserve(8 * MIB).unwrap();
+    assert!(share(Class::User, "editor").reserve(MIB).is_err());
     for class in [Class::Admin, Class::Agent, Class::Server] {
         assert!(share(class, "reserved").reserve(64 * MIB).is_ok());
     }

@@ -125,8 +125,11 @@ pub(crate) const SMALL_STREAMS_MAX: u32 = 100;
 /// HTTP/2 flow control window of a stream on such a connection: 1 Gbit/s with 1 ms of latency.
 pub(crate) const SMALL_STREAM_WINDOW_BYTES: u32 = 128 << 10;
 
-/// HTTP/2 flow control window of such a connection.
-pub(crate) const SMALL_CONNECTION_WINDOW_BYTES: u32 = 4 * SMALL_STREAM_WINDOW_BYTES;
+/// The window of such a connection has room for this many stalled streams.
+pub(crate) const WINDOWS_PER_CONNECTION: u32 = 4;
+
+/// The window of a stream if the handshake has verified a user's certificate: 20 MB/s with 50 ms of latency.
+pub(crate) const CERTIFIED_STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 /// What such a connection queues for one response, and so the largest head of an HTTP/1.1 request. A URL can have 64 KiB.
 pub(crate) const SMALL_BUFFER_BYTES: usize = 80 << 10;

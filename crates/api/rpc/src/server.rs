@@ -41,8 +41,8 @@ use crate::limits::{
     CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_PERMIT_MAX,
     HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_BASE,
     PENDING_HANDSHAKES_MAX, RELAY_CONNECTION_WINDOW_BYTES, RELAY_STREAM_WINDOW_BYTES, REPLACED_GRACE, REVOKED_AGE_MAX,
-    REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_CONNECTION_WINDOW_BYTES,
-    SMALL_STREAM_WINDOW_BYTES, SMALL_STREAMS_MAX, SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX,
+    REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_STREAMS_MAX,
+    SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX, WINDOWS_PER_CONNECTION,
 };
 use crate::paced::PacedStream;
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
@@ -293,14 +293,10 @@ async fn connection(
             }
         }
     };
-    let configure: fn() -> http2::Builder<TokioExecutor> = match caller.peer.as_ref().map(|peer| peer.role) {
-        _ if !established.is_reserved() => small_builder,
-        Some(Role::Server) if is_on_agent_runtime => relay_builder,
-        Some(_) | None => builder,
-    };
+    let is_relay = is_on_agent_runtime && caller.peer.as_ref().is_some_and(|peer| peer.role == Role::Server);
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
     tokio::select! {
-        () = serve_connection(stream, (caller, established.clone()), configure, &shared, retired) => {}
+        () = serve_connection(stream, (caller, established.clone()), is_relay, &shared, retired) => {}
         () = established.abort.cancelled() => tracing::debug!(%remote, "connection closed by the limiter"),
         () = until_revoked(id, &shared) => tracing::debug!(%remote, "connection of a revoked identity closed"),
     }
@@ -372,12 +368,18 @@ fn age_max(caller: &Caller) -> Duration {
 async fn serve_connection(
     mut stream: Box<TlsStream<TcpStream>>,
     (caller, established): (Caller, Arc<Connection>),
-    builder: fn() -> http2::Builder<TokioExecutor>,
+    is_relay: bool,
     shared: &Shared,
     retired: impl Future<Output = &'static str>,
 ) {
     let remote = caller.remote;
     let speaks_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
+    let small_window_bytes = (!established.is_reserved()).then_some(established.window_bytes);
+    let builder = move || match small_window_bytes {
+        Some(window_bytes) => small_builder(window_bytes),
+        None if is_relay => relay_builder(),
+        None => builder(),
+    };
     let mut builder_http1 = builder_http1();
     if !established.is_reserved() {
         stream.get_mut().1.set_buffer_limit(Some(SMALL_TLS_BUFFER_BYTES));
@@ -449,7 +451,7 @@ fn builder() -> http2::Builder<TokioExecutor> {
 }
 
 /// Returns the builder for any other connection. hyper cannot widen its windows once a request has authenticated.
-fn small_builder() -> http2::Builder<TokioExecutor> {
+fn small_builder(window_bytes: u32) -> http2::Builder<TokioExecutor> {
     /// The smallest that RFC 9113 (4.2) allows.
     const FRAME_BYTES: u32 = 16 << 10;
     let mut builder = builder();
@@ -457,8 +459,8 @@ fn small_builder() -> http2::Builder<TokioExecutor> {
         .max_concurrent_streams(SMALL_STREAMS_MAX)
         .max_frame_size(FRAME_BYTES)
         .max_send_buf_size(SMALL_BUFFER_BYTES)
-        .initial_stream_window_size(SMALL_STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(SMALL_CONNECTION_WINDOW_BYTES);
+        .initial_stream_window_size(window_bytes)
+        .initial_connection_window_size(WINDOWS_PER_CONNECTION * window_bytes);
     builder
 }
 

@@ -25,6 +25,7 @@ use futures::task::AtomicWaker;
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_pki::Peer;
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +36,10 @@ pub use self::refusal::OVERLOADED_CAUSE;
 use self::refusal::Refusal;
 use self::route::Route;
 use crate::connection_table::{ConnectionTable, Slot};
-use crate::limits::{ANONYMOUS_CONNECTIONS_MAX, NODES_PER_SCALE_STEP, USER_CONNECTIONS_MAX};
+use crate::limits::{
+    ANONYMOUS_CONNECTIONS_MAX, CERTIFIED_STREAM_WINDOW_BYTES, NODES_PER_SCALE_STEP, SMALL_STREAM_WINDOW_BYTES,
+    USER_CONNECTIONS_MAX,
+};
 use crate::{Caller, Revocations};
 
 /// Interval at which write deadlines and the size of the cluster are checked.
@@ -74,6 +78,10 @@ pub(crate) struct Limiter {
 pub(crate) struct Connection {
     /// Cancelled to close the connection with all its requests.
     pub(crate) abort: CancellationToken,
+    /// The HTTP/2 flow control window of a stream, as far as it is counted.
+    pub(crate) window_bytes: u32,
+    /// What the open request bodies may have in those windows.
+    windows: Mutex<Option<request::Windows>>,
     /// The account of requests without a valid credential.
     anonymous: Account,
     /// `None` for members and admins, who are never evicted.
@@ -141,8 +149,15 @@ impl Limiter {
         let capacity = self.capacity(ANONYMOUS_CONNECTIONS_MAX);
         let insert = || self.anonymous.insert(anonymous.clone(), capacity, abort.clone());
         let slot = self.reserved_account(caller).is_none().then(insert);
+        let is_certified = |peer: &Peer| peer.role == Role::User && !self.revocations.contains(&peer.id);
+        let window_bytes = match caller.peer.as_ref().is_some_and(is_certified) {
+            true => CERTIFIED_STREAM_WINDOW_BYTES,
+            false => SMALL_STREAM_WINDOW_BYTES,
+        };
         Arc::new(Connection {
             abort,
+            window_bytes,
+            windows: Mutex::default(),
             anonymous,
             slot: Mutex::new(slot),
             upgrade: OnceLock::new(),
@@ -161,7 +176,7 @@ impl Limiter {
         let route = Route::of(&head);
         let share = self.share(self.account(connection, caller, &head));
         let admitted = Ticket::new(route, &share, connection).and_then(|ticket| {
-            let body = request::limit(&head, body, &ticket)?;
+            let body = request::limit(&head, body, &ticket, connection)?;
             Ok((ticket, body))
         });
         match admitted {

@@ -16,8 +16,8 @@ use hyper::{Version, header};
 
 use super::refusal::Refusal;
 use super::route::Input;
-use super::{Class, Reservation, Ticket, lock};
-use crate::limits::{READ_TIMEOUT, SMALL_STREAM_WINDOW_BYTES, STREAM_READ_TIMEOUT, transfer_time};
+use super::{Class, Connection, Reservation, Share, Ticket, lock};
+use crate::limits::{READ_TIMEOUT, STREAM_READ_TIMEOUT, WINDOWS_PER_CONNECTION, transfer_time};
 
 /// A gRPC message starts with a compression flag and a four-byte length.
 const HEADER_BYTES: usize = 5;
@@ -26,19 +26,24 @@ const HEADER_BYTES: usize = 5;
 const COPIES: usize = 2;
 
 /// Returns the body under the limits of its route.
-pub(super) fn limit(head: &Parts, body: Body, ticket: &Arc<Ticket>) -> Result<Body, ApiError> {
+pub(super) fn limit(
+    head: &Parts,
+    body: Body,
+    ticket: &Arc<Ticket>,
+    connection: &Arc<Connection>,
+) -> Result<Body, ApiError> {
     if body.is_end_stream() {
         return Ok(body);
     }
     let declared = head.headers.get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let window_bytes = match head.version {
-        Version::HTTP_2 => declared.unwrap_or(usize::MAX).min(SMALL_STREAM_WINDOW_BYTES as usize),
+        Version::HTTP_2 => declared.unwrap_or(usize::MAX).min(connection.window_bytes as usize),
         _ => 0,
     };
     let reader = Reader {
         chunks: body.into_data_stream().fuse(),
-        _window: ticket.share.reserve(window_bytes)?,
+        _window: Window::open(connection, &ticket.share, window_bytes)?,
         ticket: ticket.clone(),
         declared,
         unread: Bytes::new(),
@@ -47,10 +52,57 @@ pub(super) fn limit(head: &Parts, body: Body, ticket: &Arc<Ticket>) -> Result<Bo
     Ok(Body::from_stream(stream::try_unfold(reader, Reader::step)))
 }
 
+/// What HTTP/2 may buffer for the request bodies of a connection while their handlers do not read.
+pub(super) struct Windows {
+    /// The sum of the streams' windows.
+    bytes: usize,
+    /// Covers that sum up to the connection's window. The caller of the first of those requests pays.
+    reservation: Reservation,
+}
+
+/// The part of one body in [`Windows`].
+struct Window {
+    connection: Arc<Connection>,
+    bytes: usize,
+}
+
+impl Window {
+    fn open(connection: &Arc<Connection>, share: &Share, bytes: usize) -> Result<Self, ApiError> {
+        let mut guard = lock(&connection.windows);
+        guard.take_if(|windows| windows.bytes == 0);
+        let windows = guard.get_or_insert_with(|| Windows {
+            bytes: 0,
+            reservation: share.empty_reservation(),
+        });
+        windows.resize(windows.bytes + bytes, connection)?;
+        Ok(Self {
+            connection: connection.clone(),
+            bytes,
+        })
+    }
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        if let Some(windows) = lock(&self.connection.windows).as_mut() {
+            // Shrinking cannot fail.
+            let _ = windows.resize(windows.bytes - self.bytes, &self.connection);
+        }
+    }
+}
+
+impl Windows {
+    fn resize(&mut self, bytes: usize, connection: &Connection) -> Result<(), ApiError> {
+        let connection_bytes = (WINDOWS_PER_CONNECTION * connection.window_bytes) as usize;
+        self.reservation.resize(bytes.min(connection_bytes))?;
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
 struct Reader {
     chunks: stream::Fuse<BodyDataStream>,
-    /// What HTTP/2 buffers while the handler does not read.
-    _window: Reservation,
+    _window: Window,
     ticket: Arc<Ticket>,
     /// The `Content-Length`.
     declared: Option<usize>,

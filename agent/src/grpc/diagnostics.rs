@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use gantry_env::{Env, System};
+use gantry_model::system_ports::pod_address;
 use gantry_model::{Encryption, NodeId};
 use gantry_netplan::PeerTransport;
 use gantry_proto::api::degraded_path::Transport;
@@ -88,9 +89,15 @@ impl Diagnostics {
     }
 }
 
-async fn probe(channels: &Channels, address: String, node: Option<NodeId>) -> Option<FailedConnection> {
+/// Connects to an agent, or to a server and then to its port for pods.
+async fn probe(channels: &Channels, mut address: String, node: Option<NodeId>) -> Option<FailedConnection> {
     let remote = node.map_or(Remote::AnyServer, Remote::Agent);
-    let failure = channels.probe(&address, remote).await.err()?;
+    let mut probed = channels.probe(&address, remote).await;
+    if probed.is_ok() && node.is_none() {
+        address = pod_address(&address)?;
+        probed = channels.probe(&address, remote).await;
+    }
+    let failure = probed.err()?;
     Some(FailedConnection {
         address,
         node: node.map(|id| id.to_string()).unwrap_or_default(),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::ErrorCode;
-use gantry_model::system_ports::{VXLAN_PORT, WIREGUARD_PORTS};
+use gantry_model::system_ports::{VXLAN_PORT, WIREGUARD_PORTS, pod_address};
 use gantry_proto::api::degraded_path::Transport;
 
 use super::findings::{Check, Status};
@@ -36,6 +36,10 @@ pub fn ports(survey: &Survey) -> Check {
         let mut members = survey.servers().iter();
         members.any(|server| server.address == address && survey.responds(&server.id))
     };
+    let is_for_pods = |address: &str| {
+        let mut members = survey.servers().iter();
+        members.any(|server| pod_address(&server.address).as_deref() == Some(address))
+    };
     for (address, problem) in &survey.failures {
         if !is_running(address) || !matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) {
             continue;
@@ -56,6 +60,9 @@ pub fn ports(survey: &Survey) -> Check {
             let target = match nodes.get(failed.node.as_str()) {
                 Some(node) => format!("{node} at {}", failed.address),
                 None if failed.node.is_empty() && is_running(&failed.address) => server_object(&failed.address),
+                None if failed.node.is_empty() && is_for_pods(&failed.address) => {
+                    format!("{}, where its pods reach the Kubernetes API", failed.address)
+                }
                 None => continue,
             };
             check.add(

@@ -170,6 +170,18 @@ fn paths_to_a_member_that_is_down_are_not_blamed() {
 }
 
 #[test]
+fn a_blocked_port_for_pods_is_an_error() {
+    let found = after(|reply| {
+        let address = gantry_model::system_ports::pod_address(&reply.servers[0].address).expect("an address");
+        alpha(reply).failed_connections.push(FailedConnection {
+            address,
+            ..FailedConnection::default()
+        });
+    });
+    assert_eq!(found, "ports error");
+}
+
+#[test]
 fn a_lost_quorum_is_not_blamed_on_the_nodes() {
     let found = after(|reply| {
         reply.status.as_mut().expect("a status").leader.clear();

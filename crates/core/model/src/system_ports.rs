@@ -61,6 +61,13 @@ pub fn host_of(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
+/// Returns the address for pods of the server at `HOST:PORT`.
+#[must_use]
+pub fn pod_address(server: &str) -> Option<String> {
+    let (host, port) = server.rsplit_once(':')?;
+    Some(format!("{host}:{}", pod_port(port.parse().ok()?)))
+}
+
 /// Returns the port of `HOST:PORT`.
 #[must_use]
 pub fn port_of(address: &str) -> Option<u16> {

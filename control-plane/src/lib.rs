@@ -12,6 +12,7 @@
 //! Out of scope: decision logic (layer 1) and agent code. Server and agent share only `proto/`.
 
 mod access;
+mod accounts;
 mod address;
 mod audit;
 pub mod backup;

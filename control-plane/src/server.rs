@@ -32,6 +32,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
+use crate::accounts::ServerAccounts;
 use crate::config::ServerConfig;
 use crate::context::{Components, Context, PeerAddresses, PeerBuilds};
 use crate::enrollment::EnrollmentService;
@@ -152,7 +153,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
-            accounts: Some(Box::new(access::ServerAccounts(context.clone()))),
+            accounts: Some(Box::new(ServerAccounts(context.clone()))),
             pods: Some(PodListener {
                 listener: pod_listener,
                 paths: crate::http::paths(&context).merge(kubernetes.clone()),

@@ -2,9 +2,9 @@
 //! See `docs/design/access-control.md`.
 //!
 //! **Invariant:** a gRPC call reaches its handler only through an entry of `table`, and no body is read for an unauthenticated caller.
-//! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`, which `accounts` serves), keeping results inside the authorized namespace (`grpc`), and Pod Security (`Context::commit`).
+//! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`), keeping results inside the authorized namespace (`grpc`),
+//! and Pod Security (`Context::commit`).
 
-mod accounts;
 mod audit_limit;
 mod body;
 mod grant;
@@ -46,12 +46,11 @@ use crate::call::Call;
 use crate::context::{Context, Instruments};
 use crate::find;
 use grant::{Grant, OpenCall};
-use identity::{Credential, Identity};
+use identity::Identity;
 use table::{Method, Rule};
 
-pub use accounts::ServerAccounts;
 pub use http::{HttpCall, Refusal, token_holder};
-pub use identity::certified;
+pub use identity::{Credential, certified};
 pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 pub use table::Audit;

@@ -11,7 +11,7 @@ use gantry_rpc::limiter::{Account, Accounts, Class};
 use gantry_state::State;
 use hyper::http::request::Parts;
 
-use super::identity::Credential;
+use crate::access::Credential;
 use crate::context::Context;
 use crate::{console, registry};
 

@@ -1,4 +1,4 @@
-//! Tells nodes where images are, and issues the grants with which they fetch them from each other.
+//! Reports the locations of images to nodes, and issues the grants with which they fetch them from each other.
 //!
 //! A grant names one node and some digests. The holder of the content has any server check it, so it needs no key.
 //!

@@ -1,6 +1,6 @@
 //! Has nodes pull the images that services wait for.
 //!
-//! **Invariant:** a node is told which digest to pull (`image_resolver`), and a result with another digest is a failed attempt.
+//! **Invariant:** the request specifies the digest to pull (`image_resolver`), and a result with another digest is a failed attempt.
 //!
 //! Out of scope: what is pulled where, and how results are stored (`gantry_leader::admission::pulls`). A transfer ends
 //! with the term; the node keeps what it has downloaded, and the next leader starts again from the stored state.

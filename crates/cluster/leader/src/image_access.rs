@@ -1,7 +1,7 @@
 //! Which namespaces may use an image, which nodes may fetch it, and which tags only an administrator may change.
 //!
-//! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to whoever
-//! has a tag of it, and to the namespaces that already use it.
+//! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to the namespaces
+//! that have a tag of it or already use it.
 //!
 //! **Invariant:** knowing a digest grants nothing.
 //! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).

@@ -10,7 +10,7 @@ use crate::{Name, NodeId};
 /// Name of the file or directory in the root of the layer that holds the content.
 pub const PROJECT_CONTENT: &str = "content";
 
-/// Label of the image that names the namespace of the files. An agent gives them to no other, whoever knows the digest.
+/// Label of the image that names the namespace of the files. An agent gives them to no other namespace.
 pub const LABEL_PROJECT_NAMESPACE: &str = "io.gantry.project.namespace";
 
 /// Largest total size in bytes of the files of one source. Every replica gets its own copy, so this also bounds its start time.

@@ -3,7 +3,8 @@
 //! A record is among the latest ones at first. It then moves to the archive, where a repeat only counts toward the day's first record.
 //!
 //! **Invariant:** the record of an allowed call stays until the end of the next day, unless owners exceed [`AUDIT_ACTIONS_PER_DAY_MAX`],
-//! or so many use it up that the archive holds nothing older. Servers refuse the calls beyond that limit.
+//! or so many use it up that the archive holds nothing older. Servers refuse a user's calls beyond that limit. Those of service
+//! accounts are only counted, because a controller serves other users, who could otherwise stop it by using up its limit.
 //! **Invariant:** denied and failed calls never evict archived records of allowed calls.
 //! **Invariant:** a log is determined by its records, so a server that restores a snapshot continues like the others.
 
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use imbl::{OrdMap, Vector};
 
-/// The number of different allowed calls of one owner on one day (UTC), after which servers refuse further ones.
+/// The number of different allowed calls of one owner on one day (UTC), after which further ones are refused or only counted.
 pub const AUDIT_ACTIONS_PER_DAY_MAX: usize = 10_000;
 
 /// Number of latest records. A client that follows the log misses nothing unless it falls further behind.
@@ -30,6 +31,8 @@ const REJECTED_MAX: usize = 2_000;
 
 // An editor is two owners: the user, and the service accounts of the namespace.
 const _: () = assert!(2 * OWNER_RECORDS_MAX < ALLOWED_MAX);
+
+const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -110,7 +113,8 @@ impl AuditLog {
                 self.rejected.evict_from_largest(|_| true);
             }
         } else if !is_event_write(record) {
-            self.allowed.insert(Arc::clone(record));
+            let kept = self.allowed.summarize_excess(record);
+            self.allowed.insert(kept);
             let share = self.allowed.shares.get(owner(record));
             if share.is_some_and(|share| share.actions.len() > OWNER_RECORDS_MAX) {
                 self.allowed.evict(owner(record));
@@ -120,13 +124,11 @@ impl AuditLog {
         }
     }
 
-    /// Returns whether an allowed call stays within [`AUDIT_ACTIONS_PER_DAY_MAX`]. A repeat always does.
+    /// Returns whether the record of an allowed call would evict no recent record of its owner.
     pub(crate) fn has_room(&self, record: &AuditRecord) -> bool {
-        let share = self.allowed.shares.get(owner(record));
-        let today = share.and_then(|share| share.days.get(&day(record)));
-        today.is_none_or(|count| *count < AUDIT_ACTIONS_PER_DAY_MAX)
+        record.user.starts_with(ACCOUNT_PREFIX)
             || is_event_write(record)
-            || (self.allowed.repeats).contains_key(&Action(Arc::new(record.clone().bounded())))
+            || self.allowed.is_within(record, AUDIT_ACTIONS_PER_DAY_MAX)
     }
 
     /// Returns the records, oldest first.
@@ -140,6 +142,34 @@ impl AuditLog {
 }
 
 impl Partition {
+    /// Returns whether a record is a repeat, or its owner has fewer than `limit` records of that day.
+    fn is_within(&self, record: &AuditRecord, limit: usize) -> bool {
+        let share = self.shares.get(owner(record));
+        let today = share.and_then(|share| share.days.get(&day(record)));
+        today.is_none_or(|count| *count < limit)
+            || self.repeats.contains_key(&Action(Arc::new(record.clone().bounded())))
+    }
+
+    /// Removes the details from a service account's record beyond the daily limit, so that it is a repeat of similar ones.
+    fn summarize_excess(&self, record: &Arc<AuditRecord>) -> Arc<AuditRecord> {
+        if !record.user.starts_with(ACCOUNT_PREFIX) || self.is_within(record, AUDIT_ACTIONS_PER_DAY_MAX) {
+            return Arc::clone(record);
+        }
+        let mut summary = AuditRecord {
+            credential: String::new(),
+            source: String::new(),
+            method: String::new(),
+            name: "*".to_string(),
+            ..AuditRecord::clone(record)
+        };
+        // A caller can vary these too.
+        if !self.is_within(&summary, AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX) {
+            summary.user = format!("{}:*", owner(record));
+            summary.namespace.clear();
+        }
+        Arc::new(summary)
+    }
+
     fn insert(&mut self, record: Arc<AuditRecord>) {
         let action = Action(record);
         let record = action.0.as_ref();
@@ -237,7 +267,7 @@ impl Eq for Action {}
 /// caller can create many of them.
 fn owner(record: &AuditRecord) -> &str {
     let user = record.user.as_str();
-    let is_grouped = user.starts_with("system:serviceaccount:") || user.starts_with("system:node:");
+    let is_grouped = user.starts_with(ACCOUNT_PREFIX) || user.starts_with("system:node:");
     match user.rsplit_once(':') {
         Some((group, _)) if is_grouped => group,
         Some(_) | None => user,
@@ -317,6 +347,26 @@ mod tests {
         for day in [1, 2] {
             assert_eq!(count(&log, "mallory", day), ADMITTED);
         }
+    }
+
+    #[test]
+    fn service_accounts_are_counted_instead_of_refused() {
+        const OPERATOR: &str = "system:serviceaccount:tools:operator";
+        const CALLS: usize = AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX + 500;
+        let mut log = AuditLog::default();
+        assert_eq!(flood(&mut log, OPERATOR, 0, 0..CALLS), CALLS);
+        for account in 0..3 * LATEST_MAX {
+            assert_eq!(
+                flood(&mut log, &format!("system:serviceaccount:tools:{account}"), 0, 0..1),
+                1
+            );
+        }
+        let records = log.records();
+        assert_eq!(records[0].name, "0");
+        assert_eq!(count(&log, OPERATOR, 0), AUDIT_ACTIONS_PER_DAY_MAX + 1);
+        assert_eq!(count(&log, "system:serviceaccount:tools:*", 0), 1);
+        let calls: usize = records.iter().map(|record| 1 + record.suppressed as usize).sum();
+        assert_eq!(calls, CALLS + 3 * LATEST_MAX);
     }
 
     #[test]

@@ -315,7 +315,7 @@ impl State {
         self.audit.records()
     }
 
-    /// Whether the caller of an allowed call is within [`crate::AUDIT_ACTIONS_PER_DAY_MAX`], so that its record evicts no recent one.
+    /// Whether the record of an allowed call would evict no recent one of its caller; see [`crate::AUDIT_ACTIONS_PER_DAY_MAX`].
     #[must_use]
     pub fn audit_has_room(&self, record: &AuditRecord) -> bool {
         self.audit.has_room(record)

@@ -14,7 +14,7 @@ use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{LABEL_TRUSTED_FOR_IMAGES, ManifestKind, Node};
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
 use gantry_proto::Convert;
-use gantry_proto::api::{NamedImage, PullImageRequest};
+use gantry_proto::api::{NamedImage, RegistryAccess};
 use gantry_proto::internal::FetchManifestRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_registry_client::limits::MANIFEST_BYTES_MAX;
@@ -96,7 +96,7 @@ pub(crate) async fn resolve(
 ///
 /// # Errors
 /// Fails if it has another one or cannot be asked, or if the caller's memory budget is used up.
-pub(crate) async fn confirm(context: &Context, pulled: &PullImageRequest, tag: &NamedImage) -> Result<(), ApiError> {
+pub(crate) async fn confirm(context: &Context, pulled: &RegistryAccess, tag: &NamedImage) -> Result<(), ApiError> {
     let object = format!("image {}", truncate(&tag.reference, IDENTIFIER_BYTES_MAX));
     let reference = tag.reference.parse::<ImageReference>();
     let reference = reference.map_err(|error| ApiError::new(ErrorCode::Invalid, object.clone(), error.to_string()))?;

@@ -10,7 +10,7 @@ use gantry_auth::{resource, verb};
 use gantry_client::{Client, Config, Engine, stream_problem};
 use gantry_model::container::{Container, PullPolicy};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::api::{Empty, ImportImageReply, NamedImage, PullImageRequest, SetTagsRequest};
+use gantry_proto::api::{Empty, ImportImageReply, NamedImage, RegistryAccess, SetTagsRequest};
 use gantry_rpc::Idempotency;
 
 use crate::args::Global;
@@ -172,7 +172,7 @@ pub async fn publish_unconfirmed(
     global: &Global,
     references: &[String],
     mut tags: Vec<NamedImage>,
-    pulled: PullImageRequest,
+    pulled: RegistryAccess,
 ) -> Result<(), ApiError> {
     let requested = normalize(references);
     tags.retain(|tag| requested.contains(&tag.reference));

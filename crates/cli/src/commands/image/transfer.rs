@@ -4,7 +4,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::{Engine, stream_problem};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, RegistryAccess, TransferProgress};
 use tonic::Streaming;
 
 use super::publish::{named, publish_reported, publish_unconfirmed};
@@ -104,7 +104,11 @@ async fn pull_one(
     quiet: bool,
 ) -> Result<ImportImageReply, Failure> {
     let (image, all_tags) = (request.reference.clone(), request.all_tags);
-    let response = engine.client().pull_image(engine.request(request.clone())).await;
+    let access = RegistryAccess {
+        registry_auth: request.registry_auth.clone(),
+        plain_http: request.plain_http,
+    };
+    let response = engine.client().pull_image(engine.request(request)).await;
     let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
     let reply = follow(steps, &image, quiet).await?;
     let references = if all_tags { tags_of(&image, &reply) } else { vec![image] };
@@ -114,7 +118,7 @@ async fn pull_one(
         .flat_map(|image| named(&image.references, &image.digest));
     let reported = reported.collect();
     match engine.is_selected_by_server() {
-        true => publish_unconfirmed(global, &references, reported, request).await?,
+        true => publish_unconfirmed(global, &references, reported, access).await?,
         false => publish_reported(global, engine, &references, reported).await?,
     }
     Ok(reply)

@@ -28,9 +28,6 @@ use crate::context::Context;
 /// Maximum nesting depth of indexes, as in the registry client.
 const INDEX_DEPTH_MAX: usize = 4;
 
-/// Time for a node to fetch a manifest. It exceeds the retries of the registry client for an unreachable registry.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
-
 /// Time for a registry to confirm a tag. It is below the 30 s for which a client waits, so that the client learns the reason.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -49,7 +46,7 @@ pub(crate) fn credentials(pull: &Pull) -> BTreeMap<String, RegistryAuth> {
         .collect()
 }
 
-/// Resolves the image that `puller` is to pull. The registry is asked by `resolver`, or else by this server.
+/// Resolves the image that `puller` is to pull. The registry is asked by `resolver`, or else by this server. The caller sets the deadline.
 ///
 /// # Errors
 /// Fails if the registry cannot be asked, or has no such image.
@@ -162,8 +159,7 @@ async fn fetch_through(
     };
     let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
     let mut client = NodeAgentClient::new(channel).with_limits();
-    let response = tokio::time::timeout(FETCH_TIMEOUT, client.fetch_manifest(request)).await;
-    let response = response.map_err(|_| ApiError::new(ErrorCode::Timeout, "", format!("{object} did not respond")))?;
+    let response = client.fetch_manifest(request).await;
     let manifest = response.map_err(|status| to_error(&status, &object))?.into_inner();
     FetchedManifest::verify(reference, manifest.data)
 }

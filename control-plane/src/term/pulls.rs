@@ -26,6 +26,7 @@ use gantry_registry_client::FetchedManifest;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{Object, State};
+use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -39,6 +40,12 @@ const PULLS_MAX: usize = 32;
 
 /// Maximum concurrent pulls for one namespace, so that its slow registry does not delay the others.
 const NAMESPACE_PULLS_MAX: usize = 4;
+
+/// Maximum number of references that are resolved at a time, each for another namespace. Each may hold a manifest of 4 MiB.
+const RESOLUTIONS_MAX: usize = 8;
+
+/// Time for resolving a reference, so that a registry that sends slowly does not keep its turn.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between checks for due attempts while services wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -59,6 +66,7 @@ async fn run(context: &Context) {
     let mut queue = Queue::default();
     queue.resync(&state);
     drop(state);
+    let resolutions = Semaphore::new(RESOLUTIONS_MAX);
     let mut attempts = FuturesUnordered::new();
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -84,8 +92,8 @@ async fn run(context: &Context) {
             }
             _ = poll.tick(), if !queue.waiting.is_empty() => {}
         }
-        for (pull, obsolete) in queue.start_due(&context.raft.state(), context.env.now()) {
-            attempts.push(attempt(context, pull, obsolete));
+        for running in queue.start_due(&context.raft.state(), context.env.now()) {
+            attempts.push(attempt(context, running, &resolutions));
         }
     }
 }
@@ -97,8 +105,11 @@ struct Queue {
     running: BTreeMap<ServiceId, Running>,
 }
 
+#[derive(Clone)]
 struct Running {
     pull: Pull,
+    /// Shared by the pulls of a namespace, which resolve their references in turn.
+    turn: Arc<Mutex<()>>,
     obsolete: CancellationToken,
 }
 
@@ -123,7 +134,7 @@ impl Queue {
     }
 
     /// Cancels the pulls that are no longer needed, and returns those to start.
-    fn start_due(&mut self, state: &State, now: Timestamp) -> Vec<(Pull, CancellationToken)> {
+    fn start_due(&mut self, state: &State, now: Timestamp) -> Vec<Running> {
         let next = |id: ServiceId| state.service(id).and_then(|service| Pull::of(state, service));
         for (id, running) in &self.running {
             if next(*id).as_ref() != Some(&running.pull) {
@@ -150,11 +161,16 @@ impl Queue {
             let Some(pull) = next(service.id).filter(|pull| !is_shared(pull)) else {
                 continue;
             };
+            let sibling = self
+                .running
+                .values()
+                .find(|other| other.pull.namespace == pull.namespace);
             let running = Running {
-                pull: pull.clone(),
+                turn: sibling.map(|sibling| Arc::clone(&sibling.turn)).unwrap_or_default(),
+                pull,
                 obsolete: CancellationToken::new(),
             };
-            started.push((pull, running.obsolete.clone()));
+            started.push(running.clone());
             self.running.insert(service.id, running);
         }
         started
@@ -162,14 +178,18 @@ impl Queue {
 }
 
 /// Makes one attempt and stores its result. Returns the service.
-async fn attempt(context: &Context, pull: Pull, obsolete: CancellationToken) -> ServiceId {
+async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -> ServiceId {
+    let Running { pull, turn, obsolete } = running;
     let env = context.env.as_ref();
     let cluster_name = resolve_cluster_reference(context, &pull.reference.to_string());
     let result = if let Some(name) = cluster_name {
         let store = |state: &State| pull.succeeded(state, env, &find_in_cluster(state, &pull, &name)?);
         context.commit_unchecked(store).await.map(drop)
     } else {
-        match obsolete.run_until_cancelled(obtain(context, &pull)).await {
+        match obsolete
+            .run_until_cancelled(obtain(context, &pull, &turn, resolutions))
+            .await
+        {
             None => return pull.service,
             Some(Ok(digest)) => {
                 let store = |state: &State| record_pull(state, env, &pull, &digest);
@@ -203,7 +223,7 @@ fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, Api
 }
 
 /// Returns the digest of the image, once a node has it.
-async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
+async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &Semaphore) -> Result<String, ApiError> {
     let state = context.raft.state();
     if let Some(digest) = pull.known_digest(&state) {
         return Ok(digest);
@@ -213,7 +233,16 @@ async fn obtain(context: &Context, pull: &Pull) -> Result<String, ApiError> {
     let node = pull.node(&state, service)?.clone();
     let resolver = Pull::resolver(&state, service)?.cloned();
     drop(state);
-    let resolved = image_resolver::resolve(context, pull, resolver.as_ref(), &node).await?;
+    let resolved = {
+        let _turn = turn.lock().await;
+        let _permit = resolutions.acquire().await.expect("the semaphore is never closed");
+        let resolving = image_resolver::resolve(context, pull, resolver.as_ref(), &node);
+        tokio::time::timeout(RESOLVE_TIMEOUT, resolving).await
+    };
+    let resolved = resolved.map_err(|_| {
+        let reason = format!("the registry sent no manifest within {} s", RESOLVE_TIMEOUT.as_secs());
+        ApiError::new(ErrorCode::Timeout, "", reason)
+    })??;
     transfer(context, pull, &node, resolved.image).await?;
     if let Some(index) = resolved.pinned_index {
         store_index(context, &node, index).await?;

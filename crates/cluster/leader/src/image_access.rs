@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId};
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::admission::policy;
@@ -32,12 +32,20 @@ pub fn private_tag(namespace: &Name, reference: &ImageReference) -> Option<Strin
     name.parse::<ImageReference>().ok().map(|parsed| parsed.to_string())
 }
 
-/// Returns the tag that a reference means in `namespace`: the tag of that name or the [`private_tag`], whichever was set last.
+/// Returns the tags that a reference can mean in `namespace`: itself, the [`private_tag`], and for a name without a registry the one
+/// that the namespace's editors build it as.
+fn names_in(namespace: &Name, reference: &ImageReference) -> impl Iterator<Item = String> + use<> {
+    let is_short_tag = reference.registry() == REGISTRY_DEFAULT && reference.digest().is_none();
+    let built = is_short_tag.then(|| format!("{NAMESPACE_IMAGE_PREFIX}{namespace}/{}", reference.familiar()));
+    let names = [Some(reference.to_string()), private_tag(namespace, reference), built];
+    names.into_iter().flatten()
+}
+
+/// Returns the tag that a reference means in `namespace`. Of several, it is the one that was set last.
 #[must_use]
 pub fn tag_for<'a>(state: &'a State, namespace: &Name, reference: &ImageReference) -> Option<&'a TagRecord> {
-    let named = state.tag(&reference.to_string());
-    let private = private_tag(namespace, reference).and_then(|name| state.tag(&name));
-    named.into_iter().chain(private).max_by_key(|tag| tag.updated_at)
+    let tags = names_in(namespace, reference).filter_map(|name| state.tag(&name));
+    tags.max_by_key(|tag| tag.updated_at)
 }
 
 /// Returns the digest that a reference means in `namespace`, if the namespace may use that image.
@@ -136,8 +144,7 @@ pub fn privileged_tags(state: &State) -> BTreeMap<String, &Service> {
             .images()
             .filter_map(|(image, _)| image.parse::<ImageReference>().ok());
         for reference in references.filter(|reference| reference.digest().is_none()) {
-            tags.extend(private_tag(&service.namespace, &reference).map(|tag| (tag, service)));
-            tags.insert(reference.to_string(), service);
+            tags.extend(names_in(&service.namespace, &reference).map(|tag| (tag, service)));
         }
     }
     tags

@@ -49,7 +49,7 @@ pub use boxed_or_default::{BoxedOrDefault, StaticDefault};
 pub use bytes64::Bytes64;
 pub use engine_event::{EngineEvent, Subject};
 pub use ids::{DataId, MoveId, NodeId, ReplicaId, ServerId, ServiceId, SessionId, TokenId, Uid};
-pub use image_ref::{Digest, ImageRefError, ImageReference};
+pub use image_ref::{Digest, ImageRefError, ImageReference, REGISTRY_DEFAULT};
 pub use maybe_time::MaybeTime;
 pub use names::{LONG_NAME_LENGTH_MAX, NAME_LENGTH_MAX, Name, NameError, QualifiedName};
 pub use plural::plural;

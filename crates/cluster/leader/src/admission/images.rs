@@ -146,10 +146,16 @@ fn pin_one(
             return Ok(None);
         }
         let reason = format!("image '{image}' is not in the cluster");
-        return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(
-            "add it with `gantry image pull NAME`, `gantry build -t NAME` or `gantry image load FILE`; `gantry image ls` \
-             lists the available images",
-        ));
+        // A pull of the name that the cluster's registry has for an image would ask Docker Hub.
+        let remedy = match policy {
+            PullPolicy::Build => "push it to the cluster's registry, or add it with",
+            PullPolicy::Missing | PullPolicy::Always | PullPolicy::Every(_) | PullPolicy::Never => {
+                "add it with `gantry image pull NAME`,"
+            }
+        };
+        return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(format!(
+            "{remedy} `gantry build -t NAME` or `gantry image load FILE`; `gantry image ls` lists the available images"
+        )));
     }
     let digest = None;
     Ok(Some(PendingImage { image, refresh, digest }))

@@ -348,3 +348,16 @@ fn the_tags_of_a_service_with_host_access_are_reserved() {
         }
     }
 }
+
+#[test]
+fn a_short_name_finds_the_build_of_its_own_namespace() {
+    for (owner, is_pulled) in [("shop", false), ("other", true)] {
+        let mut cluster = Cluster::new();
+        let mut built = Transaction::new(Timestamp(1), Vec::new());
+        let tag = format!("gantry.local/{owner}/mine:1");
+        point_tag(&cluster.state, &tag, &digest("1"), "an editor", &mut built);
+        cluster.commit(&built);
+        cluster.apply(&web("mine:1", PullPolicy::Missing));
+        assert_eq!(cluster.pull().is_some(), is_pulled, "{owner}");
+    }
+}

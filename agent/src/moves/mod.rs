@@ -7,6 +7,7 @@
 
 mod backup;
 mod inventory;
+mod readers;
 mod repository;
 mod restore;
 mod source;
@@ -69,8 +70,7 @@ pub(crate) struct Moves {
     /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
     backup_slots: Arc<Semaphore>,
-    /// Limits the repositories that are being opened.
-    opening: Arc<Semaphore>,
+    readers: readers::Readers,
     /// Held while the copies are listed, so that an earlier list does not replace a later one.
     listing: Arc<tokio::sync::Mutex<()>>,
     shutdown: CancellationToken,
@@ -120,7 +120,7 @@ impl Moves {
             listing: Arc::default(),
             backing_up: watch::Sender::default(),
             backup_slots: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
-            opening: Arc::new(Semaphore::new(repository::OPENING_MAX)),
+            readers: readers::Readers::default(),
             shutdown,
         }
     }

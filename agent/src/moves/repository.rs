@@ -17,9 +17,6 @@ use super::Moves;
 use crate::drivers::on_own_thread;
 use crate::drivers::volumes::metadata;
 
-/// Number of repositories that are opened at a time. Deriving a key takes 32 MiB.
-pub(super) const OPENING_MAX: usize = 1;
-
 /// Tag with the space that the volume occupied, in bytes. The size of a snapshot includes holes.
 pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";
 
@@ -49,6 +46,13 @@ pub(super) struct History {
 impl Moves {
     /// Serves `NodeAgent.ListSnapshots`. A repository that does not exist yet has none.
     pub(crate) async fn list_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
+        let moves = self.clone();
+        let volume = request.volume.clone();
+        let read = async move { moves.read_snapshots(request).await };
+        self.readers.run(&volume, read).await
+    }
+
+    async fn read_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
         let repository = match self.open_repository(&request, Repository::open).await {
             Err(problem) if problem.code == ErrorCode::NotFound && request.id.is_empty() => {
                 return Ok(SnapshotList::default());
@@ -109,20 +113,14 @@ impl Moves {
         };
         let (data_dir, volume) = (self.volumes.data_dir(), self.store.volume(name));
         let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
-        // A hung directory or server must not block the other repositories for long.
-        let permit = self.opening.clone().acquire_owned();
-        let permit = tokio::time::timeout(super::RETRY_DELAY.to_std(), permit).await;
         let dialer = self.dialer.clone();
-        let checked = move || {
-            let _permit = permit;
-            match &location {
-                Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
-                    what: "backup location",
-                    value: location.to_string(),
-                    expected: "a path without '..', outside the volume and the agent's data directory",
-                }),
-                Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials, &dialer),
-            }
+        let checked = move || match &location {
+            Location::Directory(path) if is_within(path, &excluded) => Err(Error::Invalid {
+                what: "backup location",
+                value: location.to_string(),
+                expected: "a path without '..', outside the volume and the agent's data directory",
+            }),
+            Location::Directory(_) | Location::S3 { .. } => open(&location, &credentials, &dialer),
         };
         in_repository(name, checked).await
     }

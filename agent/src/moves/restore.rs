@@ -44,11 +44,17 @@ impl Moves {
         let mut snapshots = Vec::new();
         for volume in request.volumes {
             let source = volume.repository.unwrap_or_default();
-            let repository = Arc::new(self.open_repository(&source, Repository::open).await?);
-            let (opened, series) = (Arc::clone(&repository), source.volume.clone());
-            let snapshot = in_repository(&source.volume, move || opened.find(&series, &volume.snapshot)).await?;
-            let series = source.volume;
-            snapshots.push((repository, Snapshot { series, ..snapshot }));
+            let name = source.volume.clone();
+            let moves = self.clone();
+            let read = async move {
+                let repository = Arc::new(moves.open_repository(&source, Repository::open).await?);
+                let opened = Arc::clone(&repository);
+                let series = source.volume.clone();
+                let snapshot = in_repository(&source.volume, move || opened.find(&series, &volume.snapshot)).await?;
+                let series = source.volume;
+                Ok((repository, Snapshot { series, ..snapshot }))
+            };
+            snapshots.push(self.readers.run(&name, read).await?);
         }
         let found = snapshots.iter().map(|(_, snapshot)| to_proto(snapshot)).collect();
         let (prepared_at, mut restores) = (self.shared.clock.now(), self.restores());

@@ -51,7 +51,7 @@ pub use discovery::with_discovery;
 pub use keys::KeysService;
 pub(crate) use logs::open_log;
 pub use manifests::{ManifestsService, run_manifest_trial_if_invoked};
-pub(crate) use proxy::{ResponseStream, node_of, streaming_agent};
+pub(crate) use proxy::{ResponseStream, node_of};
 pub use relay::EngineRelay;
 pub use resources::ResourcesService;
 pub use service::ClusterService;

@@ -38,7 +38,7 @@ pub(super) fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> 
 
 /// Like [`agent`], with a connection of its own. A few streams that a user does not read would exhaust the flow control window of the
 /// shared one, and so block every other call to that node.
-pub(crate) fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
+fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
     NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 

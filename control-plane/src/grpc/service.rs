@@ -22,6 +22,7 @@ use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
+use super::turns::Turns;
 use super::{
     actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
     suspension, tags, tokens, volume_backups, volume_moves, wire,
@@ -37,6 +38,8 @@ use gantry_leader::admission::{self, Decision, ServiceEdit};
 #[derive(Clone)]
 pub struct ClusterService {
     context: Arc<Context>,
+    /// One requested backup per volume.
+    backups: Arc<Turns>,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -44,8 +47,11 @@ type RpcResult<T> = Result<Response<T>, Status>;
 impl ClusterService {
     /// Creates the service.
     #[must_use]
-    pub const fn new(context: Arc<Context>) -> Self {
-        Self { context }
+    pub fn new(context: Arc<Context>) -> Self {
+        Self {
+            context,
+            backups: Arc::new(Turns::per_user(1)),
+        }
     }
 
     /// Runs the dry run for a plan request: an apply, headroom, and node removal.
@@ -371,7 +377,7 @@ impl Cluster for ClusterService {
     }
 
     async fn back_up_volume(&self, request: Request<api::VolumeBackupRequest>) -> RpcResult<api::VolumeBackupReply> {
-        wire::respond(volume_backups::back_up(&self.context, request.get_ref()).await)
+        wire::respond(volume_backups::back_up(&self.context, &self.backups, request.get_ref()).await)
     }
 
     async fn cancel_volume_backup(&self, request: Request<api::VolumeBackupRequest>) -> RpcResult<api::Empty> {

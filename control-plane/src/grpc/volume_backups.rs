@@ -12,8 +12,11 @@ use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
 use gantry_rpc::task;
 use gantry_state::State;
+use tokio::task::JoinHandle;
 
+use super::turns::Turns;
 use super::volume_moves::{self, find_volume};
+use crate::call::Call;
 use crate::context::Context;
 use crate::volume_backups::BackupOptions;
 use crate::{find, volume_backups};
@@ -21,9 +24,13 @@ use crate::{find, volume_backups};
 /// Selects the newest snapshot.
 const LATEST: &str = "latest";
 
-/// Serves `Cluster.BackUpVolume`.
+/// What a running backup counts as for its caller: its task and its connection to the node.
+const BACKUP_BYTES: usize = 512 << 10;
+
+/// Serves `Cluster.BackUpVolume`. `turns` has one for each volume.
 pub async fn back_up(
     context: &Arc<Context>,
+    turns: &Turns,
     request: &api::VolumeBackupRequest,
 ) -> Result<api::VolumeBackupReply, ApiError> {
     let state = context.raft.linearizable().await?;
@@ -42,8 +49,9 @@ pub async fn back_up(
         new_repository: request.new_repository,
         verify: request.verify,
     };
-    // The outcome is recorded even if the caller disconnects.
-    let task = task::spawn(async move { volume_backups::back_up(&context, &key, options).await });
+    let volume = key.clone();
+    let backup = async move { volume_backups::back_up(&context, &key, options).await };
+    let task = start_in_turn(turns, &volume, backup).await?;
     let interrupted = |_| {
         ApiError::new(
             ErrorCode::Unavailable,
@@ -57,6 +65,21 @@ pub async fn back_up(
         warnings: reply.warnings,
         verification: reply.verification,
     })
+}
+
+/// Starts a backup after the volume's earlier ones. It continues if the caller disconnects, so that its outcome is recorded, and keeps
+/// the turn and its part of the caller's share until it ends.
+async fn start_in_turn<T: Send + 'static>(
+    turns: &Turns,
+    volume: &str,
+    backup: impl Future<Output = T> + Send + 'static,
+) -> Result<JoinHandle<T>, ApiError> {
+    let turn = turns.acquire(volume).await;
+    let memory = Call::current_share().reserve(BACKUP_BYTES)?;
+    Ok(task::spawn(async move {
+        let _held = (turn, memory);
+        backup.await
+    }))
 }
 
 /// Serves `Cluster.CancelVolumeBackup`.
@@ -198,4 +221,22 @@ pub async fn promote(context: &Context, request: &api::PromoteVolumeRequest) -> 
     };
     context.commit(decide).await?;
     volume_moves::get(context, id).await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cancelled_calls_leave_one_backup_per_volume() {
+        let turns = Turns::per_user(1);
+        let is_started = |volume: &str| {
+            let starting = start_in_turn(&turns, volume, std::future::pending::<()>());
+            starting.now_or_never().is_some()
+        };
+        assert_eq!((0..100).filter(|_| is_started("stalled")).count(), 1);
+        assert!(is_started("other"));
+    }
 }

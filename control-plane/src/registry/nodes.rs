@@ -19,6 +19,11 @@ pub(super) fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> 
     NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 
+/// Like [`agent`], with a connection of its own, which a client that stops reading may stall.
+pub(super) fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
+    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
+}
+
 pub(super) fn problem(status: &Status, node: &Node) -> ApiError {
     to_error(status, &format!("node {}", node.name))
 }

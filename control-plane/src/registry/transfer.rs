@@ -14,9 +14,8 @@ use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::Streaming;
 
 use super::contents::holders;
-use super::nodes::problem;
+use super::nodes::{problem, streaming_agent};
 use crate::context::Context;
-use crate::grpc::streaming_agent;
 
 /// Time without data after which a transfer switches to another node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);

@@ -199,7 +199,7 @@ async fn until_saved(
 ) -> Result<BackUpVolumeReply, ApiError> {
     let (started_at, mut reconnects) = (context.env.now(), 0);
     loop {
-        let status = match agent(context, node).back_up_volume(request.clone()).await {
+        let status = match dedicated_agent(context, node).back_up_volume(request.clone()).await {
             Ok(reply) => return Ok(reply.into_inner()),
             Err(status) => status,
         };
@@ -290,7 +290,7 @@ pub async fn list(
     node: &Node,
     repository: VolumeRepository,
 ) -> Result<Vec<VolumeSnapshot>, ApiError> {
-    snapshots(node, agent(context, node).list_snapshots(repository)).await
+    snapshots(node, dedicated_agent(context, node).list_snapshots(repository)).await
 }
 
 /// Gives the target of a restore the credentials, and returns the snapshots that it has selected.
@@ -301,7 +301,7 @@ pub async fn prepare_restore(
     volumes: Vec<RestoredVolume>,
 ) -> Result<Vec<VolumeSnapshot>, ApiError> {
     let request = PrepareRestoreRequest { move_id: id.0, volumes };
-    snapshots(node, agent(context, node).prepare_restore(request)).await
+    snapshots(node, dedicated_agent(context, node).prepare_restore(request)).await
 }
 
 async fn snapshots(
@@ -323,6 +323,11 @@ pub fn ready_node(state: &State, id: NodeId) -> Result<&Node, ApiError> {
 
 fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
     NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
+}
+
+/// Returns a client with a connection of its own, for calls that last as long as a user's repository takes.
+fn dedicated_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
+    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 
 /// Describes the backups and the standby copy of a volume, if it has a policy for either.

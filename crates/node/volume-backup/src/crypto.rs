@@ -1,5 +1,7 @@
 //! restic's authenticated encryption (AES-256-CTR, then Poly1305-AES) and its key files.
 
+use std::sync::{Mutex, PoisonError};
+
 use aws_lc_rs::cipher::{AES_128, AES_256, Algorithm, EncryptingKey, EncryptionContext, UnboundCipherKey};
 use aws_lc_rs::{constant_time, hmac};
 use data_encoding::BASE64;
@@ -15,6 +17,9 @@ const SCRYPT_COST: (u64, u32, u32) = (1 << 15, 8, 3);
 const SCRYPT_MEMORY_BYTES_MAX: u128 = 128 << 20;
 const SCRYPT_WORK_BYTES_MAX: u128 = 4 << 30;
 const SCRYPT_FACTOR_MAX: u32 = 128;
+
+/// Held while a key is derived, so that a process needs that memory only once.
+static DERIVING: Mutex<()> = Mutex::new(());
 
 /// A master key, or the key that a password yields.
 pub struct Key {
@@ -145,6 +150,7 @@ impl KeyFile {
         let log_n = valid.then(|| self.n.ilog2())?.try_into().ok()?;
         let parameters = scrypt::Params::new(log_n, self.r, self.p, 64).ok()?;
         let (salt, mut key) = (BASE64.decode(self.salt.as_bytes()).ok()?, [0; 64]);
+        let _deriving = DERIVING.lock().unwrap_or_else(PoisonError::into_inner);
         scrypt::scrypt(password.as_bytes(), &salt, &parameters, &mut key).ok()?;
         Key::from_parts(&key[..32], &key[32..48], &key[48..])
     }

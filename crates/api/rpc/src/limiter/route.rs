@@ -124,7 +124,11 @@ impl Route {
             true => Input::Messages,
             false => Input::Message,
         };
-        if self.input == Input::Messages || service == "Engine" || path.starts_with("/gantry.internal.") {
+        if self.input == Input::Messages
+            || service == "Engine"
+            || name == "BackUpVolume"
+            || path.starts_with("/gantry.internal.")
+        {
             self.response_timeout = None;
         }
         let is_stream = method.has_request_stream() || method.has_response_stream();
@@ -132,6 +136,8 @@ impl Route {
             // It holds a past state, and clients resume it.
             ("Resources", "Watch") => Output::Prompt,
             ("Cluster", "WatchEvents") | ("Summaries" | "Session" | "Relay", _) if is_stream => Output::Pausable,
+            // Each has its own connection to a node.
+            ("Engine", _) | ("Cluster", "BackUpVolume" | "ListVolumeSnapshots" | "RestoreVolume") => Output::Relayed,
             _ if is_stream => Output::Relayed,
             _ => Output::Prompt,
         })

@@ -156,6 +156,25 @@ async fn a_stream_may_be_idle_between_messages() {
 }
 
 #[tokio::test]
+async fn unary_calls_to_a_node_count_with_their_connection() {
+    for (method, expected) in [
+        ("Engine/RestartContainer", 68),
+        ("Cluster/ListVolumeSnapshots", 68),
+        ("Cluster/BackUpVolume", 68),
+        ("Access/WhoAmI", 100),
+    ] {
+        let listener = Listener::new();
+        let line = format!("GRPC /gantry.api.v1.{method}");
+        let mut responses = Vec::new();
+        for _ in 0..100 {
+            responses.push(listener.send("alice", &line, Body::empty(), Body::empty()).await);
+        }
+        responses.retain(|response| Status::from_header_map(response.headers()).is_none());
+        assert_eq!(responses.len(), expected, "{method}");
+    }
+}
+
+#[tokio::test]
 async fn unfinished_requests_exhaust_only_their_user() {
     let listener = Listener::new();
     let start = |user: &str| {

@@ -40,16 +40,13 @@ impl Accounts for ServerAccounts {
 /// The service accounts of a namespace are one account, because an editor can create any number.
 fn account_of(state: &State, principal: &Principal) -> Account {
     let change_servers = Attributes::new(verb::UPDATE, resource::SERVERS, Scope::Cluster);
-    let class = match Authorizer::new(state.rbac()).allows(principal, &change_servers) {
-        true => Class::Admin,
-        false => Class::User,
-    };
+    let is_admin = Authorizer::new(state.rbac()).allows(principal, &change_servers);
     let service_account = principal.name.strip_prefix(SERVICE_ACCOUNT_PREFIX);
-    let name = match service_account.and_then(|rest| rest.split_once(':')) {
-        Some((namespace, _)) => format!("namespace {namespace}"),
-        None => format!("user {}", principal.name),
+    let (class, name) = match service_account.and_then(|rest| rest.split_once(':')) {
+        Some((namespace, _)) => (Class::Namespace, format!("namespace {namespace}")),
+        None => (Class::User, format!("user {}", principal.name)),
     };
-    Account::new(class, &name)
+    Account::new(if is_admin { Class::Admin } else { class }, &name)
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ const SMALL_UNSENT_DIVISOR: usize = 512;
 /// An account gets this much even from a full pool: enough for an enrolment or a health check. Connection limits bound the sum.
 const GUARANTEED_BYTES: usize = 160 << 10;
 
+/// No account is evicted for one that asks for more than this fraction of the pool.
+const EVICTING_DIVISOR: usize = 8;
+
 /// Streams pause while this fraction of a limit is unsent.
 const UNSENT_DIVISOR: usize = 8;
 
@@ -35,8 +38,10 @@ const REFUSALS_MAX: usize = 2048;
 pub enum Class {
     /// Addresses without a valid credential.
     Anonymous,
-    /// Users, the service accounts of a namespace, and registry tokens.
+    /// Users and registry tokens.
     User,
+    /// The service accounts of a namespace. They use the pool of users, but never its last quarter: an editor may have many namespaces.
+    Namespace,
     /// Users who can stop the servers anyway.
     Admin,
     /// Nodes.
@@ -71,6 +76,14 @@ struct Limits {
 }
 
 impl Class {
+    /// Returns the class whose pool this one uses.
+    pub(super) const fn pool(self) -> Self {
+        match self {
+            Self::Namespace => Self::User,
+            Self::Anonymous | Self::User | Self::Admin | Self::Agent | Self::Server => self,
+        }
+    }
+
     /// The first two pools and the connections' buffers make up the 128 MiB that a flood may add to a server. One user can send the
     /// largest message, which counts twice.
     const fn limits(self, scale: usize) -> Limits {
@@ -83,6 +96,10 @@ impl Class {
             Self::User => Limits {
                 pool: 68 * mebibyte,
                 account: 34 * mebibyte,
+            },
+            Self::Namespace => Limits {
+                pool: 51 * mebibyte,
+                account: 25 * mebibyte,
             },
             Self::Admin => Limits {
                 pool: 2048 * mebibyte,
@@ -114,7 +131,7 @@ struct Usage {
 pub(super) struct Ledger {
     scale: AtomicUsize,
     /// By class.
-    pools: [Usage; 5],
+    pools: [Usage; 6],
     balances: Mutex<HashMap<Account, Weak<Balance>>>,
     deadlines: Mutex<HashMap<u64, WriteDeadline>>,
     /// Numbers the deadlines and the requests.
@@ -196,14 +213,24 @@ impl Ledger {
         Share(balance)
     }
 
-    /// Closes the connections of the older half of the requests of a class's largest account, if that holds more than `bytes`. Until
-    /// they have ended, another call selects the same ones.
+    /// Makes room for an account that wants `bytes`, if that is within an equal share of the pool and the largest account has more. That
+    /// one loses the connections of the older half of its requests. Until they have ended, another call selects the same ones.
     fn evict(&self, class: Class, bytes: usize) {
+        let pool_bytes = class.limits(self.scale()).pool;
+        if bytes > pool_bytes / EVICTING_DIVISOR {
+            return;
+        }
         let held = |balance: &Arc<Balance>| balance.usage.bytes.load(Relaxed);
         let balances = lock(&self.balances);
-        let of_class = balances.iter().filter(|(account, _)| account.class == class);
-        let largest = of_class.filter_map(|(_, balance)| balance.upgrade()).max_by_key(held);
-        if let Some(largest) = largest.filter(|largest| held(largest) > bytes) {
+        let of_pool = balances
+            .iter()
+            .filter(|(account, _)| account.class.pool() == class.pool());
+        let mut active: Vec<Arc<Balance>> = of_pool.filter_map(|(_, balance)| balance.upgrade()).collect();
+        active.retain(|balance| held(balance) > GUARANTEED_BYTES);
+        // One share stays free.
+        let equal_bytes = pool_bytes / (active.len() + 1);
+        let largest = active.into_iter().max_by_key(held);
+        if let Some(largest) = largest.filter(|largest| bytes <= equal_bytes && held(largest) > equal_bytes) {
             let requests = lock(&largest.requests);
             let older = requests.values().take(requests.len().div_ceil(2));
             older.for_each(CancellationToken::cancel);
@@ -300,7 +327,10 @@ impl Share {
 
     /// Returns the usage of the account and that of its class.
     fn usages(&self) -> [&Usage; 2] {
-        [&self.0.usage, &self.0.ledger.pools[self.0.account.class as usize]]
+        [
+            &self.0.usage,
+            &self.0.ledger.pools[self.0.account.class.pool() as usize],
+        ]
     }
 
     /// Returns whether the account and its class are still within their limits. If not, makes room for the next attempt.
@@ -309,8 +339,8 @@ impl Share {
         let [own, pool] = self.usages().map(|usage| usage.bytes.fetch_add(bytes, Relaxed) + bytes);
         let fits = own <= GUARANTEED_BYTES || own <= limits.account.min(limits.pool.saturating_sub(pool));
         // Members and admins are never evicted.
-        if !fits && matches!(self.0.account.class, Class::Anonymous | Class::User) {
-            self.0.ledger.evict(self.0.account.class, 2 * own);
+        if !fits && matches!(self.0.account.class.pool(), Class::Anonymous | Class::User) {
+            self.0.ledger.evict(self.0.account.class, own);
         }
         fits
     }

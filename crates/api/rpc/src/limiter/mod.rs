@@ -206,7 +206,7 @@ impl Limiter {
         if slot.as_ref().is_some_and(|slot| slot.account.class == Class::Anonymous) {
             let capacity = self.capacity(USER_CONNECTIONS_MAX);
             let insert = || self.users.insert(account.clone(), capacity, connection.abort.clone());
-            *slot = (account.class == Class::User).then(insert);
+            *slot = (account.class.pool() == Class::User).then(insert);
         }
         account
     }

@@ -17,7 +17,9 @@ use hyper::{Version, header};
 use super::refusal::Refusal;
 use super::route::Input;
 use super::{Class, Connection, Reservation, Share, Ticket, lock};
-use crate::limits::{READ_TIMEOUT, STREAM_READ_TIMEOUT, WINDOWS_PER_CONNECTION, transfer_time};
+use crate::limits::{
+    READ_TIMEOUT, SMALL_STREAM_WINDOW_BYTES, STREAM_READ_TIMEOUT, WINDOWS_PER_CONNECTION, transfer_time,
+};
 
 /// A gRPC message starts with a compression flag and a four-byte length.
 const HEADER_BYTES: usize = 5;
@@ -37,8 +39,13 @@ pub(super) fn limit(
     }
     let declared = head.headers.get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+    // A single message is read as soon as its call is authorized. With a larger window, the guaranteed bytes would cover no call.
+    let stream_bytes = match ticket.route.input {
+        Input::Message => SMALL_STREAM_WINDOW_BYTES,
+        Input::Messages | Input::Document | Input::Upload => connection.window_bytes,
+    };
     let window_bytes = match head.version {
-        Version::HTTP_2 => declared.unwrap_or(usize::MAX).min(connection.window_bytes as usize),
+        Version::HTTP_2 => declared.unwrap_or(usize::MAX).min(stream_bytes as usize),
         _ => 0,
     };
     let reader = Reader {
@@ -173,7 +180,7 @@ impl Reader {
         within(timeout + transfer_time(length), reading).await?;
         // Two bytes can decode to a structure of a thousand.
         if let Some(method) = self.ticket.route.method
-            && matches!(self.ticket.share.account().class, Class::Anonymous | Class::User)
+            && matches!(self.ticket.share.account().class.pool(), Class::Anonymous | Class::User)
         {
             self.admit(length, method.structure_bytes(&buffer[HEADER_BYTES..]))?;
         }

@@ -284,7 +284,7 @@ fn floods_leave_room_for_small_users_and_for_the_reserved_classes() {
     assert!(alice.reserve(8 * MIB).is_ok());
 
     // With more floods, the first loses the older half of its requests, and cannot repeat them.
-    assert_eq!(["third", "fourth", "fifth"].map(&mut flood), [34; 3]);
+    assert_eq!(["third", "fourth", "fifth"].map(&mut flood), [0, 34, 34]);
     assert!(is_overloaded(&alice.reserve(8 * MIB).unwrap_err()));
     held.retain(|(_, _, abort)| !abort.is_cancelled());
     let _upload = alice.reserve(8 * MIB).unwrap();
@@ -292,6 +292,23 @@ fn floods_leave_room_for_small_users_and_for_the_reserved_classes() {
     for class in [Class::Admin, Class::Agent, Class::Server] {
         assert!(share(class, "reserved").reserve(64 * MIB).is_ok());
     }
+}
+
+#[test]
+fn service_accounts_of_many_namespaces_leave_room_for_users() {
+    let ledger = Arc::<Ledger>::default();
+    let mut held = Vec::new();
+    for name in 0..50 {
+        let namespace = ledger.share(Account::new(Class::Namespace, &name.to_string()));
+        held.extend(std::iter::from_fn(|| namespace.reserve(MIB / 4).ok()));
+    }
+    assert!(held.len() > 4 * 48, "{}", held.len());
+    assert!(
+        ledger
+            .share(Account::new(Class::User, "alice"))
+            .reserve(8 * MIB)
+            .is_ok()
+    );
 }
 
 #[test]

@@ -64,6 +64,16 @@ pub struct BackupOptions {
     pub verify: bool,
 }
 
+/// What an agent has been asked to do.
+#[derive(Debug, Clone, Copy)]
+enum Operation {
+    Backup(BackupOptions),
+    /// `failed_at` is the time of the last failed backup when the check began.
+    Check {
+        failed_at: Option<Timestamp>,
+    },
+}
+
 /// Returns where a volume's backups are, with the credentials.
 pub fn repository(state: &State, record: &VolumeRecord) -> Result<VolumeRepository, ApiError> {
     repository_of(state, &series(state, record)?)
@@ -113,7 +123,7 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
         Ok((node, request)) => until_saved(context, &node, request).await,
         Err(problem) => Err(problem),
     };
-    let recorded = store_result(context, &series, &result, Some(options)).await;
+    let recorded = store_result(context, &series, &result, Operation::Backup(options)).await;
     let mut reply = result?;
     if let Ok(obstacle) = BackupObstacle::from_proto(reply.obstacle) {
         let state = context.raft.state();
@@ -141,6 +151,7 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
         repository: Some(repository),
         is_complete: record.backup.as_ref().is_some_and(|status| status.is_damaged),
     });
+    let failed_at = last_failure(record);
     drop(state);
     let result = match request {
         Ok(request) => {
@@ -150,7 +161,11 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
         }
         Err(problem) => Err(problem),
     };
-    store_result(context, &series, &result, None).await
+    store_result(context, &series, &result, Operation::Check { failed_at }).await
+}
+
+fn last_failure(record: &VolumeRecord) -> Option<Timestamp> {
+    record.backup.as_ref()?.failed_at
 }
 
 /// Cancels the backup of a volume on its node.
@@ -219,8 +234,12 @@ async fn store_result(
     context: &Context,
     series: &BackupSeries,
     result: &Result<BackUpVolumeReply, ApiError>,
-    backup: Option<BackupOptions>,
+    operation: Operation,
 ) -> Result<(), ApiError> {
+    let backup = match operation {
+        Operation::Backup(options) => Some(options),
+        Operation::Check { .. } => None,
+    };
     let decide = |state: &State| {
         let now = context.env.now();
         let has_same_location = |record: &&VolumeRecord| {
@@ -228,9 +247,11 @@ async fn store_result(
             policy.is_some_and(|(_, policy)| policy.location() == series.location)
         };
         let record = state.volume(&series.volume).filter(has_same_location);
-        let status = record.and_then(|record| match backup {
-            Some(_) => backups::record(state, now, record, outcome(result, backup)),
-            None => backups::record_check(state, now, record, outcome(result, backup)),
+        let status = record.and_then(|record| match operation {
+            Operation::Backup(_) => backups::record(state, now, record, outcome(result, backup)),
+            // A backup has ended meanwhile, and may have seen a later state of the repository. The check stays due.
+            Operation::Check { failed_at } if failed_at != last_failure(record) => None,
+            Operation::Check { .. } => backups::record_check(state, now, record, outcome(result, backup)),
         });
         let mut transaction = status.unwrap_or_else(|| Transaction::new(now, Vec::new()));
         if let Ok(reply) = result {

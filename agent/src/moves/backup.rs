@@ -76,7 +76,8 @@ impl Turn {
 
     /// Shows the backup in the node's facts until the turn ends.
     fn report_start(&self) {
-        let (shared, volume) = (&self.moves.shared, self.volume.clone());
+        let shared = &self.moves.shared;
+        let volume = self.volume.clone();
         let now = shared.clock.now();
         shared.dynamic_info.send_modify(|info| {
             info.volume_backups.insert(volume, now);
@@ -86,7 +87,8 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let (moves, volume) = (&self.moves, &self.volume);
+        let moves = &self.moves;
+        let volume = &self.volume;
         let info = &moves.shared.dynamic_info;
         info.send_if_modified(|info| info.volume_backups.remove(volume).is_some());
         moves
@@ -122,7 +124,8 @@ impl Moves {
 
     pub(super) async fn take_turn(&self, name: &str) -> Result<Turn, ApiError> {
         check_name(name)?;
-        let (mut changes, cancel) = (self.backing_up.subscribe(), self.shutdown.child_token());
+        let mut changes = self.backing_up.subscribe();
+        let cancel = self.shutdown.child_token();
         while !self.backing_up.send_if_modified(|turns| {
             !turns.contains_key(name) && turns.insert(name.to_string(), cancel.clone()).is_none()
         }) {
@@ -141,7 +144,8 @@ impl Moves {
         target: &VolumeRepository,
         request: &BackUpVolumeRequest,
     ) -> Result<BackUpVolumeReply, ApiError> {
-        let (name, mut reply) = (&target.volume, BackUpVolumeReply::default());
+        let name = &target.volume;
+        let mut reply = BackUpVolumeReply::default();
         let activity = self.begin_backup(name)?;
         turn.report_start();
         let history = match self.history(target, Repository::open_or_create).await? {
@@ -317,7 +321,8 @@ async fn apply_retention(
     saved: &Snapshot,
     request: &BackUpVolumeRequest,
 ) -> Result<(), ApiError> {
-    let (counts, series) = (request.keep.unwrap_or_default(), saved.series.clone());
+    let counts = request.keep.unwrap_or_default();
+    let series = saved.series.clone();
     let tag = format!("{TAG_IDENTITY}{}", identity_of(saved).unwrap_or_default());
     let keep = Keep {
         last: counts.last,

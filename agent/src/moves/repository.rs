@@ -78,7 +78,8 @@ impl Moves {
             Ok(other) if is_known && other.id() != request.id => return Ok(Err(BackupObstacle::OtherRepository)),
             opened => opened?,
         };
-        let (series, dir) = (request.volume.clone(), self.store.volume(&request.volume));
+        let series = request.volume.clone();
+        let dir = self.store.volume(&request.volume);
         let read = move || {
             let own = metadata::identity(&dir).map_err(|cause| Error::Io {
                 action: "read the identity of",

@@ -32,7 +32,8 @@ impl Moves {
             Coverage::Sample
         };
         let target = request.repository.unwrap_or_default();
-        let (moves, name) = (self.clone(), target.volume.clone());
+        let moves = self.clone();
+        let name = target.volume.clone();
         let turn = self.take_turn(&name).await?;
         // The turn must last as long as the check's thread, even if the caller disconnects.
         let task = task::spawn(async move { turn.run(moves.run_check(&turn, &target, coverage)).await });
@@ -58,7 +59,9 @@ impl Moves {
             return Ok(blocked(reply, BackupObstacle::NewVolume));
         }
         let is_cancelled = Arc::new(AtomicBool::new(false));
-        let (repository, series, flag) = (history.repository, target.volume.clone(), Arc::clone(&is_cancelled));
+        let repository = history.repository;
+        let series = target.volume.clone();
+        let flag = Arc::clone(&is_cancelled);
         let check = move || match repository.check(&series, coverage, &flag) {
             Err(damage @ Error::Damaged { .. }) => Ok(damage.to_string()),
             result => result.map(|()| String::new()),
@@ -75,7 +78,9 @@ impl Moves {
         turn: &Turn,
         activity: Arc<Activity>,
     ) -> Result<SnapshotVerification, ApiError> {
-        let (store, repository, saved) = (self.store.clone(), Arc::clone(repository), snapshot.clone());
+        let store = self.store.clone();
+        let repository = Arc::clone(repository);
+        let saved = snapshot.clone();
         let own_activity = Arc::clone(&activity);
         let work = in_repository(&snapshot.series, move || {
             let result = restore_and_compare(&store, &repository, &saved, &own_activity.is_cancelled);

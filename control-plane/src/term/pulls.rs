@@ -148,7 +148,7 @@ impl Queue {
             let in_namespace = self
                 .running
                 .values()
-                .filter(|one| one.pull.namespace == service.namespace);
+                .filter(|running| running.pull.namespace == service.namespace);
             if self.running.len() >= PULLS_MAX
                 || in_namespace.count() >= NAMESPACE_PULLS_MAX
                 || self.running.contains_key(&service.id)

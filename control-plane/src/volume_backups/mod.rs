@@ -146,7 +146,8 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
 pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
     let state = context.raft.linearizable().await?;
     let record = find(&state, key)?;
-    let (series, node) = (series(&state, record)?, ready_node(&state, record.node)?.clone());
+    let series = series(&state, record)?;
+    let node = ready_node(&state, record.node)?.clone();
     let request = repository_of(&state, &series).map(|repository| CheckBackupsRequest {
         repository: Some(repository),
         is_complete: record.backup.as_ref().is_some_and(|status| status.is_damaged),

@@ -243,7 +243,8 @@ async fn delete(service: &NodeService, name: String) -> Result<Option<String>, A
     let forget = |dynamic_info: &mut NodeDynamicInfo| {
         // In the same report, or a record for the volume's successor would take its lineage.
         let retired = dynamic_info.copies.remove(&name).zip(copy.clone());
-        let (kind, at) = (CopyKind::Deleted, service.shared.clock.now());
+        let kind = CopyKind::Deleted;
+        let at = service.shared.clock.now();
         let is_copied = retired.is_some();
         dynamic_info
             .copies

@@ -96,8 +96,10 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
         "check that a second node is ready, has space and may run the service; see `gantry events`";
     let Some(protection) = &volume.protection else { return };
     let ago = |at: Option<u64>| at.map_or_else(|| "never".to_string(), |at| age::ago(now, Timestamp(at)));
-    let (name, node) = (&volume.name, &protection.standby_node);
-    let (success, failure) = (ago(protection.backed_up_at_ms), ago(protection.backup_failed_at_ms));
+    let name = &volume.name;
+    let node = &protection.standby_node;
+    let success = ago(protection.backed_up_at_ms);
+    let failure = ago(protection.backup_failed_at_ms);
     let retry = || format!("`gantry events` has the reason; after fixing it, run `gantry volume backup {name}`");
     let standby = |reason: String| (reason, STANDBY_REMEDY.to_string());
     let is_blocked = protection.backup_obstacle() != BackupObstacle::Unspecified;

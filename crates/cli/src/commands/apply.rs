@@ -170,7 +170,8 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
         application, project, ..
     }) = &loaded
     {
-        let (stored, names) = (client.services(&namespace).await?, application.services.keys());
+        let stored = client.services(&namespace).await?;
+        let names = application.services.keys();
         let one_offs = compose::one_offs(&stored, &names.cloned().collect());
         request.services.extend(one_offs.iter().map(ToString::to_string));
         // An earlier `delete` may have removed the services and kept their volumes.

@@ -181,7 +181,8 @@ fn moves_text(moves: &[PlannedVolumeMove]) -> String {
 }
 
 fn staying_text(staying: &PlannedVolumeMove) -> String {
-    let (volumes, node) = (staying.volumes.join(", "), &staying.source);
+    let volumes = staying.volumes.join(", ");
+    let node = &staying.source;
     format!("the data of {volumes} stays on node {node}: {}", staying.reason)
 }
 

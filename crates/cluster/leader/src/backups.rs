@@ -112,23 +112,29 @@ pub fn record(state: &State, now: Timestamp, volume: &VolumeRecord, outcome: Out
             // By a node's clock that is behind, the backup would be due again.
             let satisfied = next_due(state, volume).filter(|due_at| *due_at <= now);
             status.succeeded_at = Some(taken_at.min(now)).max(satisfied).max(status.succeeded_at);
-            (status.failed_at, status.failure, status.is_overdue) = (None, None, false);
+            status.failed_at = None;
+            status.failure = None;
+            status.is_overdue = false;
             if status.obstacle.take().is_some() || (is_manual && status.check_failure.is_some()) {
                 status.checked_at = None;
             }
             Some((EVENT_BACKUP, "backed up".to_string()))
         }
         Outcome::Cancelled => {
-            (status.since, status.failed_at, status.failure) = (now, None, None);
+            status.since = now;
+            status.failed_at = None;
+            status.failure = None;
             Some((EVENT_BACKUP, "backup cancelled".to_string()))
         }
         Outcome::Blocked(obstacle) => {
-            (status.obstacle, status.failed_at) = (Some(obstacle), Some(now));
+            status.obstacle = Some(obstacle);
+            status.failed_at = Some(now);
             let reason = refusal(state, volume, obstacle).to_string();
             note_failure(&mut status.failure, "backup", &reason)
         }
         Outcome::Unverified(reason) => {
-            (status.failed_at, status.checked_at) = (Some(now), None);
+            status.failed_at = Some(now);
+            status.checked_at = None;
             note_failure(&mut status.failure, "backup", &reason)
         }
         Outcome::Failed(reason) => {
@@ -148,7 +154,8 @@ pub fn record_check(state: &State, now: Timestamp, volume: &VolumeRecord, outcom
     let event = match outcome {
         Outcome::Intact => {
             remove_obstacle(&mut status);
-            (status.check_failure, status.is_damaged) = (None, false);
+            status.check_failure = None;
+            status.is_damaged = false;
             None
         }
         Outcome::Damaged(reason) => {
@@ -259,7 +266,8 @@ pub fn keep_since(volume: &VolumeRecord, policy: (&Name, &BackupPolicy), now: Ti
 
 /// Returns the volume's status with this policy. The outcomes at another location do not count.
 fn with_policy(volume: &VolumeRecord, (namespace, policy): (&Name, &BackupPolicy), now: Timestamp) -> BackupStatus {
-    let (namespace, policy) = (namespace.clone(), policy.clone());
+    let namespace = namespace.clone();
+    let policy = policy.clone();
     match volume.backup.as_deref() {
         Some(status) if status.policy.location() == policy.location() => BackupStatus {
             keep_since: if status.policy.keep == policy.keep {
@@ -278,7 +286,8 @@ fn with_policy(volume: &VolumeRecord, (namespace, policy): (&Name, &BackupPolicy
 /// Also forgets the failure that the obstacle has caused, so that a backup that is due starts at once.
 fn remove_obstacle(status: &mut BackupStatus) {
     if status.obstacle.take().is_some() {
-        (status.failed_at, status.failure) = (None, None);
+        status.failed_at = None;
+        status.failure = None;
     }
 }
 

@@ -163,7 +163,8 @@ fn check_together(state: &State, replica: &Replica) -> Option<Finding> {
     let records: Vec<&VolumeRecord> = records.filter(|record| record.lost.is_none()).collect();
     let named = records.iter().find(|record| record.kind == LocalKind::Named)?;
     let other = records.iter().find(|record| record.node != named.node)?;
-    let (here, there) = (&state.node(named.node)?.name, &state.node(other.node)?.name);
+    let here = &state.node(named.node)?.name;
+    let there = &state.node(other.node)?.name;
     let volume = format!("{}/{}", replica.namespace, named.name);
     Some(Finding {
         object: format!("volume {volume}"),

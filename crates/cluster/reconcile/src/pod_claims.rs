@@ -74,7 +74,8 @@ fn earlier_volume_gate(
         }
     };
     let record = released::records(state, &volume.name).into_iter().find(blocks)?;
-    let (node, (_, claim)) = (&state.node(record.node)?.name, claim_of(&volume.name)?);
+    let node = &state.node(record.node)?.name;
+    let (_, claim) = claim_of(&volume.name)?;
     Some(match record.deleted_at {
         Some(_) => waiting(
             format!("waiting for node {node} to remove the volume of an earlier claim {claim:?}"),

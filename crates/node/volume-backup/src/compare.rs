@@ -104,7 +104,8 @@ impl Compare<'_> {
             return Ok(false);
         }
         let [copy, original] = [copy, original].map(|entry| File::open(proc_path(entry)).context("open", path));
-        let (copy, original) = (copy?, original?);
+        let copy = copy?;
+        let original = original?;
         loop {
             check_cancel(self.cancel)?;
             let block = next_block(&copy).context("read", path)?;

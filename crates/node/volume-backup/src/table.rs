@@ -102,7 +102,8 @@ impl Table {
 
     /// Reserves the space where the file system can, so that a full disk is noticed before the file is in use.
     fn allocate_file(&self, slots: u64) -> io::Result<File> {
-        let (file, bytes) = (tempfile::tempfile_in(&self.directory)?, slots * SLOT_BYTES as u64);
+        let file = tempfile::tempfile_in(&self.directory)?;
+        let bytes = slots * SLOT_BYTES as u64;
         match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
             Err(Errno::OPNOTSUPP) => file.set_len(bytes)?,
             result => result?,

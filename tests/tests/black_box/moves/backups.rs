@@ -329,7 +329,8 @@ fn the_policy_outlives_the_services_and_the_snapshots_outlive_the_volume() {
 #[test]
 fn a_missing_repository_is_replaced_only_on_request() {
     let site = Site::start(SHAPE, MANIFEST);
-    let (cluster, share) = (&site.cluster, site.cluster.dir().join("share"));
+    let cluster = &site.cluster;
+    let share = site.cluster.dir().join("share");
     let fails_with = |reason: &str| {
         let refused = cluster.gantry(&["volume", "backup", "shop_data"]);
         assert!(refused.code != 0 && refused.err.contains(reason), "{refused:?}");
@@ -364,7 +365,8 @@ fn a_policy_is_added_without_a_restart_and_its_backups_are_verified_cancelled_an
         Cluster::start_on(lab, SHAPE),
         &format!("{services}\nvolumes: {{ data: {{}} }}"),
     );
-    let (cluster, running) = (&site.cluster, site.cluster.containers("h2"));
+    let cluster = &site.cluster;
+    let running = site.cluster.containers("h2");
     let hook = "[sh, -c, 'touch /data/in-backup; while [ -e /hold ]; do usleep 20000; done']";
     let manifest = MANIFEST.replace("[touch, /data/in-backup]", hook);
     let _ = cluster.manifest(

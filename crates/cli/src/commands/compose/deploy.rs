@@ -135,7 +135,8 @@ impl Plan {
 
         let mut kept = BTreeMap::new();
         for service in deployed.iter().filter(|service| selected.contains(&service.name)) {
-            let (name, stored) = (&service.name, &service.spec);
+            let name = &service.name;
+            let stored = &service.spec;
             let is_forced = match named.contains(name) {
                 true => args.force_recreate || args.renew_anon_volumes,
                 false => args.always_recreate_deps,
@@ -331,7 +332,8 @@ fn changed_count(application: &Application, service: &Service) -> Option<u32> {
         let is_fixed = matches!(spec.mode, spec::Mode::Replicated { .. }) && spec.autoscale.is_none();
         spec.mode.slots().filter(|_| is_fixed)
     };
-    let (wanted, current) = (count(application.services.get(&service.name)?)?, count(&service.spec)?);
+    let wanted = count(application.services.get(&service.name)?)?;
+    let current = count(&service.spec)?;
     let is_scaled = service.metadata.annotations.contains_key(ANNOTATION_SCALED);
     let is_kept = is_scaled && application.keep_replicas.contains(&service.name);
     (wanted != current && !is_kept).then_some(wanted)

@@ -35,7 +35,8 @@ pub struct RmArgs {
 /// Removes the services that are stopped or whose containers have all exited.
 pub async fn run(global: &Global, options: &ProjectOptions, args: &RmArgs) -> Outcome {
     let project = Project::select(global, &options.files_for(&args.services))?;
-    let (namespace, client) = (project.namespace.as_str(), Client::open(&project.global).await?);
+    let namespace = project.namespace.as_str();
+    let client = Client::open(&project.global).await?;
     let (stored, replicas) = tokio::try_join!(client.services(namespace), client.replicas(namespace, ""))?;
     let deployed = selection::declared(&stored);
     let mut names = project.named_to_stop(&Services::of(project.manifest.as_ref(), &deployed), &args.services)?;

@@ -97,9 +97,11 @@ pub async fn back_up(global: &Global, args: &BackupArgs) -> Outcome {
         output::note(&format!("warning: {warning}"));
     }
     let snapshot = reply.snapshot.unwrap_or_default();
-    let (mut json, mut verified) = (to_json(&snapshot), String::new());
+    let mut json = to_json(&snapshot);
+    let mut verified = String::new();
     if let Some(result) = reply.verification {
-        let (identical, changed) = (result.identical_files, result.changed_files);
+        let identical = result.identical_files;
+        let changed = result.changed_files;
         json["verification"] = json!({ "identical_files": identical, "changed_files": changed });
         let identical = plural(identical, "file");
         verified = format!("restored and verified: {identical} identical, {changed} changed since the snapshot\n");

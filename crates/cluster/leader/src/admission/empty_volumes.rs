@@ -98,7 +98,8 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
         Some((&service.name, service))
     });
     let written: BTreeMap<&Name, &Service> = written.collect();
-    let (mut warnings, mut events) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut events = Vec::new();
     for (name, requested) in &application.services {
         let applied = Applied {
             state,
@@ -140,7 +141,8 @@ fn sentence<'a>(headline: &str, alternatives: impl Iterator<Item = &'a Alternati
 impl<'a> Applied<'a> {
     /// Returns what happens to the service's data, each with its alternatives. A new volume without any is not remarkable.
     fn consequences(&self) -> Vec<(String, Vec<Alternative>)> {
-        let (namespace, mut found) = (&self.application.namespace, Vec::new());
+        let namespace = &self.application.namespace;
+        let mut found = Vec::new();
         let before = self.stored().into_iter();
         let before: BTreeSet<String> = before.flat_map(|stored| stored.spec.local_volumes(namespace)).collect();
         for (volume, key) in self.volumes() {
@@ -172,7 +174,8 @@ impl<'a> Applied<'a> {
 
     /// Returns what exists instead of the data of `volume`, whose key in the manifest is `key`.
     fn alternatives(&self, key: &Name, volume: &str) -> Vec<Alternative> {
-        let (state, namespace) = (self.state, &self.application.namespace);
+        let state = self.state;
+        let namespace = &self.application.namespace;
         let mut found: Vec<Alternative> = self
             .left()
             .take(LISTED_MAX)

@@ -19,7 +19,8 @@ pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {
 
 /// Stores the backup policies that the controller has not yet copied to the namespace's volumes, before services are deleted.
 pub(super) fn keep_backups(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
-    let (state, now) = (builder.state, builder.env.now());
+    let state = builder.state;
+    let now = builder.env.now();
     let volumes = state.volumes("").filter(|volume| volume.user.namespace == *namespace);
     for step in volumes.filter_map(|volume| backups::set_policy(state, now, volume, state.backup_policy(volume))) {
         builder.require.extend(step.require);

@@ -126,7 +126,8 @@ impl Agent {
 
     /// Returns whether this agent, as the source, serves the pass that `action` needs.
     pub(super) fn serves(&self, id: MoveId, action: MoveAction) -> bool {
-        let (phase, state) = (self.assignment(id).map(|assignment| assignment.phase), self.state(id));
+        let phase = self.assignment(id).map(|assignment| assignment.phase);
+        let state = self.state(id);
         let is_offered = matches!(state, Some(CopyState::Offered | CopyState::Sealed));
         (action == MoveAction::Replicate && phase == Some(MovePhase::Standby))
             || (action == MoveAction::Finalize
@@ -141,7 +142,8 @@ impl Agent {
         action: MoveAction,
         around: Surroundings<'_>,
     ) -> Result<(), Halt> {
-        let (disk, env) = (&mut *around.disk, around.env);
+        let disk = &mut *around.disk;
+        let env = around.env;
         match action {
             MoveAction::Offer => disk.save(transfer, CopyState::Offered)?,
             MoveAction::Seal => {
@@ -289,7 +291,8 @@ impl Agent {
         let before = self.reports.remove(&transfer.id);
         let Some(state) = state else { return };
         let mut report = before.unwrap_or_else(|| MoveReport::new(transfer.clone(), state));
-        (report.state, report.error) = (state, None);
+        report.state = state;
+        report.error = None;
         report
             .taken_at
             .take_if(|_| matches!(state, CopyState::Idle | CopyState::Copying));

@@ -123,7 +123,8 @@ impl World {
 
     /// The last copy of a write leaves a disk only if an operator has given it up, and after the retention period.
     fn check_purge(&mut self, node: usize, directory: &Directory) {
-        let (copy, mut last) = (&directory.copy, directory.contents.clone());
+        let copy = &directory.copy;
+        let mut last = directory.contents.clone();
         // A standby copy that is being maintained has no retention period.
         let is_retired = copy.kind != CopyKind::Current;
         if is_retired {
@@ -156,14 +157,17 @@ impl World {
             match change.after.as_deref().filter(|_| change.before != change.after) {
                 Some(Object::VolumeMove(record)) => self.log(|| {
                     let Transfer { id, origin, .. } = &record.transfer;
-                    let (source, target) = (Self::index(record.transfer.source), Self::index(record.transfer.target));
+                    let source = Self::index(record.transfer.source);
+                    let target = Self::index(record.transfer.target);
                     format!(
                         "  {origin:?} move {id} of {:?}, n{source} to n{target}: {}",
                         record.keys, record.phase
                     )
                 }),
                 Some(Object::Volume(record)) => self.log(|| {
-                    let (key, node, lost) = (&record.key, Self::index(record.node), &record.lost);
+                    let key = &record.key;
+                    let node = Self::index(record.node);
+                    let lost = &record.lost;
                     let lineages: Vec<String> = record.lineages.values().map(describe).collect();
                     format!(
                         "  record {key} on n{node}: {lineages:?}, lost {lost:?}, missing {}",
@@ -192,7 +196,8 @@ impl World {
             {
                 let is_unverified = facts.is_some_and(|facts| facts.unverified_copies.contains(&name));
                 let mark = if is_unverified { " unverified" } else { "" };
-                let (lineage, contents) = (describe(&directory.copy.lineage), &directory.contents);
+                let lineage = describe(&directory.copy.lineage);
+                let contents = &directory.contents;
                 println!(
                     "        | n{node} {:?} {name} {lineage}{mark} {contents:?}",
                     machine.power

@@ -166,7 +166,8 @@ impl Disk {
     /// Replaces the complete copies of a move.
     pub(super) fn publish(&mut self, transfer: &Transfer, mut copies: Directories, now: Timestamp) {
         for directory in copies.values_mut() {
-            (directory.copy.at, directory.used_at) = (now, now);
+            directory.copy.at = now;
+            directory.used_at = now;
         }
         let record = self.record(transfer);
         record.taken_at = (transfer.origin != Origin::Source).then_some(now);
@@ -234,7 +235,8 @@ impl Disk {
     /// Stores a directory as a copy of this kind, and returns its name.
     fn insert(&mut self, mut directory: Directory, kind: CopyKind, id: MoveId, at: Timestamp) -> String {
         let name = kind.copy_name(id, &directory.copy.volume);
-        (directory.copy.kind, directory.copy.at) = (kind, at);
+        directory.copy.kind = kind;
+        directory.copy.at = at;
         self.copies.insert(name.clone(), directory);
         name
     }

@@ -115,7 +115,8 @@ impl Container {
     }
 
     pub(super) const fn stop(&mut self) {
-        (self.phase, self.activity) = (Phase::Stopped, Activity::Idle);
+        self.phase = Phase::Stopped;
+        self.activity = Activity::Idle;
     }
 }
 
@@ -153,12 +154,14 @@ impl Machine {
 
     pub(super) fn switch_on(&mut self) {
         if self.power != Power::Destroyed && self.agent.is_none() {
-            (self.power, self.agent) = (Power::On, Some(Agent::start(&self.disk)));
+            self.power = Power::On;
+            self.agent = Some(Agent::start(&self.disk));
         }
     }
 
     pub(super) fn stop_agent(&mut self) {
-        (self.agent, self.session) = (None, None);
+        self.agent = None;
+        self.session = None;
     }
 
     pub(super) fn switch_off(&mut self) {
@@ -201,7 +204,8 @@ impl Machine {
         }
         self.recovery = assignments.recovery;
         if let (Some(agent), Some(session)) = (&mut self.agent, &mut self.session) {
-            (agent.assigned, session.has_received) = (Some(assignments.moves), true);
+            agent.assigned = Some(assignments.moves);
+            session.has_received = true;
         }
     }
 
@@ -222,7 +226,8 @@ impl Machine {
                 for volume in &container.volumes {
                     let directory = self.disk.copies.entry(volume.clone());
                     let directory = directory.or_insert_with(|| Directory::new(volume, env));
-                    (directory.copy.user, directory.used_at) = (container.user.clone(), env.now());
+                    directory.copy.user = container.user.clone();
+                    directory.used_at = env.now();
                     (agent.volumes).extend((!is_anonymous_volume(volume)).then(|| (volume.clone(), env.now())));
                 }
                 let is_first = container.started_at.replace(env.now()).is_none() && is_current;

@@ -243,10 +243,12 @@ impl World {
                 .iter()
                 .rfind(|snapshot| snapshot.copy.volume == volume.name)?;
             let mut download = Directory::new(&volume.name, &self.env);
-            (download.copy.lineage.uid, download.contents) = (snapshot.copy.lineage.uid, snapshot.contents.clone());
+            download.copy.lineage.uid = snapshot.copy.lineage.uid;
+            download.contents = snapshot.contents.clone();
             downloads.insert(volume.name, download);
         }
-        let (id, now) = (MoveId(self.env.random_u64()), self.env.now());
+        let id = MoveId(self.env.random_u64());
+        let now = self.env.now();
         let agent = self.machines[Self::index(plan.target)].agent.as_mut()?;
         agent.snapshots.insert(id, downloads);
         self.submit(volume_moves::restore(&self.state, now, id, &request, now).map(|(_, decision)| decision))
@@ -354,7 +356,8 @@ impl World {
         let others = (0..NODES).filter(|other| *other != node && self.machines[*other].power != Power::Destroyed);
         (others.count() >= 2).then(|| {
             self.machines[node].switch_off();
-            (self.machines[node].power, self.may_dispute) = (Power::Destroyed, true);
+            self.machines[node].power = Power::Destroyed;
+            self.may_dispute = true;
         })
     }
 

@@ -92,7 +92,8 @@ impl World {
 
     /// Makes a node's replicas and the state agree, as the control plane's hold does.
     fn stop_unknown_replicas(&mut self, node: usize) {
-        let (state, machine) = (&self.state, &mut self.machines[node]);
+        let state = &self.state;
+        let machine = &mut self.machines[node];
         let is_known = |id| {
             state
                 .replica(id)

@@ -124,7 +124,9 @@ impl World {
 
     /// Starts a new term, which ends all sessions.
     pub(super) fn elect(&mut self) {
-        (self.proposal, self.term, self.elected_at) = (None, self.term + 1, self.env.now());
+        self.proposal = None;
+        self.term += 1;
+        self.elected_at = self.env.now();
         self.controller = Controller::begin(self.term, self.state.clone());
         for machine in &mut self.machines {
             machine.session = None;
@@ -246,7 +248,8 @@ impl World {
     }
 
     fn renew_lease(&mut self, node: usize) {
-        let (machine, now) = (&mut self.machines[node], self.env.now());
+        let machine = &mut self.machines[node];
+        let now = self.env.now();
         if machine.session.is_some() {
             machine.renewed_at = now;
         } else if now.since(machine.renewed_at) >= LEASE {
@@ -263,7 +266,8 @@ impl World {
         let machine = &mut self.machines[node];
         let Some(session) = &mut machine.session else { return };
         if (is_on_time && !self.is_delaying || session.inbox.is_none()) && session.revision != self.state.revision() {
-            (session.inbox, session.revision) = (Some(Assignments::of(&self.state, machine.id)), self.state.revision());
+            session.inbox = Some(Assignments::of(&self.state, machine.id));
+            session.revision = self.state.revision();
         }
         if let Some(assignments) = session.inbox.take_if(|_| is_on_time) {
             machine.receive(assignments);
@@ -271,12 +275,14 @@ impl World {
     }
 
     pub(super) fn report_facts(&mut self, node: usize) {
-        let (is_on_time, facts) = (self.is_on_time(), self.facts(node));
+        let is_on_time = self.is_on_time();
+        let facts = self.facts(node);
         let (Some(session), Some(facts)) = (&mut self.machines[node].session, facts) else {
             return;
         };
         if (session.outbox.is_none() || !self.is_delaying) && session.facts != facts {
-            (session.outbox, session.facts) = (Some(facts.clone()), facts);
+            session.outbox = Some(facts.clone());
+            session.facts = facts;
         }
         if let Some(facts) = session.outbox.take_if(|_| is_on_time) {
             self.register(node, facts);
@@ -310,7 +316,8 @@ impl World {
             if !self.is_on_time() {
                 continue;
             }
-            let (served, machine) = (self.served(&transfer, action), &mut self.machines[node]);
+            let served = self.served(&transfer, action);
+            let machine = &mut self.machines[node];
             if (self.bug, action) == (Some(InjectedBug::DiscardStandby), MoveAction::Discard) {
                 machine.disk.discard(&transfer);
             }
@@ -383,7 +390,8 @@ impl World {
     /// Carries out the pending deletions, as the control plane does.
     pub(super) fn remove_deleted_volumes(&mut self) {
         for record in self.state.deleted_volumes().cloned().collect::<Vec<_>>() {
-            let (node, now) = (Self::index(record.node), self.env.now());
+            let node = Self::index(record.node);
+            let now = self.env.now();
             let transaction = match volume_deletion::next_step(&self.state, &record) {
                 Step::Cancel => volume_deletion::cancel(&self.state, now, &record),
                 Step::Finish => volume_deletion::finish(&self.state, now, &record),

@@ -61,12 +61,14 @@ fn key_after_release(claim: &Value, record: &VolumeRecord) -> String {
 
 /// Applies the reclaim policy if the resource is a claim that this write has removed.
 pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Result<(), Status> {
-    let (state, key) = (write.state().clone(), removed.key());
+    let state = write.state().clone();
+    let key = removed.key();
     let Some(volume) = volume_of_resource(&key).filter(|_| state.resource(&key).is_none()) else {
         return Ok(());
     };
     let claim = document::value_of(ResourceType::named("PersistentVolumeClaim"), removed);
-    let (now, is_deleted) = (write.env.now(), policy(&state, &claim) == DELETE);
+    let now = write.env.now();
+    let is_deleted = policy(&state, &claim) == DELETE;
     for record in records(&state, &volume) {
         let key = key_after_release(&claim, record);
         write.add(volume_deletion::release(&state, now, record, key, is_deleted))?;
@@ -81,7 +83,8 @@ pub(super) fn bind(
     claim: &mut Value,
     name: &str,
 ) -> Result<(), Status> {
-    let (state, key) = (write.state().clone(), ObjectKey::of(claim));
+    let state = write.state().clone();
+    let key = ObjectKey::of(claim);
     let volume = volume_of(&key.namespace, &key.name);
     let prefix = released_key(&volume, "");
     let is_named = |record: &VolumeRecord| volume_name(&state, record) == name;
@@ -117,8 +120,10 @@ pub(super) fn bind(
 
 /// Reports what happens to the data of a stored claim that is being deleted.
 pub(super) fn warn_of_claim(write: &mut Write<'_>, claim: &Value) {
-    let (state, key) = (write.state().clone(), ObjectKey::of(claim));
-    let (name, volume) = (&key.name, volume_of(&key.namespace, &key.name));
+    let state = write.state().clone();
+    let key = ObjectKey::of(claim);
+    let name = &key.name;
+    let volume = volume_of(&key.namespace, &key.name);
     let Some(record) = records(&state, &volume).find(|record| record.lost.is_none()) else {
         return;
     };

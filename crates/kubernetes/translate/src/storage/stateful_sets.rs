@@ -36,7 +36,8 @@ pub(crate) fn manage_claims(state: &State, batch: &mut Batch<'_>) {
         .services()
         .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
     for service in sets {
-        let (namespace, owner) = (service.namespace.as_str(), service.kubernetes_owner());
+        let namespace = service.namespace.as_str();
+        let owner = service.kubernetes_owner();
         let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
         else {
             continue;
@@ -83,7 +84,8 @@ impl Member {
 
     /// Returns the claim with the owner and the mark that the set's policy requires; `None` if it has them.
     fn updated(&self, set: &Value) -> Option<Value> {
-        let (mut claim, uid) = (self.claim.clone(), set.text("metadata.uid"));
+        let mut claim = self.claim.clone();
+        let uid = set.text("metadata.uid");
         let mut owners = claim.items(OWNERS).to_vec();
         let is_controlled = |owner: &Value| owner.is_true("controller") || owner.text("uid") == uid;
         if set.text(WHEN_DELETED) != DELETE {
@@ -139,7 +141,8 @@ fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value> {
 }
 
 fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
-    let (resource, mut members) = (ResourceType::named(CLAIM), Vec::new());
+    let resource = ResourceType::named(CLAIM);
+    let mut members = Vec::new();
     for template in own_templates(state, set) {
         let prefix = prefix(set, template);
         let first = document::key_of(
@@ -167,7 +170,8 @@ fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
 }
 
 fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'_>) {
-    let (resource, namespace) = (ResourceType::named(CLAIM), set.text("metadata.namespace"));
+    let resource = ResourceType::named(CLAIM);
+    let namespace = set.text("metadata.namespace");
     for template in own_templates(state, set) {
         let prefix = prefix(set, template);
         let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));

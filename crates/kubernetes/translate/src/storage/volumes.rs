@@ -158,7 +158,8 @@ fn entry(state: &State, record: &VolumeRecord) -> Option<Entry> {
 fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option<Object> {
     let (namespace, name) = claim_of(&record.name)?;
     let annotations = json!({"pv.kubernetes.io/provisioned-by": PROVISIONER});
-    let (own_name, claim) = (volume_name(state, record), reclaim::claim_of_record(state, record));
+    let own_name = volume_name(state, record);
+    let claim = reclaim::claim_of_record(state, record);
     let policy = match &claim {
         Some(claim) => reclaim::policy(state, claim),
         None if record.deleted_at.is_some() => DELETE,

@@ -91,7 +91,8 @@ fn a_member_of_a_stateful_set_gets_a_new_claim_also_if_its_node_is_cordoned() {
     for is_cordoned in [false, true] {
         let mut cluster = Cluster::with_nodes(2);
         cluster.apply("StatefulSet/db", SET);
-        let (node, volume) = (node_of(&cluster, "db-1"), volume_of(&cluster, "data-db-1"));
+        let node = node_of(&cluster, "db-1");
+        let volume = volume_of(&cluster, "data-db-1");
         cluster.apply(
             &format!("Node/{node}"),
             &format!("spec: {{unschedulable: {is_cordoned}}}"),
@@ -110,7 +111,8 @@ fn a_new_claim_neither_waits_for_nor_cancels_a_deletion_on_a_node_that_is_down()
     let mut cluster = Cluster::with_nodes(2);
     cluster.apply(CLAIM, "{}");
     cluster.apply("Pod/a", MOUNT);
-    let (node, volume) = (node_of(&cluster, "a"), volume_of(&cluster, "data"));
+    let node = node_of(&cluster, "a");
+    let volume = volume_of(&cluster, "data");
     cluster.delete("Pod/a");
     cluster.disconnect(&node);
     cluster.delete(CLAIM);
@@ -168,7 +170,8 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
 fn the_reclaim_policy_of_a_volume_can_be_changed() {
     let mut cluster = Cluster::with_nodes(2);
     cluster.apply("StatefulSet/db", SET);
-    let (node, volume) = (node_of(&cluster, "db-1"), volume_of(&cluster, "data-db-1"));
+    let node = node_of(&cluster, "db-1");
+    let volume = volume_of(&cluster, "data-db-1");
     cluster.apply(&volume, "spec: {persistentVolumeReclaimPolicy: Retain}");
     cluster.apply("PersistentVolumeClaim/data-db-1", "metadata: {labels: {a: b}}");
     cluster.delete("PersistentVolumeClaim/data-db-1");
@@ -183,7 +186,8 @@ fn the_reclaim_policy_of_a_volume_can_be_changed() {
 #[test]
 fn a_retention_policy_deletes_only_the_claims_that_had_a_pod_under_it() {
     let policy = |text: &str| format!("spec: {{persistentVolumeClaimRetentionPolicy: {{{text}}}}}");
-    let (mut cluster, set) = (Cluster::new(), "StatefulSet/db");
+    let mut cluster = Cluster::new();
+    let set = "StatefulSet/db";
     cluster.apply(set, &SET.replace("replicas: 2", "replicas: 3"));
     cluster.scale(set, 2);
     cluster.apply(set, &policy("whenScaled: Delete, whenDeleted: Delete"));

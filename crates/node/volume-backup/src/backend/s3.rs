@@ -342,7 +342,8 @@ impl Backend for Bucket {
         let prefix = format!("{}{}/", self.prefix, section.directory());
         // Deeper keys belong to another repository whose prefix extends this one.
         let depth = prefix.matches('/').count() + usize::from(section == Section::Packs);
-        let (mut token, mut files) = (None::<String>, Vec::new());
+        let mut token = None::<String>;
+        let mut files = Vec::new();
         for _ in 0..PAGES_MAX {
             let mut action = self.api.list_objects_v2(Some(&self.credentials));
             action.with_prefix(prefix.as_str());

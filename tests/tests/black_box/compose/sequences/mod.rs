@@ -74,7 +74,8 @@ fn generated_sequences_leave_the_same_as_in_compose() {
         let mut gantry = Project::new(&cluster, None, &name);
         let mut log = String::new();
         for step in generate::sequence(seed, LENGTH) {
-            let (expected, seen) = (compose.run(&step), gantry.run(&step));
+            let expected = compose.run(&step);
+            let seen = gantry.run(&step);
             let remains = compose.observe();
             compose.advance();
             log += &format!("{}\n    {:?}\n    {remains}\n", step.line, step.file);
@@ -213,7 +214,8 @@ impl<'a> Project<'a> {
     /// Returns `CONTAINERS | VOLUMES`. `web` has kept running, `web+` was started by the current command, and `web:exited` has that
     /// state. `@3` is an anonymous volume that the command with index 3 created.
     fn observe(&mut self) -> String {
-        let (filter, format) = (format!("name=^{}-", self.name), "{{.ID}} {{.Names}} {{.State}}");
+        let filter = format!("name=^{}-", self.name);
+        let format = "{{.ID}} {{.Names}} {{.State}}";
         let listed = match self.docker {
             Some(_) => self.client(&[
                 "ps",
@@ -226,11 +228,14 @@ impl<'a> Project<'a> {
             ]),
             None => self.client(&["compose", "-p", &self.name, "ps", "-a", "--format", format]),
         };
-        let (mut containers, mut volumes) = (Vec::new(), Vec::new());
+        let mut containers = Vec::new();
+        let mut volumes = Vec::new();
         self.running.clear();
         for line in listed.lines() {
             let fields: Vec<&str> = line.split(' ').collect();
-            let (id, name, state) = (fields[0], fields[1], fields[2]);
+            let id = fields[0];
+            let name = fields[1];
+            let state = fields[2];
             let mut shown = name.split('-').nth(1).expect("PROJECT-SERVICE-NUMBER").to_string();
             if name.contains("-run-") {
                 shown += "-run";
@@ -271,7 +276,8 @@ impl<'a> Project<'a> {
 
     /// Ends the current command once it has left `expected`, or after [`SETTLING`]. Returns what it has left.
     fn settle(&mut self, expected: &str) -> String {
-        let (watch, mut found) = (Stopwatch::start(), self.observe());
+        let watch = Stopwatch::start();
+        let mut found = self.observe();
         while found != expected && watch.elapsed() < SETTLING {
             std::thread::sleep(Duration::from_millis(200));
             found = self.observe();

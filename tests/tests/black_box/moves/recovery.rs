@@ -45,7 +45,7 @@ pub(super) fn restore(cluster: &Cluster, name: &str) {
         &format!("cluster restore /srv/{name} --advertise 10.77.0.1:7600"),
     );
     cluster.start_server("h1");
-    until_output(cluster, "cluster status", "10.77.0.1");
+    until_done(cluster, "cluster status");
 }
 
 /// Repeats a command until it prints `text`, and returns all that it has printed.

@@ -224,9 +224,7 @@ impl World {
             }
             TaskRequest::Client(ScriptAction::RemoveNode { node }) => {
                 self.nodes[node].removed = true;
-                self.crash_agent(node);
-                self.nodes[node].containers.clear();
-                self.nodes[node].routes.clear();
+                self.crash_node(node);
             }
             TaskRequest::Client(_) | TaskRequest::Repair(_) => {}
         }

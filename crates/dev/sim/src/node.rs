@@ -62,6 +62,8 @@ pub struct Node {
     pub agent: Option<Agent>,
     /// Running and exited containers.
     pub containers: BTreeMap<ContainerKey, Container>,
+    /// The main containers whose last run succeeded. A job does not repeat them after a reboot.
+    pub completed: BTreeSet<ContainerKey>,
     /// The on-disk record of each replica.
     pub records: BTreeMap<ReplicaId, (ReplicaAssignment, Machine)>,
     /// The volumes on disk, each with the replicas that have written to it.
@@ -179,6 +181,7 @@ impl Node {
             incarnation: 0,
             agent: None,
             containers: BTreeMap::new(),
+            completed: BTreeSet::new(),
             records: BTreeMap::new(),
             volumes: BTreeMap::new(),
             saved: Vec::new(),

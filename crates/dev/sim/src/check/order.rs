@@ -4,7 +4,7 @@ use gantry_lifecycle::{CheckKind, HookKind, Operation};
 use gantry_model::assignment::ReplicaAssignment;
 
 use super::Checker;
-use crate::node::{Container, Node};
+use crate::node::{Container, ContainerKey, Node};
 use crate::specs::members;
 
 impl Checker {
@@ -15,9 +15,8 @@ impl Checker {
             return;
         };
         for (position, earlier) in members(&item.spec).take(index).enumerate() {
-            let found = node.containers.get(&(item.id, position));
-            let has_completed = found.and_then(|one| one.exit).is_some_and(|exit| exit.code == 0);
-            let has_started = found.is_some_and(|one| one.has_started);
+            let has_completed = has_completed(node, (item.id, position));
+            let has_started = has_started(node, (item.id, position));
             let is_satisfied = if earlier.sidecar {
                 has_started
             } else if position < init_count {
@@ -69,11 +68,19 @@ impl Checker {
     /// Checks that a replica is reported as ready only after all its containers have started or completed.
     pub(crate) fn check_ready(&mut self, now: u64, node: &Node, item: &ReplicaAssignment) {
         for (index, spec) in members(&item.spec).enumerate() {
-            let found = node.containers.get(&(item.id, index));
-            if !found.is_some_and(|one| one.has_started || one.exit.is_some_and(|exit| exit.code == 0)) {
+            if !has_started(node, (item.id, index)) && !has_completed(node, (item.id, index)) {
                 let message = format!("{} is reported as ready before {} has started", item.id, spec.name);
                 self.violation(now, "order", message);
             }
         }
     }
+}
+
+fn has_started(node: &Node, key: ContainerKey) -> bool {
+    node.containers.get(&key).is_some_and(|container| container.has_started)
+}
+
+fn has_completed(node: &Node, key: ContainerKey) -> bool {
+    let exit = node.containers.get(&key).and_then(|container| container.exit);
+    exit.is_some_and(|exit| exit.code == 0) || node.completed.contains(&key)
 }

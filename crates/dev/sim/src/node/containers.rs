@@ -198,6 +198,7 @@ impl World {
             fence_delay: item.spec.is_leased().then(|| item.spec.shutdown_time().0),
         };
         self.nodes[node].containers.insert(key, container);
+        self.nodes[node].completed.remove(&key);
         if item.spec.is_leased() {
             self.schedule(1, Event::LeaseCheck(node, self.nodes[node].boot, key, attempt));
         }
@@ -257,6 +258,9 @@ impl World {
         match self.nodes[node].containers.get_mut(&key) {
             Some(container) if container.attempt == attempt && container.exit.is_none() => container.exit = Some(exit),
             Some(_) | None => return,
+        }
+        if code == 0 && self.nodes[node].containers[&key].is_main {
+            self.nodes[node].completed.insert(key);
         }
         // Otherwise the worker sees the exit when it inspects the container or begins to wait.
         let (id, index) = key;

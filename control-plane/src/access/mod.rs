@@ -5,7 +5,6 @@
 //! Out of scope: sizes, deadlines and concurrency (`gantry_rpc::limiter`), keeping results inside the authorized namespace (`grpc`),
 //! and Pod Security (`Context::commit`).
 
-mod audit_limit;
 mod body;
 mod grant;
 mod http;
@@ -263,10 +262,6 @@ impl Layer {
     /// Starts an authorized call. Returns it with the check that applies if it stays open.
     async fn begin(&self, admitted: Admitted, auditor: &mut Auditor) -> Result<(Arc<Call>, OpenCall), Status> {
         let (principal, grant) = (&admitted.identity.principal, admitted.grant);
-        if auditor.audit != Audit::Read {
-            audit_limit::check(&self.context.raft.state(), principal, &auditor.record)
-                .map_err(|error| from_error(&error))?;
-        }
         if auditor.audit == Audit::Before {
             auditor.record_now(principal).await?;
         }

@@ -9,7 +9,6 @@ use gantry_proto::api::{
     exec_input,
 };
 use gantry_rpc::Idempotency;
-use gantry_state::AUDIT_ACTIONS_PER_DAY_MAX;
 use tonic::Code;
 
 use crate::agent::IMAGE;
@@ -221,22 +220,19 @@ async fn enrollment_and_revocation_name_the_identity_and_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_is_refused_before_its_calls_push_its_record_out() {
+async fn a_busy_user_is_served_and_its_earlier_records_stay() {
     const CLIENTS: usize = 32;
+    // Together more than the latest records and one user's share of a day.
+    const CALLS_PER_CLIENT: usize = 170;
     let cluster = Cluster::start(1).await;
     let mallory = cluster.add_user("mallory", "admin", "shop").await;
     let flood = |client: usize| {
         let mallory = &mallory;
         async move {
-            // Several times the limit, because the day may change meanwhile.
-            for index in 0..3 * AUDIT_ACTIONS_PER_DAY_MAX / CLIENTS {
+            for index in 0..CALLS_PER_CLIENT {
                 let read = mallory.get(Kind::Secret, "shop", &format!("s{client}-{index}")).await;
-                match read.expect_err("there is no such secret") {
-                    status if status.code() == Code::NotFound => {}
-                    status => return status,
-                }
+                assert_eq!(code(read), Code::NotFound);
             }
-            panic!("the flood was not refused");
         }
     };
     let secret = api::resource::Spec::Secret(api::Secret::default());
@@ -244,15 +240,12 @@ async fn a_user_is_refused_before_its_calls_push_its_record_out() {
         .create(resource("shop", "canary", secret))
         .await
         .expect("created");
-    for status in futures::future::join_all((0..CLIENTS).map(flood)).await {
-        assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(status.message().contains("different audited calls"), "{status}");
-    }
-    assert_eq!(
-        code(mallory.get(Kind::Secret, "shop", "canary").await),
-        Code::ResourceExhausted
-    );
-    mallory.who_am_i().await.expect("a call without a record is served");
+    futures::future::join_all((0..CLIENTS).map(flood)).await;
+    mallory.get(Kind::Secret, "shop", "canary").await.expect("readable");
+    let mut reads = cluster.audit("mallory").await;
+    reads.retain(|record| record.verb == "get" && record.outcome() == AuditOutcome::Allowed);
+    let counted: usize = reads.iter().map(|record| 1 + record.suppressed as usize).sum();
+    assert_eq!(counted, CLIENTS * CALLS_PER_CLIENT + 1);
     let request = ListAuditRecordsRequest {
         search: "create canary".into(),
         ..Default::default()

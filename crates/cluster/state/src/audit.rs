@@ -1,36 +1,43 @@
 //! The audit log.
 //!
 //! A record is among the latest ones at first. It then moves to the archive, where a repeat only counts toward the day's first record.
+//! Each day (UTC) has room of its own there. A call that finds none for its owner is counted in a summary, and is never refused.
 //!
-//! **Invariant:** the record of an allowed call stays until the end of the next day, unless owners exceed [`AUDIT_ACTIONS_PER_DAY_MAX`],
-//! or so many use it up that the archive holds nothing older. Servers refuse a user's calls beyond that limit. Those of service
-//! accounts are only counted, because a controller serves other users, who could otherwise stop it by using up its limit.
-//! **Invariant:** denied and failed calls never evict archived records of allowed calls.
+//! **Invariant:** no call evicts a record before [`RETENTION_DAYS`] have passed, so how a call is recorded depends only on earlier calls.
+//! **Invariant:** denied and failed calls take no room from allowed calls.
 //! **Invariant:** a log is determined by its records, so a server that restores a snapshot continues like the others.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use gantry_model::audit::{AuditOutcome, AuditRecord};
-use imbl::{OrdMap, Vector};
+use imbl::{OrdMap, OrdSet, Vector};
 
-/// The number of different allowed calls of one owner on one day (UTC), after which further ones are refused or only counted.
-pub const AUDIT_ACTIONS_PER_DAY_MAX: usize = 10_000;
+/// Number of whole days for which a record stays after the day of its call. It then stays until its room is needed.
+const RETENTION_DAYS: u64 = 7;
 
 /// Number of latest records. A client that follows the log misses nothing unless it falls further behind.
 const LATEST_MAX: usize = 2_000;
 
-/// Maximum number of archived records of one owner: two days, each with the calls that were admitted before they were archived.
-const OWNER_RECORDS_MAX: usize = 2 * (AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX + 1_000);
+// The archive holds eight days of each limit: 80,000 records. At about 500 bytes each, they take 40 MB.
+const ALLOWED: DayLimits = DayLimits {
+    guaranteed: 100,
+    shared: 6_000,
+    total: 8_000,
+};
+const REJECTED: DayLimits = DayLimits {
+    guaranteed: 20,
+    shared: 600,
+    total: 1_000,
+};
+const SUMMARIES: DayLimits = DayLimits {
+    guaranteed: 20,
+    shared: 600,
+    total: 1_000,
+};
 
-/// Maximum number of archived records of allowed calls. At about 500 bytes each, they take 30 MB.
-const ALLOWED_MAX: usize = 60_000;
-
-/// Maximum number of archived records of denied and failed calls.
-const REJECTED_MAX: usize = 2_000;
-
-// An editor is two owners: the user, and the service accounts of the namespace.
-const _: () = assert!(2 * OWNER_RECORDS_MAX < ALLOWED_MAX);
+/// What a summary has in place of the values in which its calls differ.
+const ANY: &str = "*";
 
 const ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
@@ -39,21 +46,34 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Controllers write Kubernetes events with ever new names. Like the usual audit policies of Kubernetes, the archive omits that.
 const EVENT_RESOURCES: [&str; 2] = ["events.core", "events.events.k8s.io"];
 
+/// The number of records that a partition accepts for one day.
+#[derive(Debug, Clone, Copy)]
+struct DayLimits {
+    /// What each owner gets, however busy the others are, until the day has its `total`.
+    guaranteed: usize,
+    /// An owner gets more while it has less than remains of this: a half if it is the only busy one, a third if there are two.
+    shared: usize,
+    total: usize,
+}
+
 /// A bounded audit log. Clones are cheap and independent.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct AuditLog {
     latest: Vector<Arc<AuditRecord>>,
     allowed: Partition,
     rejected: Partition,
+    summaries: Partition,
     /// Total number of records, which is also the last sequence number.
     recorded: u64,
 }
 
 /// A part of the archive.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 struct Partition {
+    limits: DayLimits,
     /// The current value of `suppressed` of each record.
     repeats: OrdMap<Action, u32>,
+    days: DayCounts,
     /// By [`owner`].
     shares: OrdMap<String, Share>,
 }
@@ -61,15 +81,29 @@ struct Partition {
 /// The records of one owner in a partition.
 #[derive(Debug, Clone, Default)]
 struct Share {
-    /// Oldest first.
-    actions: Vector<Action>,
-    /// The number of records by [`day`].
-    days: OrdMap<u64, usize>,
+    actions: OrdSet<Action>,
+    days: DayCounts,
 }
 
-/// A record that equals its repeats on the same day.
+/// The number of records by [`day`].
+#[derive(Debug, Clone, Default)]
+struct DayCounts(OrdMap<u64, usize>);
+
+/// A record that equals its repeats on the same day. Those of earlier days are ordered first.
 #[derive(Debug, Clone)]
 struct Action(Arc<AuditRecord>);
+
+impl Default for AuditLog {
+    fn default() -> Self {
+        Self {
+            latest: Vector::new(),
+            allowed: Partition::new(ALLOWED),
+            rejected: Partition::new(REJECTED),
+            summaries: Partition::new(SUMMARIES),
+            recorded: 0,
+        }
+    }
+}
 
 impl AuditLog {
     /// Restores a log from what remains of `recorded` records, oldest first.
@@ -81,10 +115,8 @@ impl AuditLog {
         for record in records {
             if recorded.saturating_sub(record.sequence) < LATEST_MAX as u64 {
                 log.latest.push_back(record);
-            } else if record.outcome == AuditOutcome::Allowed {
-                log.allowed.insert(record);
             } else {
-                log.rejected.insert(record);
+                log.partition_of(&record).insert(record);
             }
         }
         log
@@ -101,39 +133,68 @@ impl AuditLog {
         self.latest.push_back(Arc::new(record));
         if self.latest.len() > LATEST_MAX
             && let Some(oldest) = self.latest.pop_front()
+            && !is_allowed_event_write(&oldest)
         {
-            self.archive(&oldest);
+            self.archive(oldest);
         }
     }
 
-    fn archive(&mut self, record: &Arc<AuditRecord>) {
-        if record.outcome != AuditOutcome::Allowed {
-            self.rejected.insert(Arc::clone(record));
-            if self.rejected.repeats.len() > REJECTED_MAX {
-                self.rejected.evict_from_largest(|_| true);
-            }
-        } else if !is_event_write(record) {
-            let kept = self.allowed.summarize_excess(record);
-            self.allowed.insert(kept);
-            let share = self.allowed.shares.get(owner(record));
-            if share.is_some_and(|share| share.actions.len() > OWNER_RECORDS_MAX) {
-                self.allowed.evict(owner(record));
-            } else if self.allowed.repeats.len() > ALLOWED_MAX {
-                self.allowed.evict_from_largest(|oldest| day(oldest) + 1 < day(record));
-            }
+    fn archive(&mut self, record: Arc<AuditRecord>) {
+        let kept = match self.partition_of(&record).has_share_for(&record) {
+            true => record,
+            false => self.summarize(&record),
+        };
+        let today = day(&kept);
+        let partition = self.partition_of(&kept);
+        partition.insert(kept);
+        partition.evict_expired(today);
+    }
+
+    /// Returns the most precise summary for which there is room. The last one exists once per day and outcome.
+    fn summarize(&self, record: &AuditRecord) -> Arc<AuditRecord> {
+        let of_kind = Arc::new(AuditRecord {
+            credential: String::new(),
+            source: String::new(),
+            method: String::new(),
+            name: ANY.to_string(),
+            ..record.clone()
+        });
+        if self.summaries.has_share_for(&of_kind) {
+            return of_kind;
+        }
+        let of_user = |user: String| {
+            Arc::new(AuditRecord {
+                user,
+                verb: ANY.to_string(),
+                resource: ANY.to_string(),
+                namespace: String::new(),
+                ..AuditRecord::clone(&of_kind)
+            })
+        };
+        let of_owner = match owner(record) == record.user {
+            true => of_user(record.user.clone()),
+            false => of_user(format!("{}:{ANY}", owner(record))),
+        };
+        match self.summaries.has_room_for(&of_owner) {
+            true => of_owner,
+            false => of_user(ANY.to_string()),
         }
     }
 
-    /// Returns whether the record of an allowed call would evict no recent record of its owner.
-    pub(crate) fn has_room(&self, record: &AuditRecord) -> bool {
-        record.user.starts_with(ACCOUNT_PREFIX)
-            || is_event_write(record)
-            || self.allowed.is_within(record, AUDIT_ACTIONS_PER_DAY_MAX)
+    fn partition_of(&mut self, record: &AuditRecord) -> &mut Partition {
+        if record.method.is_empty() && record.name == ANY {
+            return &mut self.summaries;
+        }
+        match record.outcome {
+            AuditOutcome::Allowed => &mut self.allowed,
+            AuditOutcome::Failed | AuditOutcome::Denied => &mut self.rejected,
+        }
     }
 
     /// Returns the records, oldest first.
     pub(crate) fn records(&self) -> Vec<Arc<AuditRecord>> {
-        let archived = self.allowed.repeats.iter().chain(self.rejected.repeats.iter());
+        let partitions = [&self.allowed, &self.rejected, &self.summaries];
+        let archived = partitions.into_iter().flat_map(|partition| partition.repeats.iter());
         let mut records: Vec<_> = archived.map(|(action, repeats)| action.counting(*repeats)).collect();
         records.sort_by_key(|record| record.sequence);
         records.extend(self.latest.iter().cloned());
@@ -142,32 +203,31 @@ impl AuditLog {
 }
 
 impl Partition {
-    /// Returns whether a record is a repeat, or its owner has fewer than `limit` records of that day.
-    fn is_within(&self, record: &AuditRecord, limit: usize) -> bool {
-        let share = self.shares.get(owner(record));
-        let today = share.and_then(|share| share.days.get(&day(record)));
-        today.is_none_or(|count| *count < limit)
-            || self.repeats.contains_key(&Action(Arc::new(record.clone().bounded())))
+    fn new(limits: DayLimits) -> Self {
+        Self {
+            limits,
+            repeats: OrdMap::new(),
+            days: DayCounts::default(),
+            shares: OrdMap::new(),
+        }
     }
 
-    /// Removes the details from a service account's record beyond the daily limit, so that it is a repeat of similar ones.
-    fn summarize_excess(&self, record: &Arc<AuditRecord>) -> Arc<AuditRecord> {
-        if !record.user.starts_with(ACCOUNT_PREFIX) || self.is_within(record, AUDIT_ACTIONS_PER_DAY_MAX) {
-            return Arc::clone(record);
-        }
-        let mut summary = AuditRecord {
-            credential: String::new(),
-            source: String::new(),
-            method: String::new(),
-            name: "*".to_string(),
-            ..AuditRecord::clone(record)
-        };
-        // A caller can vary these too.
-        if !self.is_within(&summary, AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX) {
-            summary.user = format!("{}:*", owner(record));
-            summary.namespace.clear();
-        }
-        Arc::new(summary)
+    fn is_repeat(&self, record: &Arc<AuditRecord>) -> bool {
+        self.repeats.contains_key(&Action(Arc::clone(record)))
+    }
+
+    /// Returns whether a record is a repeat, or its day is not full.
+    fn has_room_for(&self, record: &Arc<AuditRecord>) -> bool {
+        self.days.get(day(record)) < self.limits.total || self.is_repeat(record)
+    }
+
+    /// Returns whether a record is a repeat, or fits into its owner's share of its day.
+    fn has_share_for(&self, record: &Arc<AuditRecord>) -> bool {
+        let all = self.days.get(day(record));
+        let share = self.shares.get(owner(record));
+        let own = share.map_or(0, |share| share.days.get(day(record)));
+        let is_within_share = own < self.limits.guaranteed || own + all < self.limits.shared;
+        (is_within_share && all < self.limits.total) || self.is_repeat(record)
     }
 
     fn insert(&mut self, record: Arc<AuditRecord>) {
@@ -177,40 +237,58 @@ impl Partition {
             *repeats = repeats.saturating_add(record.suppressed).saturating_add(1);
             return;
         }
+        self.days.increment(day(record));
         let share = self.shares.entry(owner(record).to_string()).or_default();
-        *share.days.entry(day(record)).or_default() += 1;
-        share.actions.push_back(action.clone());
+        share.days.increment(day(record));
+        share.actions.insert(action.clone());
         self.repeats.insert(action.clone(), record.suppressed);
     }
 
-    /// Evicts from the largest share whose oldest record `is_dispensable`, or else from the largest of all.
-    fn evict_from_largest(&mut self, is_dispensable: impl Fn(&AuditRecord) -> bool) {
-        let largest = self.shares.iter().max_by_key(|(_, share)| {
-            let oldest = share.actions.front();
-            (
-                oldest.is_some_and(|action| is_dispensable(&action.0)),
-                share.actions.len(),
-            )
-        });
-        if let Some(owner) = largest.map(|(owner, _)| owner.clone()) {
-            self.evict(&owner);
+    /// Evicts records whose retention has ended while the partition is too large, so the few records of a quiet owner stay longest.
+    fn evict_expired(&mut self, today: u64) {
+        let capacity = (RETENTION_DAYS + 1) * self.limits.total as u64;
+        while self.repeats.len() as u64 > capacity {
+            let Some(action) = self.expired_of_largest_share(today) else {
+                return;
+            };
+            self.remove(&action);
         }
     }
 
-    /// Removes the oldest record of an owner.
-    fn evict(&mut self, owner: &str) {
-        let Some(share) = self.shares.get_mut(owner) else {
-            return;
-        };
-        if let Some(action) = share.actions.pop_front() {
-            let day = day(&action.0);
-            if let Some(count) = share.days.remove(&day).filter(|count| *count > 1) {
-                share.days.insert(day, count - 1);
+    fn expired_of_largest_share(&self, today: u64) -> Option<Action> {
+        let expired = self.shares.values().filter_map(|share| {
+            let oldest = share.actions.get_min()?;
+            (day(&oldest.0) + RETENTION_DAYS < today).then_some((share.actions.len(), oldest))
+        });
+        expired.max_by_key(|(size, _)| *size).map(|(_, oldest)| oldest.clone())
+    }
+
+    fn remove(&mut self, action: &Action) {
+        let record = action.0.as_ref();
+        self.repeats.remove(action);
+        self.days.decrement(day(record));
+        if let Some(share) = self.shares.get_mut(owner(record)) {
+            share.actions.remove(action);
+            share.days.decrement(day(record));
+            if share.actions.is_empty() {
+                self.shares.remove(owner(record));
             }
-            self.repeats.remove(&action);
         }
-        if share.actions.is_empty() {
-            self.shares.remove(owner);
+    }
+}
+
+impl DayCounts {
+    fn get(&self, day: u64) -> usize {
+        self.0.get(&day).copied().unwrap_or_default()
+    }
+
+    fn increment(&mut self, day: u64) {
+        *self.0.entry(day).or_default() += 1;
+    }
+
+    fn decrement(&mut self, day: u64) {
+        if let Some(count) = self.0.remove(&day).filter(|count| *count > 1) {
+            self.0.insert(day, count - 1);
         }
     }
 }
@@ -279,8 +357,10 @@ const fn day(record: &AuditRecord) -> u64 {
     record.at.0 / DAY_MS
 }
 
-fn is_event_write(record: &AuditRecord) -> bool {
-    EVENT_RESOURCES.contains(&record.resource.as_str()) && !record.verb.starts_with("delete")
+fn is_allowed_event_write(record: &AuditRecord) -> bool {
+    record.outcome == AuditOutcome::Allowed
+        && EVENT_RESOURCES.contains(&record.resource.as_str())
+        && !record.verb.starts_with("delete")
 }
 
 #[cfg(test)]
@@ -308,16 +388,27 @@ mod tests {
         }
     }
 
-    /// Appends the calls that a server would admit, and returns their number.
-    fn flood(log: &mut AuditLog, user: &str, day: u64, names: Range<usize>) -> usize {
-        let mut admitted = 0;
-        for record in names.map(|name| call(user, day, name)) {
-            if log.has_room(&record) {
-                log.append(&record);
-                admitted += 1;
-            }
+    fn flood(log: &mut AuditLog, user: &str, day: u64, names: Range<usize>) {
+        for name in names {
+            log.append(&call(user, day, name));
         }
-        admitted
+    }
+
+    /// Moves the latest records to the archive, and adds none there.
+    fn flush(log: &mut AuditLog) {
+        let event = AuditRecord {
+            resource: EVENT_RESOURCES[0].to_string(),
+            ..call("controller", 0, 0)
+        };
+        for _ in 0..LATEST_MAX {
+            log.append(&event);
+        }
+    }
+
+    /// Returns the number of calls that the archive counts.
+    fn archived_calls(log: &AuditLog) -> usize {
+        let calls = log.records().into_iter().map(|record| 1 + record.suppressed as usize);
+        calls.sum::<usize>() - LATEST_MAX
     }
 
     fn count(log: &AuditLog, user: &str, wanted_day: u64) -> usize {
@@ -326,47 +417,80 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_refused_before_it_evicts_a_record_of_today_or_yesterday() {
-        const ADMITTED: usize = AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX;
+    fn no_flood_evicts_a_record_within_its_retention() {
         let mut log = AuditLog::default();
+        let denied = |day: u64, name: usize| AuditRecord {
+            outcome: AuditOutcome::Denied,
+            ..call("mallory", day, name)
+        };
+        let flood_day = |log: &mut AuditLog, day: u64| {
+            flood(log, "mallory", day, 0..ALLOWED.shared / 2);
+            for name in 0..REJECTED.shared {
+                log.append(&denied(day, name));
+            }
+            for accomplice in 0..60 {
+                flood(log, &accomplice.to_string(), day, 0..ALLOWED.guaranteed);
+            }
+            flush(log);
+        };
+        let first_day = |log: &AuditLog| -> Vec<Arc<AuditRecord>> {
+            let mut records = log.records();
+            records.retain(|record| day(record) == 1);
+            records
+        };
         flood(&mut log, "alice", 0, 0..10);
-        for day in 0..3 {
-            assert_eq!(flood(&mut log, "mallory", day, 0..ADMITTED + 100), ADMITTED);
+        flood_day(&mut log, 1);
+        let recorded = first_day(&log);
+        assert_eq!(count(&log, "mallory", 1), ALLOWED.shared / 2 + REJECTED.shared / 2 + 1);
+        for day in 2..=1 + RETENTION_DAYS {
+            flood_day(&mut log, day);
         }
-        assert!(log.has_room(&call("mallory", 2, 0)), "a repeat needs no room");
-        assert!(log.has_room(&call("alice", 2, 0)));
-        for name in 0..2 * (LATEST_MAX + REJECTED_MAX) {
-            log.append(&AuditRecord {
-                outcome: AuditOutcome::Denied,
-                ..call("stranger", 2, name)
-            });
-        }
-        assert_eq!(count(&log, "stranger", 2), LATEST_MAX + REJECTED_MAX);
-        assert_eq!(count(&log, "alice", 0), 10);
-        assert_eq!(count(&log, "mallory", 0), OWNER_RECORDS_MAX - 2 * ADMITTED);
-        for day in [1, 2] {
-            assert_eq!(count(&log, "mallory", day), ADMITTED);
-        }
+        assert_eq!(first_day(&log), recorded);
+        assert_eq!(log.allowed.repeats.len(), 8 * ALLOWED.total);
+        assert_eq!(count(&log, "alice", 0), 0);
+
+        flood_day(&mut log, 2 + RETENTION_DAYS);
+        assert!(first_day(&log).len() < recorded.len());
+        assert_eq!(log.allowed.repeats.len(), 8 * ALLOWED.total);
     }
 
     #[test]
-    fn service_accounts_are_counted_instead_of_refused() {
+    fn a_busy_owner_is_summarized_and_leaves_room_for_others() {
         const OPERATOR: &str = "system:serviceaccount:tools:operator";
-        const CALLS: usize = AUDIT_ACTIONS_PER_DAY_MAX + LATEST_MAX + 500;
         let mut log = AuditLog::default();
-        assert_eq!(flood(&mut log, OPERATOR, 0, 0..CALLS), CALLS);
-        for account in 0..3 * LATEST_MAX {
-            assert_eq!(
-                flood(&mut log, &format!("system:serviceaccount:tools:{account}"), 0, 0..1),
-                1
-            );
+        flood(&mut log, OPERATOR, 0, 0..ALLOWED.total);
+        for account in 0..SUMMARIES.total {
+            flood(&mut log, &format!("system:serviceaccount:tools:{account}"), 0, 0..1);
         }
-        let records = log.records();
-        assert_eq!(records[0].name, "0");
-        assert_eq!(count(&log, OPERATOR, 0), AUDIT_ACTIONS_PER_DAY_MAX + 1);
+        flood(&mut log, "ci", 0, 0..ALLOWED.total);
+        flood(&mut log, "alice", 0, 0..500);
+        flood(&mut log, OPERATOR, 1, 0..500);
+        flush(&mut log);
+        assert_eq!(count(&log, OPERATOR, 0), ALLOWED.shared / 2 + 1);
         assert_eq!(count(&log, "system:serviceaccount:tools:*", 0), 1);
-        let calls: usize = records.iter().map(|record| 1 + record.suppressed as usize).sum();
-        assert_eq!(calls, CALLS + 3 * LATEST_MAX);
+        assert_eq!(count(&log, "ci", 0), ALLOWED.shared / 4 + 1);
+        assert_eq!(count(&log, "alice", 0), 500);
+        assert_eq!(count(&log, OPERATOR, 1), 500);
+        assert_eq!(archived_calls(&log), 2 * ALLOWED.total + SUMMARIES.total + 1_000);
+    }
+
+    #[test]
+    fn any_number_of_owners_fits_into_a_day_also_after_a_snapshot() {
+        const OWNERS: usize = ALLOWED.total + SUMMARIES.total + 100;
+        let mut log = AuditLog::default();
+        for user in 0..OWNERS {
+            flood(&mut log, &user.to_string(), 0, 0..1);
+        }
+        flush(&mut log);
+        assert_eq!(log.records().len(), LATEST_MAX + ALLOWED.total + SUMMARIES.total + 1);
+        let mut restored = AuditLog::from_records(log.records(), log.recorded());
+        for log in [&mut log, &mut restored] {
+            flood(log, "late", 0, 0..1);
+            flush(log);
+        }
+        assert_eq!(log.records(), restored.records());
+        assert_eq!(count(&log, ANY, 0), 1);
+        assert_eq!(archived_calls(&log), OWNERS + 1);
     }
 
     #[test]
@@ -383,23 +507,6 @@ mod tests {
         assert_eq!(records, restored.records());
         assert_eq!(count(&log, "ci", 0), 2);
         assert_eq!(records[0].suppressed as usize, LATEST_MAX - 1);
-    }
-
-    #[test]
-    fn a_full_archive_evicts_old_records_first() {
-        let mut log = AuditLog::default();
-        flood(&mut log, "alice", 0, 0..10);
-        flood(&mut log, "bob", 1, 0..10);
-        for namespace in 0..7 {
-            for account in 0..10 {
-                let user = format!("system:serviceaccount:team-{namespace}:{account}");
-                flood(&mut log, &user, 2, 0..900);
-            }
-        }
-        assert_eq!(log.records().len(), ALLOWED_MAX + LATEST_MAX);
-        assert_eq!(log.allowed.shares.len(), 1 + 7);
-        assert_eq!(count(&log, "alice", 0), 0);
-        assert_eq!(count(&log, "bob", 1), 10);
     }
 
     #[test]

@@ -41,7 +41,6 @@ mod volume_moves;
 mod volumes;
 
 pub use allocation_index::Claim;
-pub use audit::AUDIT_ACTIONS_PER_DAY_MAX;
 pub use change::Change;
 pub use counts::ClusterCounts;
 pub use frontends::{Backend, Claimant, Frontend, Source};

@@ -315,12 +315,6 @@ impl State {
         self.audit.records()
     }
 
-    /// Whether the record of an allowed call would evict no recent one of its caller; see [`crate::AUDIT_ACTIONS_PER_DAY_MAX`].
-    #[must_use]
-    pub fn audit_has_room(&self, record: &AuditRecord) -> bool {
-        self.audit.has_room(record)
-    }
-
     /// The retained events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
         self.history.events()

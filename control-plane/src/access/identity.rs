@@ -71,7 +71,11 @@ impl Credential {
     /// Returns the credential as the creator of a service account's token. A session is none, since the token would outlive its logout.
     pub fn creator(&self) -> Option<Creator> {
         match self {
-            Self::Certificate(peer) => Some(Creator::Certificate(peer.role, peer.id.clone())),
+            Self::Certificate(peer) => Some(Creator::Certificate {
+                role: peer.role,
+                id: peer.id.clone(),
+                not_after: peer.not_after,
+            }),
             Self::Bearer(secret) => Some(Creator::Bearer(secret.id())),
             Self::Account(token) => Some(Creator::Account(token.clone())),
             Self::Session(_) => None,

@@ -67,8 +67,8 @@ pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> 
             &mut asked,
         )
     };
-    let warning = request.compute(cost_of(&bytes), issue).await?;
-    request.warn(warning);
+    let warnings = request.compute(cost_of(&bytes), issue).await?;
+    request.warn(warnings);
     if is_dry_run {
         asked.set("status.token", "");
     }

@@ -73,8 +73,15 @@ pub struct Holder {
 /// The credential with which a token is requested.
 #[derive(Debug, Clone)]
 pub enum Creator {
-    /// A certificate, with the role and id of its identity.
-    Certificate(Role, String),
+    /// A certificate.
+    Certificate {
+        /// The role of its identity.
+        role: Role,
+        /// The id of its identity.
+        id: String,
+        /// When it expires.
+        not_after: Timestamp,
+    },
     /// A user's bearer token.
     Bearer(TokenId),
     /// The token of a service account.
@@ -172,7 +179,10 @@ fn creator_end(state: &State, creator: &Value) -> Option<Timestamp> {
     if creator.text("role") == Role::User.as_str() {
         state.user(state.identity(id)?.user.as_ref()?)?;
     }
-    (!state.is_revoked(id)).then_some(NEVER)
+    // The record has the renewals, but a restored state may lack the certificate itself.
+    let certified_until = Timestamp(creator["not_after"].as_u64()?);
+    let renewed_until = state.identity(id).map_or(certified_until, |record| record.expires_at);
+    (!state.is_revoked(id)).then_some(certified_until.max(renewed_until))
 }
 
 fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {
@@ -287,8 +297,8 @@ pub fn issue_to_pod(
     })
 }
 
-/// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount. Returns a warning if
-/// the token has a shorter lifetime than was requested.
+/// Gives a normalized `TokenRequest` its defaults and its status. `account` is the rendered ServiceAccount. Returns warnings if
+/// the token may end sooner than was requested.
 ///
 /// # Errors
 /// Fails if the request is invalid, the object to bind the token to does not exist, or too many tokens have led to the creator.
@@ -298,7 +308,7 @@ pub fn issue(
     account: &Value,
     creator: &Creator,
     request: &mut Value,
-) -> Result<Option<String>, Status> {
+) -> Result<Vec<String>, Status> {
     let key = ObjectKey::of(account);
     request.set_default("spec.expirationSeconds", LIFETIME_DEFAULT.0 / 1000);
     if request.items("spec.audiences").is_empty() {
@@ -323,9 +333,15 @@ pub fn issue(
         )));
     }
     let requested_end = now.after(DurationMs::secs(lifetime.unsigned_abs()));
+    // A renewal extends a certificate, so its end does not shorten the token.
+    let fixed = creators.iter().filter(|entry| !entry.has("identity"));
+    let fixed_end = fixed
+        .filter_map(|entry| creator_end(state, entry))
+        .min()
+        .unwrap_or(NEVER);
     let expires_at = requested_end
         .min(now.after(cluster.config.max_token_ttl))
-        .min(creators_end);
+        .min(fixed_end);
     let mut claims = claims(account, request.at("spec.audiences").clone(), now, expires_at);
     claims.set("jti", uid::generate(env));
     claims[CLAIM_CREATORS] = creators.into();
@@ -343,15 +359,22 @@ pub fn issue(
     request.set("metadata.creationTimestamp", format_time(now.millis()));
     let expiry = format_time(expires_at.millis());
     request.set("status", json!({"token": token, "expirationTimestamp": expiry}));
-    if expires_at == requested_end {
-        return Ok(None);
+    let mut warnings = Vec::new();
+    if expires_at < requested_end {
+        request.set("spec.expirationSeconds", expires_at.since(now).0 / 1000);
+        let cause = match expires_at == fixed_end {
+            true => "together with the credential that requested it".to_string(),
+            false => format!("after the cluster's maximum of {}", cluster.config.max_token_ttl),
+        };
+        warnings.push(format!("the token expires at {expiry}, {cause}"));
     }
-    request.set("spec.expirationSeconds", expires_at.since(now).0 / 1000);
-    let cause = match expires_at == creators_end {
-        true => "together with the credential that requested it".to_string(),
-        false => format!("after the cluster's maximum of {}", cluster.config.max_token_ttl),
-    };
-    Ok(Some(format!("the token expires at {expiry}, {cause}")))
+    if creators_end < expires_at {
+        let end = format_time(creators_end.millis());
+        warnings.push(format!(
+            "the token ends at {end}, unless the certificate that requested it is renewed"
+        ));
+    }
+    Ok(warnings)
 }
 
 /// Returns the claims of a token that is bound only to a rendered ServiceAccount.
@@ -371,7 +394,9 @@ fn claims(account: &Value, audiences: Value, issued_at: Timestamp, expires_at: T
 /// Returns the entries of [`CLAIM_CREATORS`]. That of an account's token has no expiry, so that a program can replace its own token.
 fn creators(cluster: &ClusterRecord, creator: &Creator) -> Vec<Value> {
     match creator {
-        Creator::Certificate(role, id) => vec![json!({"identity": id, "role": role.as_str()})],
+        Creator::Certificate { role, id, not_after } => {
+            vec![json!({"identity": id, "role": role.as_str(), "not_after": not_after.millis()})]
+        }
         Creator::Bearer(id) => vec![json!({"token": id.to_string()})],
         Creator::Account(token) => {
             // Without claims, the entry names no account, and so counts as revoked.

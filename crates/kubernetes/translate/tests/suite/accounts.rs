@@ -1,11 +1,15 @@
 //! The tokens that pods mount.
 
+use gantry_env::Seeded;
 use gantry_kube_objects::Json;
 use gantry_kube_translate::DeleteOptions;
-use gantry_kube_translate::accounts::{self, AccountToken, Holder, PodToken};
+use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder, PodToken};
 use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::object::{IdentityRecord, Role};
 use gantry_model::spec::TokenProjection;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
+use gantry_state::{Op, State, Transaction};
+use serde_json::json;
 
 use crate::cluster::Cluster;
 
@@ -157,4 +161,38 @@ fn a_token_ends_with_its_account_but_not_with_a_change_of_it() {
         assert!(holder(&cluster, &token).is_none(), "{name}");
         assert!(holder(&cluster, &default_token(&cluster, "a")).is_some(), "{name}");
     }
+}
+
+#[test]
+fn a_token_ends_with_the_certificate_of_its_creator_unless_that_is_renewed() {
+    let cluster = Cluster::new();
+    let hours = |count: u64| cluster.now().after(DurationMs::secs(count * 3600));
+    let creator = Creator::Certificate {
+        role: Role::Admin,
+        id: "laptop".to_string(),
+        not_after: hours(1),
+    };
+    let account = cluster.get("ServiceAccount/default");
+    let mut request = json!({"spec": {"expirationSeconds": 3 * 3600}});
+    let env = Seeded::new(1, cluster.now());
+    let warnings = accounts::issue(cluster.state(), &env, &account, &creator, &mut request).unwrap();
+    assert!(warnings.concat().contains("unless the certificate"), "{warnings:?}");
+    let token = AccountToken::parse(request.text("status.token")).unwrap();
+    let end = |state: &State| accounts::authenticate(state, &token, cluster.now()).unwrap().expires_at;
+    assert_eq!(end(cluster.state()), hours(1));
+    assert!(accounts::authenticate(cluster.state(), &token, hours(1)).is_none());
+
+    let with_record = |expires_at: Timestamp| {
+        let record = IdentityRecord::new(Role::Admin, "laptop", "laptop", cluster.now(), expires_at);
+        let mut state = cluster.state().clone();
+        state.apply(
+            state.revision() + 1,
+            1,
+            &Transaction::new(cluster.now(), vec![Op::put(record)]),
+        );
+        state
+    };
+    assert_eq!(end(&with_record(hours(0))), hours(1), "a restore has lost a renewal");
+    assert_eq!(end(&with_record(hours(2))), hours(2));
+    assert!(accounts::authenticate(&with_record(hours(9)), &token, hours(3)).is_none());
 }

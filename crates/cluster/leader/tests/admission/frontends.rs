@@ -285,6 +285,22 @@ fn editor_cannot_capture_hosts_or_low_ports() {
 }
 
 #[test]
+fn only_an_admin_routes_the_names_and_addresses_of_machines() {
+    let hosts =
+        "localhost app.localhost localhost.localdomain ip6-localhost 127.0.0.1 127.1 0x7f000001 192.0.2.1 Alpha";
+    for host in hosts.split(' ') {
+        let mut cluster = Cluster::with_two_colors();
+        cluster.assert_refused(&route("shop/a", host, "web"), EDITOR, "of a machine");
+        assert!(cluster.store(&route("shop/a", host, "web"), ADMIN).is_ok(), "{host}");
+        assert!(cluster.store(&route("shop/a", host, "api"), EDITOR).is_ok(), "{host}");
+    }
+    for host in ["alpha.example.org", "beta", "1.example.org"] {
+        let stored = Cluster::with_two_colors().store(&route("shop/a", host, "web"), EDITOR);
+        assert!(stored.is_ok(), "{host}");
+    }
+}
+
+#[test]
 fn certificates_and_the_networks_of_stored_frontends_are_in_use() {
     let mut cluster = Cluster::new();
     let mut manifest = application(&[("web", spec())]);

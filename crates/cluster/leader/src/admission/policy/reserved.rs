@@ -8,6 +8,7 @@
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
+use gantry_model::object::Node;
 use gantry_model::resource::FrontendSpec;
 use gantry_model::spec::{
     Acme, HostPattern, IngressRule, IngressTls, Mount, MountKind, NetworkAttachment, PortMode, PortSpec, SecretRef,
@@ -22,6 +23,28 @@ const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 
 /// The file systems that the kernel mounts from a file server, whatever the source is.
 const SHARE_FILE_SYSTEMS: [&str; 4] = ["cifs", "nfs", "nfs4", "smb3"];
+
+/// The names of the loopback addresses in the `/etc/hosts` of common distributions, with any domain.
+const LOOPBACK_NAMES: [&str; 5] = ["localhost", "localhost4", "localhost6", "ip6-localhost", "ip6-loopback"];
+
+/// Returns whether clients use a host to reach a machine rather than a site: a loopback name, an IP address, or the name of a node.
+fn is_machine_host(state: &State, host: &str) -> bool {
+    let last_label = host.rsplit('.').next().unwrap_or(host);
+    // As in the URL Standard, a host that ends in a number is an IPv4 address, such as `127.1`.
+    let is_address = last_label.starts_with("0x") || last_label.bytes().all(|byte| byte.is_ascii_digit());
+    // RFC 6761 reserves the domain `localhost` too.
+    let is_loopback = LOOPBACK_NAMES.contains(&first_label(host)) || last_label == "localhost";
+    let is_named_by = |node: &Node| {
+        let advertised = node.address.rsplit_once(':').map_or("", |(advertised, _)| advertised);
+        let names = [node.name.as_str(), first_label(&node.name), advertised];
+        names.iter().any(|name| name.eq_ignore_ascii_case(host))
+    };
+    is_address || is_loopback || state.nodes().any(is_named_by)
+}
+
+fn first_label(host: &str) -> &str {
+    host.split('.').next().unwrap_or(host)
+}
 
 /// Returns whether a volume is the share of a file server. The option `bind` makes any type a directory of the node.
 pub(super) fn is_file_share(device: &VolumeDevice) -> bool {
@@ -215,6 +238,9 @@ impl<'a> Finder<'a> {
         let setting = match host {
             HostPattern::Any => Some("ingress rule without a host".to_string()),
             HostPattern::Wildcard(_) => Some(format!("wildcard ingress host '{host}'")),
+            HostPattern::Exact(name) if is_machine_host(self.state, name) => {
+                Some(format!("ingress host '{name}' of a machine"))
+            }
             HostPattern::Exact(name) => ownership::is_routed_elsewhere(self.state, self.namespace, name)
                 .then(|| format!("ingress host '{name}' of another namespace")),
         };

@@ -350,6 +350,13 @@ pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(request.tags.first().map_or("", |tag| tag.reference.as_str())))
 }
 
+pub fn remove_image(message: Bytes, _: &Identity) -> Derived {
+    let request: api::RemoveImageRequest = decode(message)?;
+    let reference = normalize(&request.image).unwrap_or_default();
+    let scope = Scope::of(image_namespace(&reference).unwrap_or_default());
+    Ok(Requirement::new(DELETE, IMAGES, scope).targeting(&request.image))
+}
+
 pub fn pull_image(message: Bytes, _: &Identity) -> Derived {
     let request: api::PullImageRequest = decode(message)?;
     Ok(Requirement::new(UPDATE, IMAGES, Scope::Cluster).targeting(&request.reference))

@@ -173,7 +173,7 @@ fn cluster(name: &str) -> Option<Method> {
         "PortForward" => stream(Rule::ByRequest(requests::port_forward), Audit::Before),
         "ImportImage" => stream(Rule::ByRequest(requests::import_image), Audit::Write),
         "ExportImage" => stream(Rule::Fixed(GET, IMAGES_CONTENT, Scope::Cluster), Audit::Read),
-        "RemoveImage" => cluster_write(DELETE, IMAGES),
+        "RemoveImage" => write(requests::remove_image),
         "SetTags" => write(requests::set_tags),
         _ => return None,
     })

@@ -15,6 +15,7 @@ mod tests;
 use std::time::Duration;
 
 use futures::StreamExt;
+use gantry_auth::{Scope, resource, verb};
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{Removal, is_on_ready_node};
 use gantry_model::object::Node;
@@ -36,14 +37,19 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a completed removal waits for the node inventories to reflect it.
 const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Removes an image from the cluster. If the image has several tags, only the requested tag is removed.
+/// Removes an image from the cluster. If the image has several tags, or the caller has the permission only in a namespace,
+/// only the requested tag is removed.
 ///
 /// # Errors
 /// Fails if the image is in use or not in the cluster, or a ready node does not respond. The tags are then restored.
 pub async fn remove_image(context: &Context, request: RemoveImageRequest) -> Result<RemoveImageReply, ApiError> {
+    let call = super::wire::caller()?;
     let mut decided = None;
     let committed = context.commit(|state| {
-        let removal = Removal::decide(state, &request.image, request.force)?;
+        let removal = match call.may(state, verb::DELETE, resource::IMAGES, Scope::Cluster) {
+            true => Removal::decide(state, &request.image, request.force)?,
+            false => Removal::of_private_tag(state, &request.image)?,
+        };
         let transaction = removal.begin(state, context.env.now());
         decided = Some((removal.holders(state), removal));
         Ok(decision(transaction))

@@ -140,7 +140,7 @@ fn check_capacity(state: &State, tags: &[NamedImage]) -> Result<(), ApiError> {
             let reason = format!("would have more than {NAMESPACE_TAGS_MAX} image tags");
             return Err(
                 ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-                    .hint("reuse a tag, or ask an administrator to remove unused ones"),
+                    .hint("reuse a tag, or remove unused ones with `gantry image rm`"),
             );
         }
     }

@@ -463,6 +463,16 @@ fn images(table: &mut Table) {
         );
     }
     let own = "gantry.local/shop/app:v1";
+    for (image, admitted) in [
+        ("gantry.local/shop/missing:v1", EDITORS),
+        ("missing:v1", CLUSTER_EDITORS),
+    ] {
+        table.add(
+            "RemoveImage",
+            admitted,
+            message!(api::RemoveImageRequest { image: image }),
+        );
+    }
     for (references, only_new, admitted) in [
         (vec![own], false, EDITORS),
         (vec![own], true, EDITORS),

@@ -234,6 +234,20 @@ fn removing_multi_tag_image_by_digest_requires_force() {
 }
 
 #[test]
+fn the_removal_of_a_private_tag_never_removes_the_image() {
+    const PRIVATE: &str = "gantry.local/shop/web:1";
+    let mut state = State::default();
+    put(&mut state, vec![Object::from(image(&[])), Object::Tag(tag(PRIVATE, 1))]);
+    let removal = Removal::of_private_tag(&state, PRIVATE).expect("removal is allowed");
+    assert_eq!(removal, Removal::of_tags(&digest(1).to_string(), vec![tag(PRIVATE, 1)]));
+
+    put(&mut state, vec![Object::Tag(tag(WEB, 1))]);
+    for other in [WEB, &digest(1).to_string(), &format!("{PRIVATE}@{}", digest(1))] {
+        assert!(Removal::of_private_tag(&state, other).is_err(), "{other}");
+    }
+}
+
+#[test]
 fn concurrently_moved_tag_is_not_deleted() {
     let mut state = cluster();
     let decided = Removal::decide(&state, "web:1", false)

@@ -155,6 +155,9 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
             "ask a cluster admin to restore, move or adopt the volume".to_string()
         }
         (resource::BUILDS, Some(namespace)) => format!("name the image {NAMESPACE_IMAGE_PREFIX}{namespace}/NAME"),
+        (resource::IMAGES, Some(namespace)) if attributes.verb == verb::DELETE => {
+            format!("name one of your own tags in full: {NAMESPACE_IMAGE_PREFIX}{namespace}/NAME")
+        }
         (_, Some(namespace)) if NAMESPACED.contains(&parent) => format!("try `-n {namespace}`"),
         _ => "ask an admin for a role that allows it".to_string(),
     }

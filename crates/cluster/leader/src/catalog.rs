@@ -4,7 +4,8 @@
 //! Out of scope: authorization and calls to nodes (`control-plane`).
 
 use gantry_env::Env;
-use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, TagRecord};
+use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, Service, TagRecord};
+use gantry_model::resource::image_namespace;
 use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
@@ -28,10 +29,7 @@ pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
         .images()
         .filter(|record| has_digest_prefix(record, image))
         .collect();
-    let first = found.first().ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, object.clone(), "not found in the cluster")
-            .hint("run `gantry image ls` to list images")
-    })?;
+    let first = found.first().ok_or_else(|| not_found(image))?;
     if found.iter().any(|record| record.config_digest != first.config_digest) {
         return Err(
             ApiError::new(ErrorCode::Invalid, object, "matches multiple images").hint("use a longer digest prefix")
@@ -40,6 +38,15 @@ pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
     // The same image can exist with compressed and with uncompressed layers. Prefer the tagged record.
     let is_named = |record: &&&ImageRecord| state.tags().any(|tag| tag.digest == record.digest);
     Ok(found.iter().find(is_named).unwrap_or(first).digest.clone())
+}
+
+fn not_found(image: &str) -> ApiError {
+    ApiError::new(
+        ErrorCode::NotFound,
+        format!("image {image}"),
+        "not found in the cluster",
+    )
+    .hint("run `gantry image ls` to list images")
 }
 
 /// Returns whether `text` is a prefix of the image's digest or of its ID (the config digest).
@@ -199,14 +206,7 @@ impl Removal {
             return Err(ApiError::new(ErrorCode::Conflict, format!("image {requested}"), reason)
                 .hint("remove a single tag, or use --force to remove all of them"));
         }
-        let mut services = state.services();
-        let uses_image = |container: &ContainerSpec| container.image_digests().any(|used| *used == digest);
-        let user = services.find(|service| service.spec.containers().any(uses_image));
-        if let Some(service) = user {
-            let reason = format!("is used by {}", service.object());
-            return Err(ApiError::new(ErrorCode::Conflict, format!("image {requested}"), reason)
-                .hint("delete the service first"));
-        }
+        check_unused(state.services(), requested, &digest)?;
         let own: Option<Digest> = digest.parse().ok();
         let links = state.registry_manifests().filter(|link| Some(link.digest) == own);
         Ok(Self {
@@ -215,6 +215,26 @@ impl Removal {
             links: links.cloned().collect(),
             digest,
         })
+    }
+
+    /// Resolves the request of a user who may remove only the tags of a namespace. The image may also serve others, so it is left
+    /// to the garbage collection.
+    ///
+    /// # Errors
+    /// Fails if there is no such tag under `gantry.local/`, or it is the last tag of an image that the namespace uses.
+    pub fn of_private_tag(state: &State, requested: &str) -> Result<Self, ApiError> {
+        let reference = requested.parse::<ImageReference>().ok();
+        let tag = reference.and_then(|reference| state.tag(&reference.to_string()));
+        let Some((tag, namespace)) = tag.and_then(|tag| Some((tag, image_namespace(&tag.reference)?))) else {
+            return Err(not_found(requested));
+        };
+        if state.tags().filter(|other| other.digest == tag.digest).count() == 1 {
+            let services = state
+                .services()
+                .filter(|service| service.namespace.as_str() == namespace);
+            check_unused(services, requested, &tag.digest)?;
+        }
+        Ok(Self::of_tags(&tag.digest, vec![tag.clone()]))
     }
 
     /// Creates a removal of tags only. All tags must refer to the same image.
@@ -271,6 +291,19 @@ impl Removal {
         let nodes = ids.filter_map(|id| state.node(*id));
         nodes.filter(|node| node.status == NodeStatus::Ready).cloned().collect()
     }
+}
+
+fn check_unused<'a>(
+    mut services: impl Iterator<Item = &'a Service>,
+    requested: &str,
+    digest: &str,
+) -> Result<(), ApiError> {
+    let uses_image = |container: &ContainerSpec| container.image_digests().any(|used| *used == digest);
+    let Some(service) = services.find(|service| service.spec.containers().any(uses_image)) else {
+        return Ok(());
+    };
+    let reason = format!("is used by {}", service.object());
+    Err(ApiError::new(ErrorCode::Conflict, format!("image {requested}"), reason).hint("delete the service first"))
 }
 
 fn link_key(link: &RepositoryManifest) -> Key {

@@ -68,6 +68,12 @@ fn a_built_image_is_private_until_it_is_shared() {
         assert_fails(build(&bob, "other", image), "or is private");
     }
     let _ = build(&alice, "team", PRIVATE).ok();
+    let derived = "image rm gantry.local/team/derived";
+    assert_fails(bob.run(derived), "permission denied");
+    assert_fails(alice.run("image rm busybox:1"), "permission denied");
+    assert_fails(alice.run(&format!("image rm {PRIVATE}")), "is used by service team/api");
+    assert!(alice.run(derived).ok().contains("untagged gantry.local/team/derived"));
+    assert_fails(alice.run(derived), "not found");
     let lists = |user: &User<'_>| user.json("image ls").to_string().contains(digest);
     assert!(lists(&alice) && !lists(&bob));
 

@@ -28,9 +28,6 @@ use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
 use crate::drivers::volumes::metadata;
 
-/// Number of backups and checks that run on a node at a time.
-pub(super) const BACKUPS_MAX: usize = 2;
-
 /// Timeout of a hook.
 const HOOK_TIMEOUT: DurationMs = DurationMs::secs(300);
 
@@ -46,17 +43,19 @@ const DISTURBED: &str = "the volume was moved, restored or removed during the ba
 pub(super) struct Turn {
     moves: Moves,
     volume: String,
+    namespace: String,
     /// Cancelled by a user, or when the agent stops.
     pub(super) cancel: CancellationToken,
 }
 
 impl Turn {
-    /// Runs `work` in one of the node's slots. A failure after a user's cancellation is reported as that.
+    /// Runs `work` in one of the node's slots for the namespace. A failure after a user's cancellation is reported as that.
     pub(super) async fn run(
         &self,
         work: impl Future<Output = Result<BackUpVolumeReply, ApiError>>,
     ) -> Result<BackUpVolumeReply, ApiError> {
-        let result = match self.cancel.run_until_cancelled(self.moves.backup_slots.acquire()).await {
+        let slot = self.moves.backup_slots.acquire(&self.namespace);
+        let result = match self.cancel.run_until_cancelled(slot).await {
             Some(_slot) => work.await,
             None => Err(volume_problem(ErrorCode::Conflict, &self.volume, "it was cancelled")),
         };
@@ -102,7 +101,7 @@ impl Moves {
     pub(crate) async fn back_up(&self, mut request: BackUpVolumeRequest) -> Result<BackUpVolumeReply, ApiError> {
         let target = request.repository.take().unwrap_or_default();
         let name = target.volume.clone();
-        let turn = self.take_turn(&name).await?;
+        let turn = self.take_turn(&target).await?;
         let task = task::spawn(async move {
             let outcome = turn.run(turn.moves.run_backup(&turn, &target, &request)).await;
             match &outcome {
@@ -122,7 +121,8 @@ impl Moves {
         cancelled.ok_or_else(|| volume_problem(ErrorCode::Conflict, name, "has no running backup"))
     }
 
-    pub(super) async fn take_turn(&self, name: &str) -> Result<Turn, ApiError> {
+    pub(super) async fn take_turn(&self, target: &VolumeRepository) -> Result<Turn, ApiError> {
+        let name = target.volume.as_str();
         check_name(name)?;
         let mut changes = self.backing_up.subscribe();
         let cancel = self.shutdown.child_token();
@@ -134,6 +134,7 @@ impl Moves {
         Ok(Turn {
             moves: self.clone(),
             volume: name.to_string(),
+            namespace: target.namespace.clone(),
             cancel,
         })
     }

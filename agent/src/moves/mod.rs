@@ -24,13 +24,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use gantry_dialer::Dialer;
+use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
 };
 use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_rpc::Channels;
 use gantry_rpc::task::JoinSetExt;
-use tokio::sync::{Semaphore, watch};
+use gantry_rpc::turns::Turns;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -69,7 +71,7 @@ pub(crate) struct Moves {
     restores: Arc<Mutex<BTreeMap<MoveId, PreparedRestore>>>,
     /// The volumes whose backup or check is running or waits for a slot, each with the token that cancels it.
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
-    backup_slots: Arc<Semaphore>,
+    backup_slots: Arc<Turns>,
     readers: readers::Readers,
     /// Held while the copies are listed, so that an earlier list does not replace a later one.
     listing: Arc<tokio::sync::Mutex<()>>,
@@ -119,7 +121,7 @@ impl Moves {
             restores: Arc::default(),
             listing: Arc::default(),
             backing_up: watch::Sender::default(),
-            backup_slots: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+            backup_slots: Arc::new(Turns::new(NODE_BACKUPS_MAX, NAMESPACE_BACKUPS_MAX)),
             readers: readers::Readers::default(),
             shutdown,
         }

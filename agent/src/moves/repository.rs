@@ -48,8 +48,9 @@ impl Moves {
     pub(crate) async fn list_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
         let moves = self.clone();
         let volume = request.volume.clone();
+        let namespace = request.namespace.clone();
         let read = async move { moves.read_snapshots(request).await };
-        self.readers.run(&volume, read).await
+        self.readers.run(&namespace, &volume, read).await
     }
 
     async fn read_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {

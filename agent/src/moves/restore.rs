@@ -45,6 +45,7 @@ impl Moves {
         for volume in request.volumes {
             let source = volume.repository.unwrap_or_default();
             let name = source.volume.clone();
+            let namespace = source.namespace.clone();
             let moves = self.clone();
             let read = async move {
                 let repository = Arc::new(moves.open_repository(&source, Repository::open).await?);
@@ -54,7 +55,7 @@ impl Moves {
                 let series = source.volume;
                 Ok((repository, Snapshot { series, ..snapshot }))
             };
-            snapshots.push(self.readers.run(&name, read).await?);
+            snapshots.push(self.readers.run(&namespace, &name, read).await?);
         }
         let found = snapshots.iter().map(|(_, snapshot)| to_proto(snapshot)).collect();
         let (prepared_at, mut restores) = (self.shared.clock.now(), self.restores());

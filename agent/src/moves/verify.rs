@@ -34,7 +34,7 @@ impl Moves {
         let target = request.repository.unwrap_or_default();
         let moves = self.clone();
         let name = target.volume.clone();
-        let turn = self.take_turn(&name).await?;
+        let turn = self.take_turn(&target).await?;
         // The turn must last as long as the check's thread, even if the caller disconnects.
         let task = task::spawn(async move { turn.run(moves.run_check(&turn, &target, coverage)).await });
         let crashed = |_| Err(volume_problem(ErrorCode::Internal, &name, "the check crashed"));

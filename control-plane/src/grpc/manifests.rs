@@ -20,13 +20,13 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
 use gantry_proto::api::{ManifestReply, ManifestRequest};
 use gantry_rpc::task;
+use gantry_rpc::turns::Turns;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use self::loopback::Loopback;
 pub use self::trial::run_manifest_trial_if_invoked;
-use super::turns::Turns;
 use super::wire;
 
 /// Maximum size of the text. The largest Compose files in public repositories have a tenth of it.

@@ -34,7 +34,6 @@ mod summaries;
 mod suspension;
 mod tags;
 mod tokens;
-mod turns;
 mod upgrade;
 mod usage;
 mod users;

@@ -18,11 +18,11 @@ use gantry_proto::api::{
 };
 use gantry_rpc::Caller;
 use gantry_rpc::status::from_error;
+use gantry_rpc::turns::Turns;
 use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::proxy::ResponseStream;
-use super::turns::Turns;
 use super::{
     actions, applications, deletion, events, explain, lists, logs, members, nodes, plan, proxy, removal, settings,
     suspension, tags, tokens, volume_backups, volume_moves, wire,

@@ -11,10 +11,10 @@ use gantry_proto::api;
 use gantry_proto::internal::{RestoredVolume, VolumeRepository};
 use gantry_reconcile::moves::MoveGroup;
 use gantry_rpc::task;
+use gantry_rpc::turns::Turns;
 use gantry_state::State;
 use tokio::task::JoinHandle;
 
-use super::turns::Turns;
 use super::volume_moves::{self, find_volume};
 use crate::call::Call;
 use crate::context::Context;

@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_leader::backups;
-use gantry_model::{NodeId, Timestamp};
+use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
+use gantry_model::{Name, NodeId, Timestamp};
 use gantry_state::State;
 use tokio::time::MissedTickBehavior;
 
@@ -21,11 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of scheduled backups and checks that run at once in the cluster.
 const RUNNING_MAX: usize = 64;
 
-/// The same for one node. The second keeps a large volume from delaying all others.
-const RUNNING_PER_NODE_MAX: usize = 2;
+/// The same for one namespace, so that its slow repository leaves room for the others.
+const RUNNING_PER_NAMESPACE_MAX: usize = 48;
 
-/// The node of each running backup, by the key of its volume.
-type Running = BTreeMap<String, NodeId>;
+/// The node and namespace of each running backup, by the key of its volume.
+type Running = BTreeMap<String, (NodeId, Name)>;
 
 /// Runs backups until the term ends.
 pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
@@ -55,16 +56,26 @@ pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
 
 /// Adds a backup to the running ones, and returns whether the limits allowed that.
 fn admit(state: &State, running: &mut Running, key: &str) -> bool {
-    let Some(node) = state.volume(key).map(|record| record.node) else {
+    let Some(record) = state.volume(key) else {
         return false;
     };
-    let may_start = running.len() < RUNNING_MAX
-        && !running.contains_key(key)
-        && running.values().filter(|other| **other == node).count() < RUNNING_PER_NODE_MAX;
+    let Some((namespace, _)) = state.backup_policy(record) else {
+        return false;
+    };
+    let may_start = !running.contains_key(key) && has_room(running, record.node, namespace);
     if may_start {
-        running.insert(key.to_string(), node);
+        running.insert(key.to_string(), (record.node, namespace.clone()));
     }
     may_start
+}
+
+fn has_room(running: &Running, node: NodeId, namespace: &Name) -> bool {
+    let on_node = || running.values().filter(|(other, _)| *other == node);
+    let is_in_namespace = |(_, other): &&(NodeId, Name)| other == namespace;
+    running.len() < RUNNING_MAX
+        && running.values().filter(is_in_namespace).count() < RUNNING_PER_NAMESPACE_MAX
+        && on_node().count() < NODE_BACKUPS_MAX
+        && on_node().filter(is_in_namespace).count() < NAMESPACE_BACKUPS_MAX
 }
 
 /// Makes the backup that is due at `due_at`, or else a check.
@@ -84,4 +95,29 @@ async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> Strin
         tracing::warn!(%problem, volume = key, "failed to {action} a volume");
     }
     key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Starts as many backups as the limits allow, and returns their number.
+    fn fill(running: &mut Running, node: u64, namespace: &str) -> usize {
+        let namespace = Name::new(namespace).unwrap();
+        let before = running.len();
+        while has_room(running, NodeId(node), &namespace) {
+            running.insert(running.len().to_string(), (NodeId(node), namespace.clone()));
+        }
+        running.len() - before
+    }
+
+    #[test]
+    fn the_stalled_backups_of_one_namespace_leave_room_for_others() {
+        let mut running = Running::new();
+        let stalled: usize = (0..100).map(|node| fill(&mut running, node, "slow")).sum();
+        assert_eq!(stalled, RUNNING_PER_NAMESPACE_MAX);
+        assert_eq!(fill(&mut running, 0, "shop"), NAMESPACE_BACKUPS_MAX);
+        assert_eq!(fill(&mut running, 0, "bank"), 0, "the node is full");
+        assert_eq!(fill(&mut running, 1, "bank"), NAMESPACE_BACKUPS_MAX);
+    }
 }

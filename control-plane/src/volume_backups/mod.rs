@@ -108,6 +108,7 @@ pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepos
         location: series.location.clone(),
         credentials: Some(credentials.map_err(|error| problem(ErrorCode::Invalid, error.to_string()))?),
         id: series.repository.clone(),
+        namespace: series.namespace.to_string(),
     })
 }
 

@@ -9,6 +9,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::{self, ClusterStatusReply, Freshness};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
+use gantry_rpc::turns::Turns;
 use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
 use tonic::{Response, Status};
@@ -19,7 +20,6 @@ use crate::call::Call;
 use crate::context::Context;
 use crate::grpc::outbox::Outbox;
 use crate::grpc::proxy::ResponseStream;
-use crate::grpc::turns::Turns;
 use crate::grpc::{members, wire};
 
 /// Interval at which a stream checks the quorum and repeats its result.

@@ -18,11 +18,11 @@ use gantry_proto::api::{
     TrafficHistoryRequest, UsageAxis,
 };
 use gantry_proto::internal::UsageQuery;
+use gantry_rpc::turns::Turns;
 use prost::Message;
 use tokio::sync::OnceCell;
 use tonic::{Request, Response, Status};
 
-use super::turns::Turns;
 use super::wire::{caller, respond};
 use crate::context::Context;
 use agents::Agents;

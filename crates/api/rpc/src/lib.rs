@@ -31,6 +31,7 @@ pub mod status;
 pub mod systemd;
 pub mod task;
 mod tls;
+pub mod turns;
 pub mod udp_heartbeat;
 mod version;
 

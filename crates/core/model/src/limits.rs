@@ -25,6 +25,15 @@ pub const ARGUMENT_BYTES_MAX: usize = (128 << 10) - 1;
 pub const PATH_BYTES_MAX: usize = 4095;
 /// Length of an identifier that is not a [`crate::Name`], in bytes: label keys, resource kinds, media types, platforms.
 pub const IDENTIFIER_BYTES_MAX: usize = 255;
+
+/// Maximum number of volume backups and checks that run on a node at a time. Each takes up to about 100 MiB.
+pub const NODE_BACKUPS_MAX: usize = 4;
+
+/// How many of those may belong to one namespace. The second keeps a large volume from delaying the namespace's others.
+pub const NAMESPACE_BACKUPS_MAX: usize = 2;
+
+// The slow repository of one namespace must leave room for the others.
+const _: () = assert!(NAMESPACE_BACKUPS_MAX < NODE_BACKUPS_MAX);
 /// Items of any list or map in a spec that has no lower limit.
 pub const ITEMS_MAX: usize = 16_384;
 /// Published ports of one service: a range of media ports such as 10000-20000 fits.

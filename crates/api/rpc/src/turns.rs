@@ -1,4 +1,4 @@
-//! Limits concurrent work in total and for each user.
+//! Limits concurrent work in total and for each user, which may also be a namespace or any other key.
 //!
 //! **Invariant:** a user's requests beyond its own limit wait in its own queue, so they do not delay those of other users.
 
@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The permits for one kind of work.
+#[derive(Debug)]
 pub struct Turns {
     per_user_max: usize,
     users: Mutex<BTreeMap<String, Weak<Semaphore>>>,
@@ -15,12 +16,15 @@ pub struct Turns {
 }
 
 /// Counts toward both limits until it is dropped.
+#[derive(Debug)]
 pub struct Turn {
     _own: OwnedSemaphorePermit,
     _shared: OwnedSemaphorePermit,
 }
 
 impl Turns {
+    /// Creates permits for `total_max` turns at a time, of which one user can have `per_user_max`.
+    #[must_use]
     pub fn new(total_max: usize, per_user_max: usize) -> Self {
         Self {
             per_user_max,
@@ -30,6 +34,7 @@ impl Turns {
     }
 
     /// Like [`Turns::new`], without a total limit.
+    #[must_use]
     pub fn per_user(per_user_max: usize) -> Self {
         Self::new(Semaphore::MAX_PERMITS, per_user_max)
     }

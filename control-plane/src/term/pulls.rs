@@ -156,8 +156,12 @@ impl Queue {
             {
                 continue;
             }
-            // Services that share an image take turns, and the later ones find it in the cluster.
-            let is_shared = |pull: &Pull| self.running.values().any(|one| one.pull.reference == pull.reference);
+            // The services of a namespace that share an image take turns, and the later ones find it in the cluster. The pull of
+            // another namespace may be queued behind its slow ones.
+            let is_shared = |pull: &Pull| {
+                let mut others = self.running.values().map(|running| &running.pull);
+                others.any(|other| other.namespace == pull.namespace && other.reference == pull.reference)
+            };
             let Some(pull) = next(service.id).filter(|pull| !is_shared(pull)) else {
                 continue;
             };

@@ -36,9 +36,11 @@ const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
-    /// Per-blob locks, so that concurrent pulls fetch a layer only once.
-    pub(crate) in_flight: Arc<Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>>,
+    pub(crate) in_flight: Arc<Mutex<BlobLocks>>,
 }
+
+/// Locks by registry and blob, so that concurrent pulls fetch a layer only once, and a slow registry delays no pull from another.
+type BlobLocks = HashMap<(String, Digest), Arc<tokio::sync::Mutex<()>>>;
 
 /// An artifact that refers to an image, such as a signature.
 #[derive(Debug, Clone)]
@@ -380,11 +382,11 @@ impl Client {
         request(origin).await
     }
 
-    /// Returns the lock that prevents concurrent transfers of the same blob.
-    pub(crate) fn in_flight(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
+    /// Returns the lock that prevents concurrent transfers of the same blob from a registry.
+    pub(crate) fn in_flight(&self, registry: &str, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
         let mut in_flight = lock(&self.in_flight);
         in_flight.retain(|_, lock| Arc::strong_count(lock) > 1);
-        in_flight.entry(digest).or_default().clone()
+        in_flight.entry((registry.to_string(), digest)).or_default().clone()
     }
 }
 

@@ -290,7 +290,7 @@ impl Pull<'_> {
         let tracker = self.tracker(entry);
         let digest = entry.digest;
         tracker.update(Phase::Waiting, 0);
-        let blob_lock = self.client.in_flight(digest);
+        let blob_lock = self.client.in_flight(self.request.reference.registry(), digest);
         let _guard = blob_lock.lock().await;
         let pull_lease = job.pull_lease.clone();
         let is_present = self.blocking(move |store| {

@@ -322,6 +322,15 @@ impl Blobs {
         outcome
     }
 
+    /// Receives a whole blob without using its partial download, which belongs to another transfer. A failure keeps nothing.
+    pub(crate) fn receive_separately(&self, blob: &Descriptor, source: impl Read) -> Result<()> {
+        let path = self.tmp_path();
+        let outcome = self.receive_into(&path, blob, 0, source, |_| {});
+        // A no-op after the rename. A leftover is removed the next time the store is opened.
+        let _ = fs::remove_file(&path);
+        outcome
+    }
+
     fn receive_into(
         &self,
         path: &Path,

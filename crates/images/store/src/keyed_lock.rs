@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use gantry_model::Digest;
 
@@ -27,6 +28,24 @@ impl KeyedLock {
             held = self.released.wait(held).unwrap_or_else(PoisonError::into_inner);
         }
         KeyedGuard { lock: self, key }
+    }
+
+    /// Like [`KeyedLock::lock`], but returns `None` if the digest is still locked after `timeout`.
+    pub(crate) fn lock_within(&self, key: Digest, timeout: Duration) -> Option<KeyedGuard<'_>> {
+        let held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self
+            .released
+            .wait_timeout_while(held, timeout, |held| held.contains(&key));
+        let (mut held, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        // Dropping a guard unlocks the digest, so none is created without the lock.
+        if !held.insert(key) {
+            return None;
+        }
+        Some(KeyedGuard { lock: self, key })
+    }
+
+    pub(crate) fn is_locked(&self, key: Digest) -> bool {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner).contains(&key)
     }
 }
 

@@ -70,7 +70,8 @@ pub(crate) struct StagedLayer<'a> {
     store: &'a Store,
     tmp: PathBuf,
     layer: LayerPlan,
-    _guard: KeyedGuard<'a>,
+    /// The layer's lock. A layer that is still being received takes it only for its installation, so a slow source blocks no other.
+    guard: Option<KeyedGuard<'a>>,
 }
 
 impl Drop for StagedLayer<'_> {
@@ -87,6 +88,13 @@ impl StagedLayer<'_> {
         let (found, extent) = unpack_layer(plain, &self.tmp, &what, Limits::layer(self.layer.blob.size))?;
         check_digest(&format!("{what} (decompressed)"), self.layer.diff_id, found)?;
         let blobs = &self.store.blobs;
+        let _guard = self
+            .guard
+            .is_none()
+            .then(|| self.store.layer_locks.lock(self.layer.chain));
+        if blobs.has_layer(self.layer.chain) {
+            return Ok(());
+        }
         blobs.install_layer(
             &self.tmp,
             self.layer.chain,
@@ -213,7 +221,7 @@ impl Store {
 
     /// Stages a layer for extraction. Returns `None` if the layer exists, possibly because another thread has just
     /// unpacked it. No thread waits for a second layer while extracting one, so this cannot deadlock.
-    pub(crate) fn begin_layer(&self, layer: LayerPlan) -> Result<Option<StagedLayer<'_>>> {
+    fn begin_layer(&self, layer: LayerPlan) -> Result<Option<StagedLayer<'_>>> {
         if self.blobs.has_layer(layer.chain) {
             return Ok(None);
         }
@@ -221,13 +229,22 @@ impl Store {
         if self.blobs.has_layer(layer.chain) {
             return Ok(None);
         }
+        self.stage_layer(layer, Some(guard)).map(Some)
+    }
+
+    /// Creates the directory into which a layer is extracted. `guard` is the layer's lock, if the caller holds it.
+    pub(crate) fn stage_layer<'a>(
+        &'a self,
+        layer: LayerPlan,
+        guard: Option<KeyedGuard<'a>>,
+    ) -> Result<StagedLayer<'a>> {
         let staged = StagedLayer {
             store: self,
             tmp: self.blobs.tmp_path(),
             layer,
-            _guard: guard,
+            guard,
         };
         create_layer_dir(&staged.tmp)?;
-        Ok(Some(staged))
+        Ok(staged)
     }
 }

@@ -7,6 +7,7 @@
 
 use std::io::Read;
 use std::thread;
+use std::time::Duration;
 
 use gantry_image_spec::Descriptor;
 use gantry_model::Digest;
@@ -15,10 +16,15 @@ use crate::compress::decompress;
 use crate::config::ImageConfig;
 use crate::document::Manifest;
 use crate::error::{ImageError, Result};
+use crate::keyed_lock::KeyedGuard;
 use crate::layers::{LayerPlan, plan};
 use crate::lease::{GcNode, Lease};
 use crate::pipeline::{channel, pump};
 use crate::store::Store;
+
+/// How long a transfer waits for another of the same blob before it receives a copy of its own. Any registry can list any blob, and
+/// send it as slowly as it likes.
+const TRANSFER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Store {
     /// Receives and concurrently unpacks the layer `blob` of an image whose manifest and config are present. `offset`
@@ -38,13 +44,17 @@ impl Store {
         lease.retain(GcNode::Blob(blob.digest))?;
         let layer = self.layer_of(image, blob.digest)?;
         lease.retain(GcNode::Layer(layer.chain))?;
-        let _guard = self.blob_locks.lock(blob.digest);
+        let Some(_guard) = self.lock_partial(blob.digest, offset) else {
+            self.blobs.receive_separately(blob, source)?;
+            return self.unpack_received(layer);
+        };
         if self.blobs.size(blob.digest).is_some() {
             return self.unpack_received(layer);
         }
-        let Some(staged) = self.begin_layer(layer)? else {
+        if self.blobs.has_layer(layer.chain) {
             return self.blobs.receive(blob, offset, source, |_| {});
-        };
+        }
+        let staged = self.stage_layer(layer, None)?;
         let (received, unpacked) = thread::scope(|scope| {
             let (incoming, compressed) = channel();
             let (decompressed, plain) = channel();
@@ -64,6 +74,14 @@ impl Store {
         });
         received?;
         unpacked.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Locks a blob's partial download. Returns `None` if another transfer is slow to release it, and this one does not need it.
+    pub(crate) fn lock_partial(&self, digest: Digest, offset: u64) -> Option<KeyedGuard<'_>> {
+        match offset {
+            0 => self.blob_locks.lock_within(digest, TRANSFER_WAIT_MAX),
+            _ => Some(self.blob_locks.lock(digest)),
+        }
     }
 
     /// Returns the layer with this blob. If the image uses the blob several times, returns the lowest; the others are

@@ -397,10 +397,13 @@ impl Store {
         Ok(missing)
     }
 
-    /// Returns the size of the blob's partial download, which is where [`Store::resume_blob`] continues.
+    /// Returns the size of the blob's partial download, which is where [`Store::resume_blob`] continues; 0 while another transfer writes it.
     #[must_use]
     pub fn partial_len(&self, digest: Digest) -> u64 {
-        self.blobs.partial_len(digest)
+        match self.blob_locks.is_locked(digest) {
+            true => 0,
+            false => self.blobs.partial_len(digest),
+        }
     }
 
     /// Receives a whole blob. It becomes visible once its size and digest are verified.
@@ -416,7 +419,9 @@ impl Store {
     /// # Errors
     /// As [`Store::put_blob`]. Also fails for any other `offset`.
     pub fn resume_blob(&self, blob: &Descriptor, offset: u64, source: impl Read) -> Result<()> {
-        let _guard = self.blob_locks.lock(blob.digest);
+        let Some(_guard) = self.lock_partial(blob.digest, offset) else {
+            return self.blobs.receive_separately(blob, source);
+        };
         if self.blobs.size(blob.digest).is_some() {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! Unpacking layers while they are being received.
 
 use std::io::{self, Read};
+use std::sync::mpsc;
 
 use gantry_image_store::{Descriptor, ImageError, ImageInfo, Lease, Store};
 use gantry_model::{Digest, DurationMs};
@@ -16,6 +17,20 @@ impl<R: Read> Read for FailingReader<R> {
             0 => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the peer is gone")),
             count => Ok(count),
         }
+    }
+}
+
+/// An empty reader that reports its first read, and ends once it is resumed.
+struct Pause {
+    reached: mpsc::Sender<()>,
+    resumed: mpsc::Receiver<()>,
+}
+
+impl Read for Pause {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        self.reached.send(()).map_err(io::Error::other)?;
+        self.resumed.recv().map_err(io::Error::other)?;
+        Ok(0)
     }
 }
 
@@ -91,6 +106,34 @@ fn layers_are_unpacked_on_arrival_in_any_order() {
         assert_eq!(to.store.verify(&Default::default(), false).expect("read"), []);
         to.assert_no_leftovers();
     }
+}
+
+#[test]
+fn a_stalled_transfer_does_not_block_another_of_the_same_layer() {
+    let (from, to, image, missing) = stores(gzip);
+    let blob = &missing[0];
+    let lease = lease(&to.store);
+    std::thread::scope(|scope| {
+        // A failure drops the channels, which ends the stalled transfer.
+        let (reached, has_stalled) = mpsc::channel();
+        let (resume, resumed) = mpsc::channel();
+        let start = source(&from, blob.digest, 0).take(1000);
+        let stalling = start
+            .chain(Pause { reached, resumed })
+            .chain(source(&from, blob.digest, 1000));
+        let stalled = scope.spawn(|| to.store.resume_layer(&lease, image.digest, blob, 0, stalling));
+        has_stalled.recv().expect("the first transfer stalls");
+        assert_eq!(to.store.partial_len(blob.digest), 0);
+        let whole = source(&from, blob.digest, 0);
+        to.store
+            .resume_layer(&lease, image.digest, blob, 0, whole)
+            .expect("received");
+        assert_eq!(names(&to.dir().join("layers")).len(), 1);
+        resume.send(()).expect("the first transfer still waits");
+        stalled.join().expect("no panic").expect("received too");
+    });
+    assert_eq!(names(&to.dir().join("layers")).len(), 1);
+    to.assert_no_leftovers();
 }
 
 #[test]

@@ -65,6 +65,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     }
     let live = old.clone().map(|old| request.served.present(old));
     let mut new = request.compute(cost, || input.object(request, live.as_ref())).await?;
+    request.hold(&new)?;
     place(request, &mut new)?;
     if let Some(old) = &old {
         check_preconditions(request, &state, old, &new)?;

@@ -10,21 +10,23 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
 use crate::Status;
+use crate::decode::VALUES_MAX;
 use crate::json::is_empty;
 use crate::quantity::Quantity;
 use crate::schema::{Kind, Node, Schema, table};
 
 /// Maximum number of unknown fields that are reported, as in kube-apiserver.
 const UNKNOWN_MAX: usize = 100;
-/// Maximum number of values that defaults and required fields add. A list of empty items would otherwise multiply a large default.
-const ADDED_VALUES_MAX: usize = 1 << 20;
 
 /// Normalizes `value` and returns the paths of the unknown fields that it removed.
 ///
 /// # Errors
-/// 400 if a value does not have the type of its field. `value` is then incomplete.
+/// 400 if a value does not have the type of its field, and 413 if defaults take it beyond [`VALUES_MAX`]. `value` is then incomplete.
 pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, Status> {
-    let mut walk = Walk::default();
+    let mut walk = Walk {
+        room: VALUES_MAX.saturating_sub(size(value)),
+        ..Walk::default()
+    };
     walk.value(schema.0, value)?;
     Ok(walk.unknown)
 }
@@ -33,7 +35,8 @@ pub fn normalize(schema: Schema<'_>, value: &mut Value) -> Result<Vec<String>, S
 struct Walk {
     path: String,
     unknown: Vec<String>,
-    added_values: usize,
+    /// The number of values that defaults and required fields may still add. A list of empty items would multiply a large default.
+    room: usize,
 }
 
 impl Walk {
@@ -84,7 +87,7 @@ impl Walk {
                 fields.insert(field.name.clone(), default.clone());
             }
         }
-        for (name, mut value) in std::mem::take(fields) {
+        for (name, mut value) in take_fields(fields) {
             let Some(Schema(field)) = Schema(node).field(&name) else {
                 self.report_unknown(&name);
                 continue;
@@ -100,7 +103,7 @@ impl Walk {
     }
 
     fn built_in(&mut self, node: &Node, fields: &mut Map<String, Value>) -> Result<(), Status> {
-        let mut given = std::mem::take(fields);
+        let mut given = take_fields(fields);
         for field in node.fields() {
             let taken = if given.is_empty() {
                 None
@@ -149,14 +152,14 @@ impl Walk {
     }
 
     fn count_added(&mut self, values: usize) -> Result<(), Status> {
-        self.added_values += values;
-        if self.added_values > ADDED_VALUES_MAX {
-            return Err(Status::new(
+        let too_large = || {
+            Status::new(
                 413,
                 "RequestEntityTooLarge",
                 "the object is too large with its defaults",
-            ));
-        }
+            )
+        };
+        self.room = self.room.checked_sub(values).ok_or_else(too_large)?;
         Ok(())
     }
 
@@ -180,6 +183,12 @@ impl Walk {
             ),
         })
     }
+}
+
+/// Removes the fields, and leaves no more capacity than it takes to insert them again.
+fn take_fields(fields: &mut Map<String, Value>) -> Map<String, Value> {
+    let empty = Map::with_capacity(fields.len());
+    std::mem::replace(fields, empty)
 }
 
 /// Returns the name of a value's JSON type.

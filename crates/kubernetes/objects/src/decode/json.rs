@@ -5,7 +5,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded, Level, limited};
+use super::{DEPTH_MAX, DUPLICATES_MAX, Decoded, INITIAL_CAPACITY, Level, limited};
 use crate::Status;
 
 /// Decodes JSON.
@@ -113,7 +113,8 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut access: A) -> Result<Value, A::Error> {
-        let (mut items, path) = (Vec::new(), self.path);
+        let mut items = Vec::with_capacity(INITIAL_CAPACITY);
+        let path = self.path;
         while let Some(item) = access.next_element_seed(self.child(&Path::Item(path, items.len())))? {
             items.push(item);
         }
@@ -121,7 +122,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut access: A) -> Result<Value, A::Error> {
-        let mut fields = Map::new();
+        let mut fields = Map::with_capacity(INITIAL_CAPACITY);
         while let Some(name) = access.next_key::<String>()? {
             let path = Path::Field(self.path, &name);
             let value = access.next_value_seed(self.child(&path))?;

@@ -19,6 +19,8 @@ use crate::Status;
 pub const DEPTH_MAX: usize = 100;
 /// Maximum number of values in a body. Two bytes can decode to 200, and the largest custom resource definitions have about half as many.
 pub const VALUES_MAX: usize = 120_000;
+/// The capacity of a new list or object. By default, one with a single value has room for three or four, which doubles the worst case.
+const INITIAL_CAPACITY: usize = 1;
 /// Maximum number of duplicate fields that are reported, as in kube-apiserver.
 const DUPLICATES_MAX: usize = 100;
 

@@ -95,7 +95,7 @@ fn value(node: &Node, wire: Wire<'_>, level: Level<'_>) -> Option<Value> {
     match (&node.kind, wire) {
         _ if level.depth >= DEPTH_MAX || !level.count() => None,
         (Kind::BuiltIn(_), Wire::Bytes(message)) => {
-            let mut fields = Map::new();
+            let mut fields = Map::with_capacity(super::INITIAL_CAPACITY);
             read_struct(node, &[], message, &mut fields, level.deeper())?;
             Some(Value::Object(fields))
         }

@@ -164,8 +164,14 @@ impl Builder {
                 self.record(at);
                 self.add(value, 0, at)
             }
-            Event::SequenceStart { anchor_id, .. } => self.open(Value::Array(Vec::new()), anchor_id, at),
-            Event::MappingStart { anchor_id, .. } => self.open(Value::Object(Map::new()), anchor_id, at),
+            Event::SequenceStart { anchor_id, .. } => {
+                self.open(Value::Array(Vec::with_capacity(super::INITIAL_CAPACITY)), anchor_id, at)
+            }
+            Event::MappingStart { anchor_id, .. } => self.open(
+                Value::Object(Map::with_capacity(super::INITIAL_CAPACITY)),
+                anchor_id,
+                at,
+            ),
             Event::SequenceEnd { .. } | Event::MappingEnd { .. } => {
                 let mut frame = self.stack.pop().ok_or("unexpected end of a collection")?;
                 if let Value::Object(fields) = &mut frame.value {

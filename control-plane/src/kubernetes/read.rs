@@ -79,8 +79,12 @@ type Unfinished = Option<(Page, Vec<u8>)>;
 /// Returns the next part of a page, and the page unless that part is its last.
 async fn step(next: Unfinished) -> Option<(Bytes, Unfinished)> {
     let (mut page, mut buffer) = next?;
-    while !page.fill(&mut buffer) {
+    loop {
+        // The limiter may pause the response here. It counts a part only once that is returned, so none is kept across a yield.
         tokio::task::yield_now().await;
+        if page.fill(&mut buffer) {
+            break;
+        }
         if !buffer.is_empty() {
             return Some((buffer.into(), Some((page, Vec::new()))));
         }

@@ -28,6 +28,8 @@ pub fn json(code: u16, value: &Value) -> Response {
     let mut body = Vec::new();
     append(&mut body, value);
     body.push(b'\n');
+    // The limiter counts the length, and the capacity can be twice that.
+    body.shrink_to_fit();
     (code, [(CONTENT_TYPE, JSON)], body).into_response()
 }
 

@@ -145,8 +145,9 @@ impl Watch {
             biased;
             reason = &mut self.denied => return end(reason),
             () = ready(()), if self.initial.is_some() => {
-                self.write_initial(buffer);
+                // The limiter may pause the response here, and does not count the buffer yet.
                 tokio::task::yield_now().await;
+                self.write_initial(buffer);
             }
             () = ready(()), if !self.pending.is_empty() => self.write_pending(buffer),
             () = &mut self.timeout => return Ok(false),

@@ -14,6 +14,7 @@ use gantry_rpc::{Idempotency, status};
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Status};
@@ -84,11 +85,14 @@ async fn unfinished_requests_exhaust_only_their_user_whose_client_retries() {
         assert_eq!(refused.status(), 429);
         assert_eq!(refused.headers()["retry-after"], "1");
     }
+    let small = || {
+        let request = http::Request::post(REVIEWS).header("content-length", 1000);
+        flooding.send(request, unfinished(b"{".to_vec()))
+    };
     let refusal = async {
         loop {
             // Each keeps what it is granted, until too little is left for a call.
-            let request = http::Request::post(REVIEWS).header("content-length", 1000);
-            flood.push(flooding.send(request, unfinished(b"{".to_vec())));
+            flood.push(small());
             while flood.next().now_or_never().flatten().is_some() {}
             if let Err(status) = alice.who_am_i().await {
                 return status;
@@ -104,12 +108,31 @@ async fn unfinished_requests_exhaust_only_their_user_whose_client_retries() {
     cluster.admin().read(MAPS).await.expect(200);
 
     // The pool only supplies the retries; the call goes through Alice's channel.
-    let who_am_i = |_| async { AccessClient::new(alice.channel()).who_am_i(WhoAmIRequest {}).await };
-    let ending = async move {
-        tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-        flood.clear();
+    let refused = CancellationToken::new();
+    let who_am_i = |_| async {
+        let reply = AccessClient::new(alice.channel()).who_am_i(WhoAmIRequest {}).await;
+        reply.inspect_err(|_| refused.cancel())
     };
-    let (retried, ()) = tokio::join!(cluster.pool.call(Idempotency::NonIdempotent, who_am_i), ending);
+    let retried = async {
+        loop {
+            let ending = async {
+                refused.cancelled().await;
+                flood.clear();
+                std::future::pending::<()>().await;
+            };
+            let reply = tokio::select! {
+                reply = cluster.pool.call(Idempotency::NonIdempotent, who_am_i) => reply,
+                () = ending => unreachable!("it never completes"),
+            };
+            if refused.is_cancelled() {
+                return reply;
+            }
+            // The refusal above was caused by a request that has since been refused itself.
+            flood.push(small());
+            while flood.next().now_or_never().flatten().is_some() {}
+        }
+    };
+    let retried = tokio::time::timeout(DEADLINE, retried).await.expect("a refusal");
     assert_eq!(retried.expect("the call is repeated").user, "alice");
 }
 
@@ -127,6 +150,12 @@ async fn large_lists_transactions_and_reviews_are_cut() {
     assert_eq!(names(&list), ["a", "b", "c"]);
     let dense = json!({"spec": {"namespace": vec![0; 200_000]}});
     viewer.post(REVIEWS, &dense).await.expect(413);
+    // Each reference gains four required fields.
+    for (count, code) in [(20_000, 201), (30_000, 413)] {
+        let metadata = json!({"ownerReferences": vec![json!({}); count]});
+        let review = json!({"metadata": metadata, "spec": {"namespace": "default"}});
+        viewer.post(REVIEWS, &review).await.expect(code);
+    }
 
     // The pods of this Deployment are several steps of the history, and each must arrive once, live and in a replay.
     let pods = "/api/v1/namespaces/default/pods";

@@ -472,7 +472,11 @@ impl Agent {
         });
         let credentials = self.credentials;
         let (own, remote) = (scope.clone(), scope.clone());
-        tasks.spawn_boxed(self.socket.serve(local_routes, own));
+        let socket = self.socket;
+        tasks.spawn_boxed(async move {
+            socket.serve(local_routes, own).await;
+            Ok(())
+        });
         tasks.spawn_boxed(async move {
             gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
             Ok(())

@@ -39,7 +39,6 @@ use gantry_rpc::require;
 use gantry_rpc::status::from_error;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::disk::Record;
@@ -235,11 +234,7 @@ fn has_name(record: &Record, text: &str) -> bool {
 
 /// Returns whether the request came from root over the local socket.
 fn is_local<T>(request: &Request<T>) -> bool {
-    let credentials = request
-        .extensions()
-        .get::<UdsConnectInfo>()
-        .and_then(|info| info.peer_cred);
-    credentials.is_some_and(|credentials| credentials.uid() == 0)
+    request.extensions().get::<gantry_rpc::LocalRoot>().is_some()
 }
 
 /// Allows local root, and remote callers with one of `roles`.

@@ -20,6 +20,7 @@ pub mod http;
 pub mod limiter;
 mod limits;
 mod liveness;
+mod local;
 mod paced;
 mod pool;
 pub mod renewal;
@@ -46,6 +47,7 @@ pub use limits::{
     CALL_TIMEOUT, CONNECT_TIMEOUT, CONNECTION_AGE_MAX, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, LOG_WINDOW_BYTES,
     REPLY_BYTES_MAX, REQUEST_BYTES_MAX, WithLimits,
 };
+pub use local::{LocalRoot, serve_local};
 pub use pool::{Idempotency, ServerPool};
 pub use retry::RetryPolicy;
 pub use revocations::Revocations;

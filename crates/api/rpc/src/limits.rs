@@ -112,11 +112,17 @@ pub(crate) const HANDSHAKES_MAX: usize = 256;
 /// Concurrent agent handshakes from one address; the other permits stay available to other addresses.
 pub(crate) const HANDSHAKES_PER_ADDRESS_MAX: usize = HANDSHAKES_MAX / 2;
 
-/// Established connections without a valid credential, at 50 to 130 KiB each: enrolments, health checks and browsers.
-pub(crate) const ANONYMOUS_CONNECTIONS_MAX: usize = 256;
+/// What the requests and connections of all callers other than members and admins may add to the memory of a small cluster's server.
+pub(crate) const FLOOD_BYTES_MAX: usize = 128 << 20;
+
+/// The TLS and HTTP/2 buffers of such a connection after it has been busy, as measured with `tests/bench/flood`.
+pub(crate) const CONNECTION_BYTES: usize = 128 << 10;
+
+/// Established connections without a valid credential: enrolments, health checks and browsers.
+pub(crate) const ANONYMOUS_CONNECTIONS_MAX: usize = 128;
 
 /// Established connections of users other than admins.
-pub(crate) const USER_CONNECTIONS_MAX: usize = 512;
+pub(crate) const USER_CONNECTIONS_MAX: usize = 256;
 
 /// Concurrent requests on a connection without the certificate of a member or an admin; RFC 9113 (6.5.2) recommends at least 100.
 /// Kubernetes clients open another connection when they reach it.

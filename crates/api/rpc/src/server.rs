@@ -4,6 +4,7 @@
 //! [`Caller`] and the same connection lifecycle.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -21,7 +22,7 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
@@ -36,7 +37,7 @@ use tonic::service::Routes;
 use tower::ServiceExt;
 
 use crate::connection_table::{ConnectionTable, Slot};
-use crate::limiter::{Accounts, Connection, Limiter, Share, anonymous_account};
+use crate::limiter::{Accounts, Connection, Executor, Limiter, Share, anonymous_account};
 use crate::limits::{
     CLOSING_GRACE, CONNECTION_AGE_MAX, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, HANDSHAKE_PERMIT_MAX,
     HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HEADER_TIMEOUT, KEEPALIVE_TIMEOUT, PENDING_HANDSHAKES_BASE,
@@ -49,7 +50,7 @@ use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
 use crate::{AgentRuntime, Caller, Credentials};
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted until others are closed.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How the listener of a server differs from that of an agent.
 #[derive(Default)]
@@ -119,13 +120,10 @@ impl Shared {
             ),
             None => (&self.paths, caller.plain_rejection(revocations)),
         };
-        let Some(rejection) = rejection else {
-            let routed = router.clone().oneshot(request);
-            return routed
-                .map(|result| result.unwrap_or_else(|never| match never {}))
-                .boxed();
-        };
-        std::future::ready(rejection).boxed()
+        match rejection {
+            Some(rejection) => std::future::ready(rejection).boxed(),
+            None => call(router, request),
+        }
     }
 
     fn spawn(
@@ -139,6 +137,14 @@ impl Shared {
         self.connections
             .spawn_on(self.abort.clone().run_until_cancelled_owned(work), runtime);
     }
+}
+
+/// Passes a request to a router.
+pub(crate) fn call(router: &axum::Router, request: Request<Body>) -> BoxFuture<'static, Response> {
+    let routed = router.clone().oneshot(request);
+    routed
+        .map(|result| result.unwrap_or_else(|never| match never {}))
+        .boxed()
 }
 
 /// Serves the routes until shutdown, then gives running calls a few seconds to finish.
@@ -274,16 +280,22 @@ async fn connection(
             Err(_) => rest.await,
         }
     };
-    let stream = Box::new(Box::pin(handshake(remote, finished)).await?);
     let anonymous = slot.account.clone();
+    // The permits bound the handshakes of agents, thousands of which may share an address.
+    let finished = match is_on_agent_runtime {
+        true => finished.boxed(),
+        false => shared.limiter.executor(&anonymous).run(finished.boxed()).boxed(),
+    };
+    let stream = Box::new(Box::pin(handshake(remote, finished)).await?);
     drop(slot);
     let caller = caller(&stream, remote, shared.limiter.share(anonymous.clone()))?;
     let established = shared.limiter.connect(&caller, anonymous);
     let _closed = caller.closed.clone().drop_guard();
     let age_max = age_max(&caller);
-    let retired = async {
+    let shutdown = shared.shutdown.clone();
+    let retired = async move {
         tokio::select! {
-            () = shared.shutdown.cancelled() => "shutdown",
+            () = shutdown.cancelled() => "shutdown",
             () = tokio::time::sleep(age_max) => "age",
             Ok(()) = replacements.changed() => {
                 // Spread over half of the period, so that the agents of a large cluster do not all reconnect at once.
@@ -295,8 +307,10 @@ async fn connection(
     };
     let is_relay = is_on_agent_runtime && caller.peer.as_ref().is_some_and(|peer| peer.role == Role::Server);
     let id = caller.peer.as_ref().map(|peer| peer.id.clone());
+    let serving = serve_connection(stream, (caller, established.clone()), is_relay, shared.clone(), retired).boxed();
+    // Closing is decided outside the executor, so that it frees the buffers without waiting for a throttled account's turn.
     tokio::select! {
-        () = serve_connection(stream, (caller, established.clone()), is_relay, &shared, retired) => {}
+        () = established.executor.clone().run(serving) => {}
         () = established.abort.cancelled() => tracing::debug!(%remote, "connection closed by the limiter"),
         () = until_revoked(id, &shared) => tracing::debug!(%remote, "connection of a revoked identity closed"),
     }
@@ -369,16 +383,17 @@ async fn serve_connection(
     mut stream: Box<TlsStream<TcpStream>>,
     (caller, established): (Caller, Arc<Connection>),
     is_relay: bool,
-    shared: &Shared,
+    shared: Shared,
     retired: impl Future<Output = &'static str>,
 ) {
     let remote = caller.remote;
     let speaks_http2 = stream.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2);
     let small_window_bytes = (!established.is_reserved()).then_some(established.window_bytes);
+    let executor = established.executor.clone();
     let builder = move || match small_window_bytes {
-        Some(window_bytes) => small_builder(window_bytes),
-        None if is_relay => relay_builder(),
-        None => builder(),
+        Some(window_bytes) => small_builder(executor, window_bytes),
+        None if is_relay => relay_builder(executor),
+        None => builder(executor),
     };
     let mut builder_http1 = builder_http1();
     if !established.is_reserved() {
@@ -386,7 +401,6 @@ async fn serve_connection(
         builder_http1.max_buf_size(SMALL_BUFFER_BYTES);
     }
     let stream = TokioIo::new(PacedStream::new(stream, established.clone()));
-    let shared = shared.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         let route = |request| shared.route(&caller, request);
         let response = shared
@@ -411,8 +425,8 @@ async fn serve_connection(
 
 /// Serves a connection until it closes. Once it is retired, requests a graceful shutdown and aborts it after a grace
 /// period.
-async fn until_retired<C: Future<Output = hyper::Result<()>>>(
-    remote: SocketAddr,
+pub(crate) async fn until_retired<C: Future<Output = hyper::Result<()>>>(
+    remote: impl Display + Copy,
     mut connection: Pin<&mut C>,
     graceful_shutdown: impl FnOnce(Pin<&mut C>),
     retired: impl Future<Output = &'static str>,
@@ -437,8 +451,8 @@ fn builder_http1() -> http1::Builder {
 }
 
 /// Returns the builder for the connection of a member or an admin.
-fn builder() -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+fn builder(executor: Executor) -> http2::Builder<Executor> {
+    let mut builder = http2::Builder::new(executor);
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(SERVER_KEEPALIVE_INTERVAL)
@@ -451,10 +465,10 @@ fn builder() -> http2::Builder<TokioExecutor> {
 }
 
 /// Returns the builder for any other connection. hyper cannot widen its windows once a request has authenticated.
-fn small_builder(window_bytes: u32) -> http2::Builder<TokioExecutor> {
+fn small_builder(executor: Executor, window_bytes: u32) -> http2::Builder<Executor> {
     /// The smallest that RFC 9113 (4.2) allows.
     const FRAME_BYTES: u32 = 16 << 10;
-    let mut builder = builder();
+    let mut builder = builder(executor);
     builder
         .max_concurrent_streams(SMALL_STREAMS_MAX)
         .max_frame_size(FRAME_BYTES)
@@ -466,8 +480,8 @@ fn small_builder(window_bytes: u32) -> http2::Builder<TokioExecutor> {
 
 /// Returns the builder for a follower's connection with relayed sessions. Resets are not limited, because they come from many agents
 /// and closing the connection would end the sessions of all others.
-fn relay_builder() -> http2::Builder<TokioExecutor> {
-    let mut builder = builder();
+fn relay_builder(executor: Executor) -> http2::Builder<Executor> {
+    let mut builder = builder(executor);
     builder
         .initial_stream_window_size(RELAY_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(RELAY_CONNECTION_WINDOW_BYTES)
@@ -476,7 +490,7 @@ fn relay_builder() -> http2::Builder<TokioExecutor> {
     builder
 }
 
-fn log_close(remote: SocketAddr, outcome: hyper::Result<()>) {
+fn log_close(remote: impl Display, outcome: hyper::Result<()>) {
     if let Err(error) = outcome {
         tracing::debug!(%remote, %error, "connection closed");
     }

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::lock;
+use crate::limits::{ANONYMOUS_CONNECTIONS_MAX, CONNECTION_BYTES, FLOOD_BYTES_MAX, USER_CONNECTIONS_MAX};
 use crate::status;
 
 /// An account that has less than this fraction of its pool unsent never waits for the clients of others.
@@ -84,13 +85,17 @@ impl Class {
         }
     }
 
-    /// The first two pools and the connections' buffers make up the 128 MiB that a flood may add to a server. One user can send the
-    /// largest message, which counts twice.
+    /// Returns whether this is a class of members or admins, who are never evicted or throttled.
+    pub(super) const fn is_reserved(self) -> bool {
+        matches!(self, Self::Admin | Self::Agent | Self::Server)
+    }
+
+    /// One user can send the largest message, which counts twice.
     const fn limits(self, scale: usize) -> Limits {
         let mebibyte = scale << 20;
         match self {
             Self::Anonymous => Limits {
-                pool: 16 << 20,
+                pool: 8 << 20,
                 account: 4 << 20,
             },
             Self::User => Limits {
@@ -116,6 +121,11 @@ impl Class {
         }
     }
 }
+
+const _: () = {
+    let pool_bytes = Class::Anonymous.limits(1).pool + Class::User.limits(1).pool;
+    assert!(pool_bytes + (ANONYMOUS_CONNECTIONS_MAX + USER_CONNECTIONS_MAX) * CONNECTION_BYTES <= FLOOD_BYTES_MAX);
+};
 
 #[derive(Default)]
 struct Usage {
@@ -338,8 +348,7 @@ impl Share {
         let limits = self.limits();
         let [own, pool] = self.usages().map(|usage| usage.bytes.fetch_add(bytes, Relaxed) + bytes);
         let fits = own <= GUARANTEED_BYTES || own <= limits.account.min(limits.pool.saturating_sub(pool));
-        // Members and admins are never evicted.
-        if !fits && matches!(self.0.account.class.pool(), Class::Anonymous | Class::User) {
+        if !fits && !self.0.account.class.is_reserved() {
             self.0.ledger.evict(self.0.account.class, own);
         }
         fits

@@ -1,10 +1,11 @@
-//! The limiter, through which every request of every TCP listener passes. See `docs/limits.md`.
+//! The limiter, through which every request of every listener passes. See `docs/limits.md`.
 //!
 //! **Invariant:** a request counts against its caller's [`Share`] from before its body is read until the last byte of its response has
 //! left the process. It is refused rather than queued if it does not fit.
 //! **Invariant:** the listener applies the limiter, not a router, so no route can be added without it. An unknown one gets the lowest limits.
 //! Out of scope: authorization. An account only decides who pays for a request.
 
+mod cpu;
 mod ledger;
 mod refusal;
 mod request;
@@ -30,6 +31,8 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::cpu::Executor;
+use self::cpu::Scheduler;
 pub use self::ledger::{Account, Class, Reservation, Share};
 use self::ledger::{Ledger, OpenRequest};
 pub use self::refusal::OVERLOADED_CAUSE;
@@ -66,6 +69,7 @@ pub(crate) struct Limiter {
     accounts: Option<Box<dyn Accounts>>,
     revocations: Revocations,
     ledger: Arc<Ledger>,
+    scheduler: Arc<Scheduler>,
     /// The number of file descriptors that each of the two tables may take.
     descriptors_max: usize,
     /// Established connections without a valid credential.
@@ -78,6 +82,8 @@ pub(crate) struct Limiter {
 pub(crate) struct Connection {
     /// Cancelled to close the connection with all its requests.
     pub(crate) abort: CancellationToken,
+    /// Runs its tasks at the expense of the account of its latest request.
+    pub(crate) executor: Executor,
     /// The HTTP/2 flow control window of a stream, as far as it is counted.
     pub(crate) window_bytes: u32,
     /// What the open request bodies may have in those windows.
@@ -111,6 +117,7 @@ impl Limiter {
             accounts,
             revocations,
             ledger: Arc::default(),
+            scheduler: Scheduler::new(),
             descriptors_max,
             anonymous: ConnectionTable::default(),
             users: ConnectionTable::default(),
@@ -136,6 +143,7 @@ impl Limiter {
         let nodes = self.accounts.as_ref().map_or(0, |accounts| accounts.nodes());
         self.ledger.set_scale(1 + nodes / NODES_PER_SCALE_STEP);
         self.ledger.sweep(System.monotonic());
+        self.scheduler.sweep();
     }
 
     /// Returns the share of an account.
@@ -143,12 +151,18 @@ impl Limiter {
         self.ledger.share(account)
     }
 
+    /// Returns an executor for whose tasks the account pays.
+    pub(crate) fn executor(&self, account: &Account) -> Executor {
+        Executor::new(&self.scheduler, account)
+    }
+
     /// Adds a connection. Without the certificate of a member or an admin, it counts as `anonymous` until a request shows otherwise.
     pub(crate) fn connect(&self, caller: &Caller, anonymous: Account) -> Arc<Connection> {
         let abort = CancellationToken::new();
         let capacity = self.capacity(ANONYMOUS_CONNECTIONS_MAX);
+        let reserved = self.reserved_account(caller);
         let insert = || self.anonymous.insert(anonymous.clone(), capacity, abort.clone());
-        let slot = self.reserved_account(caller).is_none().then(insert);
+        let slot = reserved.is_none().then(insert);
         let is_certified = |peer: &Peer| peer.role == Role::User && !self.revocations.contains(&peer.id);
         let window_bytes = match caller.peer.as_ref().is_some_and(is_certified) {
             true => CERTIFIED_STREAM_WINDOW_BYTES,
@@ -156,6 +170,7 @@ impl Limiter {
         };
         Arc::new(Connection {
             abort,
+            executor: self.executor(reserved.as_ref().unwrap_or(&anonymous)),
             window_bytes,
             windows: Mutex::default(),
             anonymous,
@@ -164,7 +179,20 @@ impl Limiter {
         })
     }
 
-    /// Admits a request and passes it to `handle`, or refuses it. Either is decided before this returns.
+    /// Adds a connection that belongs to one member or admin without a certificate.
+    pub(crate) fn connect_reserved(&self, account: Account) -> Arc<Connection> {
+        Arc::new(Connection {
+            abort: CancellationToken::new(),
+            executor: self.executor(&account),
+            window_bytes: SMALL_STREAM_WINDOW_BYTES,
+            windows: Mutex::default(),
+            anonymous: account,
+            slot: Mutex::default(),
+            upgrade: OnceLock::new(),
+        })
+    }
+
+    /// Identifies the account of a request, and continues with [`Connection::serve`].
     pub(crate) fn serve(
         &self,
         connection: &Arc<Connection>,
@@ -173,27 +201,13 @@ impl Limiter {
         handle: impl FnOnce(Request) -> BoxFuture<'static, Response>,
     ) -> BoxFuture<'static, Response> {
         let (mut head, body) = request.into_parts();
-        let route = Route::of(&head);
         let share = self.share(self.account(connection, caller, &head));
-        let admitted = Ticket::new(route, &share, connection).and_then(|ticket| {
-            let body = request::limit(&head, body, &ticket, connection)?;
-            Ok((ticket, body))
+        connection.executor.charge(share.account());
+        head.extensions.insert(Caller {
+            share: share.clone(),
+            ..caller.clone()
         });
-        match admitted {
-            Ok((ticket, body)) => {
-                let caller = caller.clone();
-                head.extensions.insert(Caller { share, ..caller });
-                let handling = handle(Request::from_parts(head, body));
-                respond(handling, ticket, connection.clone()).boxed()
-            }
-            Err(error) => match response::refuse(&error.into(), route.protocol, &share, &connection.abort) {
-                Some(response) => ready(response).boxed(),
-                None => {
-                    connection.abort.cancel();
-                    pending().boxed()
-                }
-            },
-        }
+        connection.serve(&share, Request::from_parts(head, body), handle)
     }
 
     /// Returns who pays for a request. The first valid credential also moves the connection out of reach of anonymous floods.
@@ -247,6 +261,31 @@ async fn respond(handling: BoxFuture<'static, Response>, ticket: Arc<Ticket>, co
 }
 
 impl Connection {
+    /// Admits a request and passes it to `handle`, or refuses it. Either is decided before this returns.
+    pub(crate) fn serve(
+        self: &Arc<Self>,
+        share: &Share,
+        request: Request,
+        handle: impl FnOnce(Request) -> BoxFuture<'static, Response>,
+    ) -> BoxFuture<'static, Response> {
+        let (head, body) = request.into_parts();
+        let route = Route::of(&head);
+        let admitted = Ticket::new(route, share, self).and_then(|ticket| {
+            let body = request::limit(&head, body, &ticket, self)?;
+            Ok((ticket, body))
+        });
+        match admitted {
+            Ok((ticket, body)) => respond(handle(Request::from_parts(head, body)), ticket, self.clone()).boxed(),
+            Err(error) => match response::refuse(&error.into(), route.protocol, share, &self.abort) {
+                Some(response) => ready(response).boxed(),
+                None => {
+                    self.abort.cancel();
+                    pending().boxed()
+                }
+            },
+        }
+    }
+
     /// Returns whether the connection is that of a member or an admin.
     pub(crate) fn is_reserved(&self) -> bool {
         lock(&self.slot).is_none()

@@ -1,9 +1,11 @@
-//! Agents, and only agents, are served on a dedicated runtime.
+//! Where calls run: those of agents on a dedicated runtime, and those of a caller over its CPU share on a background thread.
+
+use std::time::Duration;
 
 use gantry_model::object::Role;
 use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
-use gantry_rpc::{AgentRuntime, Credentials, ServeOptions, serve_with_options};
+use gantry_rpc::{AgentRuntime, Credentials, ServeOptions, serve, serve_with_options};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -11,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::support::{ca, client, credentials, expired, whoami};
 
-/// Responds with the name of the thread that handles the request.
+/// Takes a while, and responds with the name of the thread that handles the request.
 struct ThreadReporter;
 
 #[tonic::async_trait]
@@ -21,6 +23,7 @@ impl Enrollment for ThreadReporter {
     }
 
     async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<EnrollReply>, Status> {
+        std::thread::sleep(Duration::from_millis(10));
         let id = std::thread::current().name().unwrap_or_default().to_string();
         Ok(Response::new(EnrollReply {
             id,
@@ -67,6 +70,28 @@ async fn agents_use_their_own_runtime_and_are_still_authenticated() {
         .await
         .expect_err("expired certificate");
     drop(silent);
+    stop.cancel();
+    serving.await.expect("server task exits");
+}
+
+#[tokio::test]
+async fn slow_calls_throttle_their_caller_but_no_admin() {
+    let authority = ca();
+    let stop = CancellationToken::new();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let own = credentials(&authority, Role::Server);
+    let routes = Routes::new(EnrollmentServer::new(ThreadReporter));
+    let serving = tokio::spawn(serve(listener, own, routes, stop.clone()));
+    let mut user = client(&address, &credentials(&authority, Role::User));
+    let throttling = async { while whoami(&mut user).await.expect("no call is refused") != "throttled" {} };
+    let throttled = tokio::time::timeout(Duration::from_secs(60), throttling).await;
+    throttled.expect("the user is throttled");
+    // The handshake of this connection still counts for the throttled address.
+    let mut admin = client(&address, &credentials(&authority, Role::Admin));
+    for _ in 0..10 {
+        assert_ne!(whoami(&mut admin).await.expect("call succeeds"), "throttled");
+    }
     stop.cancel();
     serving.await.expect("server task exits");
 }

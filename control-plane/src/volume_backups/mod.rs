@@ -153,7 +153,7 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
         repository: Some(repository),
         is_complete: record.backup.as_ref().is_some_and(|status| status.is_damaged),
     });
-    let failed_at = last_failure(record);
+    let failed_at = backups::last_failure(record);
     drop(state);
     let result = match request {
         Ok(request) => {
@@ -164,10 +164,6 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
         Err(problem) => Err(problem),
     };
     store_result(context, &series, &result, Operation::Check { failed_at }).await
-}
-
-fn last_failure(record: &VolumeRecord) -> Option<Timestamp> {
-    record.backup.as_ref()?.failed_at
 }
 
 /// Cancels the backup of a volume on its node.
@@ -251,9 +247,9 @@ async fn store_result(
         let record = state.volume(&series.volume).filter(has_same_location);
         let status = record.and_then(|record| match operation {
             Operation::Backup(_) => backups::record(state, now, record, outcome(result, backup)),
-            // A backup has ended meanwhile, and may have seen a later state of the repository. The check stays due.
-            Operation::Check { failed_at } if failed_at != last_failure(record) => None,
-            Operation::Check { .. } => backups::record_check(state, now, record, outcome(result, backup)),
+            Operation::Check { failed_at } => {
+                backups::record_check(state, now, record, failed_at, outcome(result, backup))
+            }
         });
         let mut transaction = status.unwrap_or_else(|| Transaction::new(now, Vec::new()));
         if let Ok(reply) = result {

@@ -146,9 +146,25 @@ pub fn record(state: &State, now: Timestamp, volume: &VolumeRecord, outcome: Out
     Some(store(state, now, volume, Some(status), event))
 }
 
-/// Like [`record`], for a check.
+/// Returns when the volume's last backup failed, unless it succeeded.
 #[must_use]
-pub fn record_check(state: &State, now: Timestamp, volume: &VolumeRecord, outcome: Outcome) -> Option<Transaction> {
+pub fn last_failure(volume: &VolumeRecord) -> Option<Timestamp> {
+    volume.backup.as_ref()?.failed_at
+}
+
+/// Like [`record`], for a check. `failed_at` is the [`last_failure`] when the check began. If that has changed, a backup may have seen
+/// a later state of the repository, so nothing is stored and the check stays due.
+#[must_use]
+pub fn record_check(
+    state: &State,
+    now: Timestamp,
+    volume: &VolumeRecord,
+    failed_at: Option<Timestamp>,
+    outcome: Outcome,
+) -> Option<Transaction> {
+    if failed_at != last_failure(volume) {
+        return None;
+    }
     let mut status = with_policy(volume, state.backup_policy(volume)?, now);
     status.checked_at = Some(now);
     let event = match outcome {

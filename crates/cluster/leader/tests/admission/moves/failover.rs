@@ -2,7 +2,7 @@
 
 use gantry_leader::admission::volume_moves::{self, RestoreRequest};
 use gantry_leader::backups::{self, Outcome};
-use gantry_model::object::{IdentityRecord, Role};
+use gantry_model::object::{BackupObstacle, IdentityRecord, Role};
 use gantry_model::spec::{BackupPolicy, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{ApiError, DurationMs, MoveId};
@@ -281,7 +281,13 @@ fn snapshots_are_checked_at_once_and_then_daily_and_damage_outlasts_backups() {
     let is_due = |world: &World| backups::due_checks(world.state(), world.now) == [DATA];
     assert!(is_due(&world));
     let volume = world.state().volume(DATA).expect("a volume");
-    let damaged = backups::record_check(world.state(), world.now, volume, Outcome::Damaged("a pack".to_string()));
+    let damaged = backups::record_check(
+        world.state(),
+        world.now,
+        volume,
+        None,
+        Outcome::Damaged("a pack".to_string()),
+    );
     world.commit(&damaged.expect("a policy"));
     world.now = world.now.after(DurationMs::secs(23 * 3_600));
     let saved = Outcome::Saved {
@@ -296,4 +302,25 @@ fn snapshots_are_checked_at_once_and_then_daily_and_damage_outlasts_backups() {
     assert!(status.is_some_and(|status| status.is_damaged));
     world.now = world.now.after(DurationMs::secs(3_600));
     assert!(is_due(&world));
+}
+
+#[test]
+fn a_check_that_began_before_a_backup_failed_does_not_hide_its_obstacle() {
+    let mut world = with_backups();
+    let volume = |world: &World| world.state().volume(DATA).expect("a volume").clone();
+    let obstacle = |world: &World| volume(world).backup.expect("a status").obstacle;
+    let check = |world: &World, failed_at| {
+        backups::record_check(world.state(), world.now, &volume(world), failed_at, Outcome::Intact)
+    };
+    let failed_at = backups::last_failure(&volume(&world));
+    let missing = Outcome::Blocked(BackupObstacle::MissingRepository);
+    let blocked = backups::record(world.state(), world.now, &volume(&world), missing);
+    world.commit(&blocked.expect("a policy"));
+    assert_eq!(check(&world, failed_at), None);
+    assert_eq!(obstacle(&world), Some(BackupObstacle::MissingRepository));
+    assert_eq!(backups::due_checks(world.state(), world.now), [DATA]);
+
+    let repeated = check(&world, backups::last_failure(&volume(&world)));
+    world.commit(&repeated.expect("the repeated check counts"));
+    assert_eq!(obstacle(&world), None);
 }

@@ -20,7 +20,7 @@ use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
 use gantry_model::{DurationMs, MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{Acks, InvariantViolation, View, check_invariants};
+use gantry_reconcile::{Acks, InvariantViolation, View, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 
@@ -663,8 +663,8 @@ impl Controller {
     }
 
     /// Plans one service and returns its scheduling requests. Returns `None` if the plan conflicts with an earlier one
-    /// in this pass: both write the same record, so the later would undo the earlier, or both claim the same port or
-    /// address.
+    /// in this pass: both write the same record, so the later would undo the earlier, both claim the same port or
+    /// address, or both use the same disruption budget.
     fn decide_service(
         &mut self,
         service: ServiceId,
@@ -679,7 +679,8 @@ impl Controller {
         };
         let fault = self.cache.omitted().get(&Key::Service(service));
         let mut plan = self.quarantine.plan(&view, service, fault, &mut || ids(service));
-        let records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
+        let mut records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
+        records.extend(disrupted_budget_members(&self.state, service, &plan.ops));
         let is_claimed =
             |one: &Precondition| matches!(one, Precondition::Unclaimed { .. }) && transaction.require.contains(one);
         if !records.is_disjoint(written) || plan.require.iter().any(is_claimed) {

@@ -1,4 +1,4 @@
-//! Disruption budgets: `x-gantry: {disruption: {max_unavailable}}`.
+//! Disruption budgets: `x-gantry: {disruption: {max_unavailable}}`, and those that services share.
 //!
 //! A slot is unavailable if it has no serving replica, for any reason. A drain or rollout that starts the successor
 //! first uses none of the budget; one that must stop the old replica first does.
@@ -11,8 +11,8 @@ use std::fmt;
 
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
 use gantry_model::spec::UpdateOrder;
-use gantry_model::{NodeId, plural};
-use gantry_state::State;
+use gantry_model::{NodeId, ServiceId, plural};
+use gantry_state::{Op, SharedBudgetStatus, State};
 
 use crate::desired::wanted;
 use crate::plan::DesiredSlots;
@@ -39,8 +39,16 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Returns the service's budget status, if it has a budget.
+    /// Returns the status of the budget that allows the fewest evictions, if the service has a budget.
     pub(crate) fn of(state: &State, service: &Service) -> Option<Self> {
+        let strictest = shared(state, service)
+            .into_iter()
+            .min_by_key(SharedBudgetStatus::remaining);
+        strictest.as_ref().map(Self::from).or_else(|| Self::own(state, service))
+    }
+
+    /// Returns the status of the budget that counts only the service's replicas.
+    fn own(state: &State, service: &Service) -> Option<Self> {
         let budget = service.spec.placement.max_unavailable?;
         if service.spec.mode.is_job() {
             return None;
@@ -59,9 +67,10 @@ impl Budget {
     }
 
     /// Returns the budget that applies to an update. A budget of zero would block it forever if it [`stops_first`].
-    pub(crate) fn for_update(self, state: &State, service: &Service) -> Self {
-        let allowed = self.allowed.max(u32::from(stops_first(state, service)));
-        Self { allowed, ..self }
+    pub(crate) fn for_update(state: &State, service: &Service) -> Option<Self> {
+        let budget = Self::own(state, service)?;
+        let allowed = budget.allowed.max(u32::from(stops_first(state, service)));
+        Some(Self { allowed, ..budget })
     }
 
     /// Describes the budget if it is exhausted.
@@ -75,6 +84,16 @@ impl Budget {
     }
 }
 
+impl From<&SharedBudgetStatus> for Budget {
+    fn from(status: &SharedBudgetStatus) -> Self {
+        Self {
+            wanted: status.wanted,
+            allowed: status.wanted.saturating_sub(status.required),
+            serving: status.serving,
+        }
+    }
+}
+
 impl fmt::Display for Budget {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (allowed, wanted, serving) = (self.allowed, plural(self.wanted, "replica"), self.serving);
@@ -84,6 +103,38 @@ impl fmt::Display for Budget {
             "allows {allowed} of {wanted} to be unavailable, and {serving} {verb} serving"
         )
     }
+}
+
+/// Returns the status of the budgets that the service shares.
+pub(crate) fn shared(state: &State, service: &Service) -> Vec<SharedBudgetStatus> {
+    state.shared_budgets(service, &|replica| serves(state, replica))
+}
+
+/// Returns a budget of the service that forbids stopping all of `replicas`, which may belong to any services.
+pub(crate) fn exceeded_by(state: &State, service: &Service, replicas: &[&Replica]) -> Option<Budget> {
+    let is_exceeded = |budget: Budget, members: &BTreeSet<ServiceId>| {
+        let is_counted = |replica: &&&Replica| members.contains(&replica.service) && serves(state, replica);
+        replicas.iter().filter(is_counted).count() > budget.remaining() as usize
+    };
+    if service.spec.placement.shared_budgets.is_empty() {
+        return Budget::own(state, service).filter(|budget| is_exceeded(*budget, &BTreeSet::from([service.id])));
+    }
+    shared(state, service).iter().find_map(|status| {
+        let budget = Budget::from(status);
+        is_exceeded(budget, &status.members).then_some(budget)
+    })
+}
+
+/// Returns the services whose shared budgets `ops` use, by taking a replica of `service` out of service. Two such plans would each
+/// count on the other's replica, so they must not be committed together.
+#[must_use]
+pub fn disrupted_budget_members(state: &State, service: ServiceId, ops: &[Op]) -> BTreeSet<ServiceId> {
+    let is_disruption = |op: &Op| matches!(op, Op::SetDesiredState { replica, .. } if state.replica(*replica).is_some_and(Replica::is_endpoint));
+    let service = state
+        .service(service)
+        .filter(|service| !service.spec.placement.shared_budgets.is_empty() && ops.iter().any(is_disruption));
+    let budgets = service.into_iter().flat_map(|service| shared(state, service));
+    budgets.flat_map(|status| status.members).collect()
 }
 
 /// Whether an update must stop a replica before its successor starts. A Kubernetes workload without surge requests that.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a replica is retired at most once per plan, and never placed in the plan that retires it.
 
-use std::cell::LazyCell;
+use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -26,6 +26,9 @@ const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
 /// Interval at which a pod that waits for a claim is checked again. Not every change of a node queues its service.
 const CLAIM_RECHECK_INTERVAL: DurationMs = DurationMs::secs(5);
 
+/// Interval at which a shared budget that is exhausted is checked again. The replicas of its other services do not queue this one.
+const BUDGET_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
+
 /// Whether a retired replica's record is retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Disposition {
@@ -48,8 +51,8 @@ pub(crate) struct PlanBuilder<'a> {
     changed: Option<Service>,
     /// The status of the service's disruption budget for an update, if it has one.
     pub(crate) budget: Option<Budget>,
-    /// The same for all other disruptions.
-    eviction_budget: Option<Budget>,
+    /// The same for all other disruptions. It may read the replicas of other services, so it is computed on first use.
+    eviction_budget: OnceCell<Option<Budget>>,
     /// Disruptions that this plan has charged to the budget.
     disrupted: u32,
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
@@ -80,7 +83,6 @@ impl<'a> PlanBuilder<'a> {
         let dispute = running.find_map(|replica| copies::hold(view.state, replica));
         let wake_at = dispute.as_ref().map(|_| view.now.after(DISPUTE_POLL_INTERVAL));
         let gate = depends::gate(view.state, service).or(dispute).map(Arc::new);
-        let eviction_budget = Budget::of(view.state, service);
         Self {
             view,
             service,
@@ -88,8 +90,8 @@ impl<'a> PlanBuilder<'a> {
             gates_all: gate.is_some() && !depends::has_run(view.state, service.id),
             gate,
             changed: None,
-            budget: eviction_budget.map(|budget| budget.for_update(view.state, service)),
-            eviction_budget,
+            budget: Budget::for_update(view.state, service),
+            eviction_budget: OnceCell::new(),
             disrupted: 0,
             rejected,
             retired: BTreeSet::new(),
@@ -204,11 +206,16 @@ impl<'a> PlanBuilder<'a> {
         }
         let budget = match disruption {
             Disruption::Update => self.budget,
-            Disruption::Eviction => self.eviction_budget,
+            Disruption::Eviction => *self.eviction_budget.get_or_init(|| Budget::of(state, self.service)),
         };
         match budget.map(|budget| budget.remaining().saturating_sub(self.disrupted)) {
             None => true,
-            Some(0) => false,
+            Some(0) => {
+                if !self.service.spec.placement.shared_budgets.is_empty() {
+                    self.requeue_at(self.view.now.after(BUDGET_RECHECK_INTERVAL));
+                }
+                false
+            }
             Some(_) => {
                 self.disrupted += 1;
                 true

@@ -250,14 +250,14 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
 
 /// Returns the disruption budget while replicas are being replaced by a rollout or a node drain.
 fn applied_budget(state: &State, service: &Service) -> Option<budget::Budget> {
-    let budget = budget::Budget::of(state, service)?;
     let drains = |one: &Replica| {
         let node = one.node.and_then(|node| state.node(node));
         one.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
     };
     match service.rollout.as_deref().is_some_and(Rollout::is_running) {
-        true => Some(budget.for_update(state, service)),
-        false => state.replicas_of(service.id).any(drains).then_some(budget),
+        true => budget::Budget::for_update(state, service),
+        false if state.replicas_of(service.id).any(drains) => budget::Budget::of(state, service),
+        false => None,
     }
 }
 

@@ -10,10 +10,9 @@ use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{ByteSize, DurationMs, NodeId};
 use gantry_state::State;
 
-use crate::budget::{self, Budget};
-use crate::fence;
 pub use crate::move_group::{MoveGroup, is_evacuating, users, volumes_to_drain};
 use crate::plan::View;
+use crate::{budget, fence};
 
 /// Returns a user that may keep running while its node is unreachable.
 #[must_use]
@@ -50,16 +49,11 @@ pub fn users_blocker(state: &State, node: NodeId, keys: &BTreeSet<String>) -> Op
         if service.spec.mode.is_job() {
             return Some(format!("waiting for {} to end", replica.object()));
         }
-        let serving = users
-            .iter()
-            .filter(|one| one.service == service.id && budget::serves(state, one));
-        let budget = Budget::of(state, service)?;
-        (serving.count() > budget.remaining() as usize).then(|| {
-            format!(
-                "waiting for the disruption budget of {}, which {budget}",
-                service.object()
-            )
-        })
+        let budget = budget::exceeded_by(state, service, &users)?;
+        Some(format!(
+            "waiting for the disruption budget of {}, which {budget}",
+            service.object()
+        ))
     })
 }
 

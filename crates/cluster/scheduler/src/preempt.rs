@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{NodeStatus, Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Mode, ServiceAffinityRule};
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
@@ -49,8 +49,15 @@ impl Preemption {
     }
 }
 
-/// Memoized number of disruptions that each service's budget still allows.
-type AllowedDisruptions = BTreeMap<ServiceId, Option<u32>>;
+/// The memoized budgets of each service.
+type AllowedDisruptions = BTreeMap<ServiceId, Vec<Allowance>>;
+
+/// What a disruption budget still allows.
+struct Allowance {
+    /// The services whose replicas count.
+    members: BTreeSet<ServiceId>,
+    disruptions: u32,
+}
 
 /// The victims on one node, ordered by cost.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,11 +147,14 @@ impl SchedulerCache {
                 break;
             }
             if held.serves {
-                let disruptions_allowed = *budgets
+                let allowances = budgets
                     .entry(held.service)
-                    .or_insert_with(|| self.disruptions_allowed(state, held.service));
-                let away = disrupted.get(&held.service).copied().unwrap_or_default();
-                if disruptions_allowed.is_some_and(|disruptions_allowed| away >= disruptions_allowed) {
+                    .or_insert_with(|| self.allowances(state, held.service));
+                let is_exhausted = |allowance: &Allowance| {
+                    let counts = allowance.members.iter().filter_map(|member| disrupted.get(member));
+                    counts.sum::<u32>() >= allowance.disruptions
+                };
+                if allowances.iter().any(is_exhausted) {
                     continue;
                 }
             }
@@ -188,19 +198,40 @@ impl SchedulerCache {
         what_if
     }
 
-    /// Returns how many more disruptions the service's budget allows, or `None` if it has no budget.
+    /// Returns what the service's shared budgets allow, or else its own.
+    fn allowances(&self, state: &State, service: ServiceId) -> Vec<Allowance> {
+        let serves = |replica: &Replica| self.keeps_serving(state, replica);
+        let shared = state
+            .service(service)
+            .map(|stored| state.shared_budgets(stored, &serves));
+        let Some(shared) = shared.filter(|shared| !shared.is_empty()) else {
+            let own = self.disruptions_allowed(state, service).map(|disruptions| Allowance {
+                members: BTreeSet::from([service]),
+                disruptions,
+            });
+            return Vec::from_iter(own);
+        };
+        let allowances = shared.into_iter().map(|status| Allowance {
+            disruptions: status.remaining(),
+            members: status.members,
+        });
+        allowances.collect()
+    }
+
+    /// Whether the replica serves on a ready node, and this pass has not decided to stop it.
+    fn keeps_serving(&self, state: &State, replica: &Replica) -> bool {
+        replica.is_endpoint()
+            && replica.node.is_some_and(|node| state.is_ready(node))
+            && self.allocations.get(replica.id).is_none_or(|held| held.wanted)
+    }
+
+    /// Returns how many more disruptions the service's own budget allows, or `None` if it has no budget.
     fn disruptions_allowed(&self, state: &State, service: ServiceId) -> Option<u32> {
         let spec = &self.service_info.get(&service)?.spec;
         let budget = spec.placement.max_unavailable?;
-        let stays = |one: &&Replica| self.allocations.get(one.id).is_none_or(|held| held.wanted);
-        let up = |one: &Replica| {
-            let node = one.node.and_then(|node| state.node(node));
-            one.is_endpoint() && node.is_some_and(|node| node.status == NodeStatus::Ready)
-        };
         let active = || state.replicas_of(service).filter(|one| one.is_active());
         let serving: BTreeSet<Slot> = active()
-            .filter(stays)
-            .filter(|one| up(one))
+            .filter(|replica| self.keeps_serving(state, replica))
             .map(|one| one.slot)
             .collect();
         // Count desired slots, not existing replicas: the slot of a preempted replica still counts.

@@ -14,6 +14,7 @@ mod allocation_index;
 mod apply;
 mod audit;
 mod backups;
+mod budgets;
 mod change;
 mod counts;
 mod data;
@@ -41,6 +42,7 @@ mod volume_moves;
 mod volumes;
 
 pub use allocation_index::Claim;
+pub use budgets::SharedBudgetStatus;
 pub use change::Change;
 pub use counts::ClusterCounts;
 pub use frontends::{Backend, Claimant, Frontend, Source};

@@ -20,8 +20,10 @@ oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {
 
 message! { spec::Placement => api::Placement {
     constraints, preferences, max_replicas_per_node, strategy, rebalance, affinities, service_affinity, tolerations,
-    priority, volumes, image_volumes, max_unavailable, alternatives, label_affinity,
+    priority, volumes, image_volumes, max_unavailable, alternatives, label_affinity, shared_budgets,
 } }
+
+message! { spec::SharedBudget => api::SharedBudget { name, min_available, max_unavailable } }
 
 message! { spec::ConstraintSet => api::ConstraintSet { constraints } }
 

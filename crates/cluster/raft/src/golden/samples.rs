@@ -90,6 +90,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     spec.rollback.limits = spec.update.limits;
     let placement = json!({
         "alternatives": [{"constraints": ["node.labels.disk==ssd"]}],
+        "shared_budgets": [{"name": "web", "min_available": {"count": 1}, "max_unavailable": {"percent": 25}}],
         "label_affinity": [{"selector": "app=web", "within": "node.labels.zone", "rule": "anti_affinity"}],
     });
     *spec.placement = serde_json::from_value(placement).unwrap();

@@ -1,13 +1,22 @@
 //! Drains, relocations, preemption and rollouts together respect the disruption budget.
 
-use gantry_model::spec::Replacement;
+use gantry_model::spec::{Amount, Replacement};
+use gantry_state::SharedBudgetStatus;
 
 use super::Step;
-use crate::budget::stops_first;
+use crate::budget::{shared, stops_first};
 use crate::desired::wanted;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let spec = &step.service.spec;
+    // Evictions follow the shared budgets, which may allow more than the service's own.
+    let is_shared = |status: &SharedBudgetStatus| {
+        let allowed = Amount::Count(status.wanted.saturating_sub(status.required));
+        status.members.len() > 1 || spec.placement.max_unavailable != Some(allowed)
+    };
+    if shared(step.before, step.service).iter().any(is_shared) {
+        return None;
+    }
     // A budget changed by this same write, as in a rollback, was unknown to the other decisions in it.
     let known = step.before.service(step.service.id)?.spec.placement.max_unavailable;
     let recreates = spec

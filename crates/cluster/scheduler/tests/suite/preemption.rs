@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::object::{Node, NodeStatus, Slot};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Amount, Mode, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec};
+use gantry_model::spec::{Amount, Mode, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec, SharedBudget};
 use gantry_model::{ByteSize, MilliCpu, NodeId, ReplicaId};
 use gantry_scheduler::{Preemption, Request, SchedulerCache};
 use gantry_state::{Object, Op, State};
@@ -167,6 +167,22 @@ fn budget_counts_only_serving_replicas_on_ready_nodes() {
         let found = victims(preempt(&state, &sized(1000, 10))).len();
         assert_eq!(found, expected, "{mode:?}, budget {budget}, other node down: {is_down}");
     }
+}
+
+#[test]
+fn a_shared_budget_counts_the_victims_of_all_its_services() {
+    let budgeted = |min_available| {
+        let mut spec = sized(1000, 0);
+        spec.mode = Mode::Replicated { replicas: 1 };
+        spec.placement.shared_budgets = vec![SharedBudget {
+            name: "all".to_string(),
+            min_available: Some(Amount::Count(min_available)),
+            max_unavailable: None,
+        }];
+        cluster(&[node(1)], &[10, 11, 12, 13].map(|number| (1, number, spec.clone())))
+    };
+    assert_eq!(victims(preempt(&budgeted(2), &sized(2000, 10))).len(), 2);
+    assert_eq!(preempt(&budgeted(3), &sized(2000, 10)), None);
 }
 
 #[test]

@@ -59,8 +59,8 @@ pub use mount::{
 };
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX,
-    PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, Strategy,
-    Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
+    PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, SharedBudget,
+    Strategy, Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use pod::{
     CONFIG_ERROR, ContainerPort, DataReference, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType, PodContainer,

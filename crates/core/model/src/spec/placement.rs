@@ -55,6 +55,38 @@ pub struct Placement {
     /// Affinity and anti-affinity to the replicas in the namespace that have certain labels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub label_affinity: Vec<LabelAffinity>,
+    /// Unless empty, these budgets limit all disruptions but updates, instead of `max_unavailable`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared_budgets: Vec<SharedBudget>,
+}
+
+/// A disruption budget for the replicas of all replicated services in the namespace that have a budget of this name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SharedBudget {
+    /// Identifies the budget in its namespace.
+    pub name: String,
+    /// The number of replicas that must serve; all if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_available: Option<Amount>,
+    /// The number of replicas that may be unavailable. It overrides `min_available`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_unavailable: Option<Amount>,
+}
+
+impl SharedBudget {
+    /// Returns how many of `replicas` must serve. Percentages are rounded up, as in a PodDisruptionBudget.
+    #[must_use]
+    pub fn required(&self, replicas: u32) -> u32 {
+        let resolve = |amount: Amount| match amount {
+            Amount::Count(count) => count,
+            Amount::Percent(percent) => replicas.saturating_mul(percent).div_ceil(100),
+        };
+        match self.max_unavailable {
+            Some(unavailable) => replicas.saturating_sub(resolve(unavailable)),
+            None => self.min_available.map_or(replicas, resolve),
+        }
+    }
 }
 
 /// Constraints that must all hold.

@@ -142,6 +142,10 @@ fn placement(at: Field<'_>, placement: &Placement) {
         });
     at.key("label_affinity")
         .list(&placement.label_affinity, RULES_MAX, label_affinity);
+    at.key("shared_budgets")
+        .list(&placement.shared_budgets, RULES_MAX, |at, budget| {
+            at.key("name").length(budget.name.len(), PATH_BYTES_MAX);
+        });
 }
 
 fn label_affinity(at: Field<'_>, affinity: &LabelAffinity) {

@@ -1,9 +1,10 @@
-//! PodDisruptionBudgets. A native budget belongs to one service, whereas these can span several, so an eviction checks their status.
+//! PodDisruptionBudgets. Each is a shared budget of the services that it selects. An eviction checks its status, which also counts
+//! DaemonSets and Jobs.
 
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::{Replica, Service};
-use gantry_model::spec::{Amount, ServiceSpec};
+use gantry_model::spec::{Amount, ServiceSpec, SharedBudget};
 use gantry_state::{Key, Op, State};
 use serde_json::{Value, json};
 
@@ -12,18 +13,22 @@ use crate::{ObjectKey, Write, document};
 
 const KIND: &str = "PodDisruptionBudget";
 
-/// Sets the native budget, which drains and preemption respect. With autoscaling, it is the one that holds at the minimum.
+/// Sets the shared budgets, which drains and preemption respect.
 pub(super) fn configure(state: &State, namespace: &str, spec: &mut ServiceSpec) {
+    let mut budgets = active(state, KIND, namespace);
+    budgets.retain(|budget| selects(budget, spec));
+    spec.placement.shared_budgets = budgets.iter().map(to_native).collect();
+}
+
+/// Derives the budget of updates from the shared ones. With autoscaling, it is the one that holds at the minimum.
+pub(super) fn limit_updates(spec: &mut ServiceSpec) {
     let replicas = spec
         .autoscale
         .as_ref()
-        .map_or_else(|| spec.mode.slots().unwrap_or(0), |one| one.min);
-    let budgets = active(state, KIND, namespace);
-    let own = budgets.iter().filter(|budget| selects(budget, spec));
-    let allowed = own
-        .map(|budget| replicas.saturating_sub(desired(budget, replicas)))
-        .min();
-    spec.placement.max_unavailable = allowed.map(Amount::Count);
+        .map_or_else(|| spec.mode.slots().unwrap_or(0), |autoscale| autoscale.min);
+    let budgets = spec.placement.shared_budgets.iter();
+    let allowed = budgets.map(|budget| replicas.saturating_sub(budget.required(replicas)));
+    spec.placement.max_unavailable = allowed.min().map(Amount::Count);
 }
 
 pub(super) fn status(state: &State, budget: &Value) -> Value {
@@ -38,7 +43,7 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
         expected = expected.saturating_add(slots.unwrap_or_else(|| number(&Replica::is_active)));
         healthy = healthy.saturating_add(number(&|one| is_healthy(state, one)));
     }
-    let desired = desired(budget, expected);
+    let desired = to_native(budget).required(expected);
     let (allowed, generation) = (healthy.saturating_sub(desired), budget.at("metadata.generation"));
     let (holds, reason) = if allowed > 0 {
         ("True", "SufficientPods")
@@ -95,18 +100,14 @@ fn selects(budget: &Value, spec: &ServiceSpec) -> bool {
     spec.template.pod.is_some() && selector.is_ok_and(|selector| selector.matches(&spec.template.labels))
 }
 
-/// Returns how many of `expected` pods must be healthy. Percentages are rounded up.
-fn desired(budget: &Value, expected: u32) -> u32 {
-    let resolve = |path: &str| match budget.at(path).as_str() {
-        Some(text) => Some(
-            expected
-                .saturating_mul(text.strip_suffix('%')?.parse().ok()?)
-                .div_ceil(100),
-        ),
-        None => count(budget.at(path)),
+fn to_native(budget: &Value) -> SharedBudget {
+    let amount = |path: &str| match budget.at(path).as_str() {
+        Some(text) => text.strip_suffix('%')?.parse().ok().map(Amount::Percent),
+        None => count(budget.at(path)).map(Amount::Count),
     };
-    match resolve("spec.maxUnavailable") {
-        Some(unavailable) => expected.saturating_sub(unavailable),
-        None => resolve("spec.minAvailable").unwrap_or(expected),
+    SharedBudget {
+        name: budget.text("metadata.name").to_string(),
+        min_available: amount("spec.minAvailable"),
+        max_unavailable: amount("spec.maxUnavailable"),
     }
 }

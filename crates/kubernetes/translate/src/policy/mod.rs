@@ -125,13 +125,10 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
     if !matches!(spec.mode, Mode::Replicated { .. }) {
         return;
     }
-    let is_scaled = SCALED_KINDS.contains(&kind);
-    if is_scaled {
+    budget::configure(write.state(), namespace, spec);
+    if SCALED_KINDS.contains(&kind) {
         autoscaler::configure(write, namespace, (kind, name), spec);
-    }
-    // A drain stops a submitted pod in order to move its claims.
-    if is_scaled || spec.has_local_data() {
-        budget::configure(write.state(), namespace, spec);
+        budget::limit_updates(spec);
     }
 }
 

@@ -91,10 +91,9 @@ fn max_unavailable_over_submitted_pods_counts_those_that_exist() {
 fn a_budget_that_is_deleted_with_its_owner_no_longer_limits_native_drains() {
     let mut cluster = protected("spec: {minAvailable: 3}");
     let is_limited = |cluster: &Cluster| {
-        cluster
-            .state()
-            .services()
-            .any(|one| one.spec.placement.max_unavailable.is_some())
+        cluster.state().services().any(|service| {
+            service.spec.placement.max_unavailable.is_some() || !service.spec.placement.shared_budgets.is_empty()
+        })
     };
     let owned = cluster.create_owner();
     cluster.apply(BUDGET, &owned);
@@ -126,5 +125,64 @@ fn a_budget_of_zero_holds_up_the_move_of_a_claim_but_no_update() {
         }
         cluster.apply(BUDGET, "spec: {minAvailable: 0}");
         assert_eq!(blocker(&cluster), None, "{workload}");
+    }
+}
+
+/// Starts three workloads of one pod each on the node `n1`, under one budget. `VOLUME` in `pod` stands for the claim of each.
+fn sharing_a_budget(kind: &str, pod: &str, limit: &str) -> Cluster {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Node/n2", "spec: {unschedulable: true}");
+    let selector = "{matchLabels: null, matchExpressions: [{key: tier, operator: Exists}]}";
+    for name in ["a", "b", "c"] {
+        cluster.apply(&format!("PersistentVolumeClaim/{name}"), "{}");
+        let template = format!(
+            "{{metadata: {{labels: {{tier: db}}}}, spec: {}}}",
+            pod.replace("VOLUME", name)
+        );
+        let yaml = match kind {
+            "Pod" => template,
+            _ => format!("spec: {{template: {template}}}"),
+        };
+        cluster.apply(&format!("{kind}/{name}"), &yaml);
+    }
+    cluster.apply(BUDGET, &format!("spec: {{selector: {selector}, {limit}}}"));
+    cluster.apply("Node/n2", "spec: {unschedulable: false}");
+    assert_eq!(cluster.get(BUDGET)["status"]["currentHealthy"], 3);
+    cluster
+}
+
+#[test]
+fn a_drain_stops_the_pods_of_several_workloads_one_at_a_time() {
+    for kind in ["StatefulSet", "Pod"] {
+        for limit in ["maxUnavailable: 1", "minAvailable: 2"] {
+            let mut cluster = sharing_a_budget(kind, "{}", limit);
+            cluster.delay_stops(true);
+            cluster.drain("n1");
+            cluster.wait(3);
+            assert_eq!(cluster.get(BUDGET)["status"]["currentHealthy"], 2, "{kind}, {limit}");
+            cluster.delay_stops(false);
+            cluster.wait(5);
+            let pods = cluster.list("Pod");
+            let nodes: Vec<_> = pods.iter().map(|pod| &pod["spec"]["nodeName"]).collect();
+            assert_eq!(nodes, ["n2"; 3], "{kind}, {limit}");
+        }
+    }
+}
+
+#[test]
+fn the_move_of_a_claim_waits_for_the_pods_of_other_workloads() {
+    let pod = "{containers: [{name: main, volumeMounts: [{name: data, mountPath: /data}]}],
+        volumes: [{name: data, persistentVolumeClaim: {claimName: VOLUME}}]}";
+    let blocker = |cluster: &Cluster, claims: &[&str]| {
+        let node = cluster.state().node_named("n1").expect("the node exists");
+        let keys = claims.iter().map(|claim| format!("default_PVC.{claim}")).collect();
+        gantry_reconcile::moves::users_blocker(cluster.state(), node.id, &keys).unwrap_or_default()
+    };
+    for limit in ["maxUnavailable: 1", "minAvailable: 2"] {
+        let mut cluster = sharing_a_budget("StatefulSet", pod, limit);
+        assert_eq!(blocker(&cluster, &["a"]), "", "{limit}");
+        assert!(blocker(&cluster, &["a", "b"]).contains("allows 1 of 3"), "{limit}");
+        cluster.set_ready("c-0", false);
+        assert!(blocker(&cluster, &["a"]).contains("2 are serving"), "{limit}");
     }
 }

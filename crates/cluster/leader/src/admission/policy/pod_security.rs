@@ -325,6 +325,7 @@ impl<'a> Checker<'a> {
             max_unavailable: _,
             alternatives: _,
             label_affinity: _,
+            shared_budgets: _,
         } = placement;
     }
 

@@ -2,7 +2,7 @@
 
 use gantry_env::Env;
 use gantry_leader::{NodeInfo, register};
-use gantry_model::object::Node;
+use gantry_model::object::{Availability, Node};
 use gantry_state::{Key, Op, Transaction};
 
 use super::Cluster;
@@ -30,6 +30,14 @@ impl Cluster {
             facts: gantry_model::object::NodeFacts::clone(&node.facts),
         };
         self.commit(&register(&self.state, self.env.now(), &info).expect("the node is known"));
+        self.settle();
+    }
+
+    /// Drains a node as `gantry node drain` does.
+    pub fn drain(&mut self, name: &str) {
+        let mut node = self.node(name);
+        node.availability = Availability::Drain;
+        self.commit(&Transaction::new(self.env.now(), vec![Op::put(node)]));
         self.settle();
     }
 

@@ -96,6 +96,7 @@ impl Work {
                     | Object::Identity(_)
                     | Object::Token(_)
                     | Object::BackupSeries(_)
+                    | Object::RecoverableVolume(_)
                     | Object::Registry(_) => {}
                 }
             }

@@ -341,6 +341,7 @@ impl State {
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
             self.track_copies(node, at, changes);
+            self.track_recoverable(node, at, changes);
             self.release_deleted_volumes(node, at, changes);
             self.track_modified_files(node, at, changes);
         }

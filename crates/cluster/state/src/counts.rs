@@ -80,6 +80,7 @@ impl ClusterCounts {
             | Object::Volume(_)
             | Object::VolumeMove(_)
             | Object::BackupSeries(_)
+            | Object::RecoverableVolume(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

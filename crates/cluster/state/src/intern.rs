@@ -68,6 +68,7 @@ impl State {
             | Object::Volume(_)
             | Object::VolumeMove(_)
             | Object::BackupSeries(_)
+            | Object::RecoverableVolume(_)
             | Object::Image(_)
             | Object::Tag(_)
             | Object::Status(_)

@@ -29,6 +29,7 @@ mod modified_files;
 mod object;
 mod owner_index;
 mod pending_inserts;
+mod recoverable_volumes;
 mod registry;
 mod resources;
 mod rewind;

@@ -50,6 +50,8 @@ pub enum Object {
     VolumeMove(Box<VolumeMove>),
     /// Where the snapshots of a volume are.
     BackupSeries(Box<BackupSeries>),
+    /// The last record of a deleted volume that had a backup policy, while the volume can be recovered.
+    RecoverableVolume(Box<VolumeRecord>),
 }
 
 const _: () = assert!(size_of::<Object>() == size_of::<Replica>());
@@ -136,6 +138,8 @@ pub enum Key {
     VolumeMove(MoveId),
     /// Where the snapshots of a volume are, by [`BackupSeries::key_of`].
     BackupSeries(String),
+    /// A deleted volume that had a backup policy, by its uid.
+    RecoverableVolume(String),
 }
 
 /// The key of a registry object.
@@ -184,6 +188,8 @@ pub enum Table {
     VolumeMove,
     /// Locations of the snapshots of volumes.
     BackupSeries,
+    /// Deleted volumes that had a backup policy.
+    RecoverableVolume,
 }
 
 impl Table {
@@ -203,6 +209,7 @@ impl Table {
             Self::Volume => Key::Volume(String::new())..=Key::Volume(text_max()),
             Self::VolumeMove => Key::VolumeMove(MoveId(0))..=Key::VolumeMove(MoveId(ID_MAX)),
             Self::BackupSeries => Key::BackupSeries(String::new())..=Key::BackupSeries(text_max()),
+            Self::RecoverableVolume => Key::RecoverableVolume(String::new())..=Key::RecoverableVolume(text_max()),
             Self::Image => Key::Image(String::new())..=Key::Image(text_max()),
             Self::Tag => Key::Tag(String::new())..=Key::Tag(text_max()),
             Self::Token => Key::Token(TokenId(0))..=Key::Token(TokenId(ID_MAX)),
@@ -234,6 +241,7 @@ impl Object {
             Self::Volume(volume) => Key::Volume(volume.key.clone()),
             Self::VolumeMove(record) => Key::VolumeMove(record.id()),
             Self::BackupSeries(series) => Key::BackupSeries(BackupSeries::key_of(&series.location, &series.volume)),
+            Self::RecoverableVolume(record) => Key::RecoverableVolume(record.key.clone()),
             Self::Image(image) => Key::Image(image.digest.clone()),
             Self::Tag(tag) => Key::Tag(tag.reference.clone()),
             Self::Token(token) => Key::Token(token.id),
@@ -281,6 +289,7 @@ impl Key {
             Self::Volume(_) => Table::Volume,
             Self::VolumeMove(_) => Table::VolumeMove,
             Self::BackupSeries(_) => Table::BackupSeries,
+            Self::RecoverableVolume(_) => Table::RecoverableVolume,
             Self::Image(_) => Table::Image,
             Self::Tag(_) => Table::Tag,
             Self::Token(_) => Table::Token,
@@ -304,6 +313,7 @@ impl fmt::Display for Key {
             Self::Volume(key) => write!(formatter, "volume {key}"),
             Self::VolumeMove(id) => write!(formatter, "volume move {id}"),
             Self::BackupSeries(key) => write!(formatter, "backup series {key}"),
+            Self::RecoverableVolume(uid) => write!(formatter, "recoverable volume {uid}"),
             Self::Image(digest) => write!(formatter, "image {digest}"),
             Self::Tag(reference) => write!(formatter, "tag {reference}"),
             Self::Token(id) => write!(formatter, "token {id}"),

@@ -41,6 +41,7 @@ macro_rules! other {
             | Key::Volume(_)
             | Key::VolumeMove(_)
             | Key::BackupSeries(_)
+            | Key::RecoverableVolume(_)
             | Key::Image(_)
             | Key::Tag(_)
             | Key::Token(_)
@@ -109,6 +110,7 @@ impl Tables {
             | Table::Volume
             | Table::VolumeMove
             | Table::BackupSeries
+            | Table::RecoverableVolume
             | Table::Image
             | Table::Tag
             | Table::Token

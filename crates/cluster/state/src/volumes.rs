@@ -320,6 +320,7 @@ impl State {
                 let object = format!("service {}", record.user);
                 self.record(NewEvent::new(object, EVENT_WARNING, message), at);
             } else if self.users_of(&record).is_empty() {
+                self.keep_recoverable(&record, at, changes);
                 self.delete(&Key::Volume(record.key), changes);
             } else {
                 self.mark_lost(record, reason, changes);
@@ -327,8 +328,13 @@ impl State {
         }
     }
 
-    /// Releases the data of a node or service that was deleted.
+    /// Releases the data of a node or service that was deleted, and keeps the backup policy of a deleted volume.
     pub(crate) fn release_volumes_of(&mut self, deleted: &Object, changes: &mut Vec<Change>) {
+        if let Object::Volume(record) = deleted
+            && let Some(at) = record.deleted_at
+        {
+            self.keep_recoverable(record, at, changes);
+        }
         if let Object::Service(service) = deleted {
             let prefix = anonymous_service_prefix(service.id);
             let released = self.volumes(&prefix).filter(|one| one.deleted_at.is_none());

@@ -217,7 +217,9 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
             ));
         }
     }
-    output::note("backups and standby copies resume when a manifest with their policy is applied");
+    output::note(
+        "a backup policy that it had is in force again; a standby copy is made once a service with that policy mounts it",
+    );
     Ok(())
 }
 

@@ -11,6 +11,7 @@ mod pod_network;
 mod policy;
 mod pulls;
 mod suspend;
+mod undelete;
 mod updates;
 
 use std::collections::BTreeMap;

@@ -369,6 +369,10 @@ pub fn objects() -> Vec<Object> {
                 "keep_since": AT, "checked_at": AT, "check_failure": "a pack is missing", "is_damaged": true,
             },
         })))),
+        Object::RecoverableVolume(Box::new(record::<VolumeRecord>(json!({
+            "key": "4f2a9c1e0b7d3", "kind": LocalKind::Named, "name": "shop_logs", "node": NODE, "user": qualified(),
+            "pinned": true, "used": true, "deleted_at": AT,
+        })))),
         Object::BackupSeries(Box::new(record(json!({
             "location": "/srv/backups", "volume": "shop_data", "repository": "5f1c", "namespace": "shop", "secret": "restic",
             "node": NODE,

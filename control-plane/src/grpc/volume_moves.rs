@@ -75,7 +75,8 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
         let unconfirmed = find_unconfirmed(state, &request.namespace, &request.volume);
         let record = match &unconfirmed {
             Some(record) => record,
-            None => find_volume(state, &request.namespace, &request.volume)?,
+            None => find_volume(state, &request.namespace, &request.volume)
+                .or_else(|error| find_successor(state, &request.namespace, &request.volume).ok_or(error))?,
         };
         let now = context.env.now();
         let summary = |one: &Located<'_>| api::CopySummary {
@@ -121,6 +122,19 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
         reply.started = Some(get(context, id).await?);
     }
     Ok(reply)
+}
+
+/// Finds the anonymous volumes that have taken the place of this one, whose service was deleted and created again.
+fn find_successor<'a>(state: &'a State, namespace: &str, name: &str) -> Option<&'a VolumeRecord> {
+    let (namespace, name) = find::qualify(namespace, name);
+    let user = &state.nodes().find_map(|node| node.facts.copies.get(name))?.user;
+    state.volumes("").find(|record| {
+        record.kind == LocalKind::Anonymous
+            && record.deleted_at.is_none()
+            && find::is_within(&record.user.namespace, namespace)
+            && record.user.to_string() == *user
+            && copies::of(state, record).iter().any(|located| located.name == name)
+    })
 }
 
 /// Finds a volume, by its name on the nodes, whose replica waits for an operator to confirm its node.

@@ -211,6 +211,18 @@ fn the_anonymous_volume_of_a_deleted_service_is_adopted_by_its_successor() {
         &format!("volume adopt {} --copy {}", volume.trim(), copy.trim()),
     );
     assert_rows(&cluster, "h2", "/private/rows", "first");
+
+    let path = cluster.dir().join("shop.yaml").display().to_string();
+    run(&cluster, &format!("compose -f {path} down"));
+    let plan = until_output(&cluster, &format!("plan -f {path}"), "starts on new anonymous volumes");
+    let remedy = plan
+        .split('`')
+        .find_map(|part| part.strip_prefix("gantry volume adopt "));
+    let remedy = format!("volume adopt {}", remedy.expect("the warning has a remedy"));
+    apply(&cluster, "/private", "{}");
+    assert_rows(&cluster, "h2", "/private/rows", "");
+    until_done(&cluster, &remedy);
+    assert_rows(&cluster, "h2", "/private/rows", "first");
 }
 
 #[test]

@@ -35,6 +35,12 @@ enum Alternative {
     OtherProject { data: String, project: Name },
     /// A deleted volume of the same name can be recovered.
     Deleted { volume: String, copy: String, node: String },
+    /// A deleted service of the same name has left this anonymous volume.
+    Stranded {
+        volume: String,
+        node: String,
+        namespace: Name,
+    },
     /// A node has not reported its volumes since a recovery.
     Unreported { node: String },
     /// The volume has a backup policy.
@@ -53,6 +59,14 @@ impl fmt::Display for Alternative {
             Self::Deleted { volume, copy, node } => write!(
                 formatter,
                 "node {node} still has its deleted data (`gantry volume adopt {volume} --copy {copy}` recovers it once the service has started)"
+            ),
+            Self::Stranded {
+                volume,
+                node,
+                namespace,
+            } => write!(
+                formatter,
+                "the data from before the service was deleted remains in volume {volume} on node {node} (`gantry volume adopt {namespace}/{volume} --copy {volume}` recovers it once the service has started)"
             ),
             Self::Unreported { node } => write!(
                 formatter,
@@ -169,7 +183,47 @@ impl<'a> Applied<'a> {
                 found.push(("starts without a volume that it has used".to_string(), previous));
             }
         }
+        let stranded = self.stranded();
+        if !stranded.is_empty() {
+            found.push(("starts on new anonymous volumes".to_string(), stranded));
+        }
         found
+    }
+
+    /// Returns the anonymous volumes that the last service of this name has left, if the service is created again.
+    fn stranded(&self) -> Vec<Alternative> {
+        let namespace = &self.application.namespace;
+        // The volumes of an image are not known until it has been pulled.
+        let may_have_volumes = self.spec.image_pull.pending
+            || self
+                .spec
+                .local_data(namespace)
+                .any(|(kind, _)| kind == LocalKind::Anonymous);
+        let is_new = self.stored().is_none_or(|stored| stored.deleting);
+        if !(is_new && may_have_volumes && self.spec.keeps_anonymous_volumes()) {
+            return Vec::new();
+        }
+        let user = format!("{namespace}/{}", self.name);
+        let is_stranded = |located: &Located<'_>| {
+            let record = || self.state.record_of(located.name);
+            located.copy.user == user
+                && is_anonymous_volume(located.name)
+                && record().is_none_or(|record| record.deleted_at.is_none())
+        };
+        let copies: Vec<Located<'_>> = self.state.nodes().flat_map(Located::on).filter(is_stranded).collect();
+        let Some(latest) = copies.iter().max_by_key(|located| located.copy.at) else {
+            return Vec::new();
+        };
+        let service = latest.name.split('.').nth(1);
+        let last = copies
+            .iter()
+            .filter(|located| located.name.split('.').nth(1) == service);
+        let alternatives = last.take(LISTED_MAX).map(|located| Alternative::Stranded {
+            volume: located.name.to_string(),
+            node: located.node.name.clone(),
+            namespace: namespace.clone(),
+        });
+        alternatives.collect()
     }
 
     /// Returns what exists instead of the data of `volume`, whose key in the manifest is `key`.

@@ -1,8 +1,10 @@
 //! Warnings about services that start on an empty volume.
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
-use gantry_model::object::VolumeRecord;
-use gantry_model::spec::VolumePolicy;
+use gantry_model::object::{Slot, VolumeRecord};
+use gantry_model::spec::{VolumePolicy, anonymous_prefix, anonymous_volume};
+use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::{ServiceId, Uid};
 use serde_json::{from_value, json};
 
 use super::objects::with_volumes;
@@ -103,4 +105,37 @@ fn a_lost_or_new_volume_points_to_its_snapshots() {
             "{found}"
         );
     }
+}
+
+#[test]
+fn a_service_that_is_created_again_is_told_of_its_last_anonymous_volume() {
+    let volume = |service| anonymous_volume(&anonymous_prefix(ServiceId(service), Slot::Index(1)), "", "/data");
+    let mut facts = NodeFacts::default();
+    for service in [1, 2] {
+        let copy = VolumeCopy {
+            volume: volume(service),
+            kind: CopyKind::Current,
+            lineage: Lineage::new(Uid(service)),
+            at: Timestamp(service),
+            user: "shop/db".to_string(),
+        };
+        facts.copies.insert(volume(service), copy);
+    }
+    let mut cluster = Cluster::new();
+    cluster.add_node(facts);
+    let mut anonymous = with_volumes(&["data"]);
+    if let MountKind::Volume { name, node_name, .. } = &mut anonymous.template.containers[0].spec.mounts[0].kind {
+        *name = None;
+        *node_name = None;
+    }
+    let warning = |cluster: &Cluster, service: &str, spec: &ServiceSpec| {
+        warnings(cluster, &application(&[(service, spec.clone())]), Visibility::Namespace).0
+    };
+    let found = warning(&cluster, "db", &anonymous);
+    assert!(found.starts_with("starts on new anonymous volumes"), "{found}");
+    assert!(found.contains(&volume(2)) && !found.contains(&volume(1)), "{found}");
+    assert_eq!(warning(&cluster, "web", &anonymous), "");
+    assert_eq!(warning(&cluster, "db", &spec()), "");
+    cluster.apply(&application(&[("db", anonymous.clone())]));
+    assert_eq!(warning(&cluster, "db", &anonymous), "");
 }

@@ -120,6 +120,11 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
     context.commit(decide).await?;
     if is_choice && !reply.is_confirmed {
         reply.started = Some(get(context, id).await?);
+        let state = context.raft.state();
+        let following = state
+            .volume_move(id)
+            .and_then(|adoption| volume_adoption::following_move(&state, adoption));
+        reply.following_move = following.unwrap_or_default();
     }
     Ok(reply)
 }

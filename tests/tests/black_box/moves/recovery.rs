@@ -173,6 +173,32 @@ fn a_deleted_volume_is_recovered_also_after_its_service_has_started_empty() {
 }
 
 #[test]
+fn a_copy_that_is_adopted_on_an_excluded_node_moves_to_the_service() {
+    let cluster = start();
+    apply(&cluster, NAMED, "{}");
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "delete shop/db --volumes");
+    let copy = until_output(&cluster, "volume ls --deleted -q --node h2", "deleted.");
+    run(&cluster, "node activate h3");
+    let manifest = MANIFEST.replace("MOUNTS", NAMED).replace("POLICY", "{}");
+    let manifest = manifest.replace(
+        "deploy: {",
+        "deploy: { placement: { constraints: [node.hostname==h3] },",
+    );
+    let path = cluster.manifest("shop.yaml", &manifest);
+    let adopt = format!("volume adopt shop_data --copy {}", copy.trim());
+    until_output(&cluster, &format!("plan -f {path}"), &adopt);
+    until_done(&cluster, &format!("apply -f {path}"));
+    assert_rows(&cluster, "h3", "/data/rows", "");
+
+    run(&cluster, "node pause h3");
+    until_output(&cluster, &adopt, "the copy cannot move to a node that can");
+    run(&cluster, "node activate h3");
+    until_output(&cluster, &adopt, "the volume then moves to a node that can");
+    assert_rows(&cluster, "h3", "/data/rows", "first");
+}
+
+#[test]
 fn undelete_finds_the_successor_of_a_moved_volume_and_names_other_copies() {
     let cluster = start();
     let down = format!("compose -f {} down -v", cluster.dir().join("shop.yaml").display());

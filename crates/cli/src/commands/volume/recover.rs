@@ -89,6 +89,9 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
     let Some(mut started) = reply.started.clone() else {
         return list_copies(global, &args.volume, &reply);
     };
+    if !reply.following_move.is_empty() {
+        output::note(&reply.following_move);
+    }
     if !args.detach {
         started = follow(&client, started).await?;
     }

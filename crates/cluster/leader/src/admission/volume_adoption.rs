@@ -28,8 +28,8 @@ pub struct AdoptRequest {
 /// Starts an adoption with this id. The copies that it replaces become old copies.
 ///
 /// # Errors
-/// Fails if the request does not select one copy of each volume on one node, that node is down, the volume is moving or deleted, or a
-/// user may still be running.
+/// Fails if the request does not select one copy of each volume on one node, that node is down, the volume is moving or deleted, a
+/// user may still be running, or the users could run neither there nor after a move.
 pub fn adopt(state: &State, now: Timestamp, id: MoveId, request: &AdoptRequest) -> Result<Decision, ApiError> {
     let record = find_volume(state, &request.key)?;
     let is_selected = |candidate: &Located<'_>| {
@@ -115,6 +115,7 @@ fn new_adoption(
         return Err(refused(record, "that standby copy is in use").hint("run `gantry volume promote`"));
     }
     adoption::check_target(state, record, first.node).map_err(|reason| refused(record, &reason))?;
+    check_constraints(state, record, first.node)?;
     let mut started = adoption::new_adoption(state, now, id, record, chosen);
     if started.transfer.adopted.len() != chosen.len()
         || chosen.iter().any(|candidate| candidate.node.id != first.node.id)
@@ -129,6 +130,41 @@ fn new_adoption(
         .filter(|candidate| candidate.copy.kind != CopyKind::Current);
     started.taken_at = retired.map(Located::used_at).min();
     Ok(started)
+}
+
+/// Checks that the users can run on the node, or that the controller can move the volumes to one on which they can.
+fn check_constraints(state: &State, record: &VolumeRecord, node: &Node) -> Result<(), ApiError> {
+    let Some(reason) = adoption::exclusion(state, record, node) else {
+        return Ok(());
+    };
+    let has_target = |group: MoveGroup| {
+        let mut usable = state.nodes().filter(|other| other.is_schedulable());
+        usable.any(|other| {
+            group.check_eligible(state, other).is_ok() && adoption::exclusion(state, record, other).is_none()
+        })
+    };
+    match record.pinned && MoveGroup::to_replace(state, record).is_ok_and(has_target) {
+        true => Ok(()),
+        false => Err(excluded(
+            record,
+            &format!("{reason}, and the copy cannot move to a node that can"),
+        )),
+    }
+}
+
+/// Explains that a started adoption is followed by a move, if it is.
+#[must_use]
+pub fn following_move(state: &State, adoption: &VolumeMove) -> Option<String> {
+    let record = state.volume(adoption.keys.first()?)?;
+    let reason = adoption::exclusion(state, record, state.node(adoption.transfer.target)?)?;
+    Some(format!(
+        "{reason}; the volume then moves to a node that can, and the replicas start there (see `gantry events`)"
+    ))
+}
+
+fn excluded(record: &VolumeRecord, reason: &str) -> ApiError {
+    ApiError::new(ErrorCode::Conflict, record.describe(), reason)
+        .hint("change the service's constraints or the node's labels so that it can, and repeat the command")
 }
 
 fn start(state: &State, record: &VolumeRecord, mut started: VolumeMove, is_forced: bool) -> Result<Decision, ApiError> {
@@ -172,13 +208,16 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
 /// Binds one of the [`gantry_reconcile::unconfirmed_volumes`] to a node, so that its replicas start there.
 ///
 /// # Errors
-/// Fails if the node does not report the volume.
+/// Fails if the node does not report the volume, or cannot run its users.
 pub fn confirm(state: &State, now: Timestamp, record: &VolumeRecord, node: &Node) -> Result<Decision, ApiError> {
     if !node.facts.volumes.contains_key(&record.name) {
         return Err(refused(
             record,
             &format!("node {} has no volume of this name", node.name),
         ));
+    }
+    if let Some(reason) = adoption::exclusion(state, record, node) {
+        return Err(excluded(record, &reason));
     }
     let confirmed = VolumeRecord {
         node: node.id,

@@ -7,16 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::LocalKind;
+use gantry_model::spec::{LocalKind, VolumeRule};
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
 use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located, Verdict};
 use gantry_reconcile::moves::MoveGroup;
+use gantry_scheduler::meets_constraints;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
 use super::writes;
-use crate::admission::unchanged;
+use crate::admission::{unchanged, volume_deletion};
 use crate::record_once;
 
 /// Delay before an automatic adoption is repeated.
@@ -250,6 +251,56 @@ pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) ->
         true => Err(format!("node {} is retiring its copy from the last move", node.name)),
         false => Ok(()),
     }
+}
+
+/// Explains that the constraints of a service that mounts the record's volumes exclude the node.
+pub(crate) fn exclusion(state: &State, record: &VolumeRecord, node: &Node) -> Option<String> {
+    let mut services = volume_deletion::users(state, &record.name);
+    if record.kind == LocalKind::Anonymous {
+        services.extend(state.service_named(&record.user.namespace, &record.user.name));
+    }
+    services
+        .retain(|service| service.spec.mode.slots().is_some() && service.spec.placement.volumes != VolumeRule::Ignore);
+    services.into_iter().find_map(|service| {
+        let reason = meets_constraints(node, &service.spec).err()?;
+        Some(format!(
+            "node {} cannot run {}: it {reason}",
+            node.name,
+            service.object()
+        ))
+    })
+}
+
+/// Starts to move adopted volumes off a node that cannot run their users. It prefers their former node, which has the users' other data.
+pub(super) fn leave_excluded_node(
+    state: &State,
+    now: Timestamp,
+    adoption: &VolumeMove,
+    fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
+) -> Option<Transaction> {
+    let transfer = &adoption.transfer;
+    if transfer.origin != Origin::Adopted || !matches!(adoption.phase, MovePhase::Retiring | MovePhase::Done) {
+        return None;
+    }
+    let record = state.volume(adoption.keys.first()?)?;
+    let node = state.node(record.node).filter(|node| state.is_ready(node.id))?;
+    exclusion(state, record, node)?;
+    let is_latest = state
+        .move_of(&record.key)
+        .is_some_and(|latest| latest.id() == adoption.id());
+    let group = MoveGroup::of(state, record).ok()?;
+    let is_retiring = adoption.phase == MovePhase::Retiring && state.is_ready(transfer.source);
+    if !is_latest || is_retiring || group.current_move(state).is_some() {
+        return None;
+    }
+    let former = state
+        .node(transfer.source)
+        .filter(|former| group.check_target(state, former).is_ok());
+    let target = former
+        .map(|former| former.id)
+        .or_else(|| group.choose_target(state).ok())?;
+    let started = writes::new_move(state, now, fresh_id(node.id), (record, group), target);
+    Some(writes::create(state, started))
 }
 
 /// Returns a move that makes `chosen`, which are on one node, the record's volumes.

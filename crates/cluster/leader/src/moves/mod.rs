@@ -118,6 +118,10 @@ impl Mover {
             .or_else(|| state.volume_moves().find_map(|one| phases::advance(view, one)));
         if step.is_none() && is_scan_due {
             step = adoption::reconcile(state, now, fresh_id)
+                .or_else(|| {
+                    let mut moves = state.volume_moves();
+                    moves.find_map(|record| adoption::leave_excluded_node(state, now, record, fresh_id))
+                })
                 .or_else(|| nodes().find_map(|node| drain::start(state, now, node, fresh_id)))
                 .or_else(|| self.follow_policies(state, now, fresh_id))
                 .or_else(|| expire(state, now));

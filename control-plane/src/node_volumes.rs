@@ -1,4 +1,4 @@
-//! Lists and removes the volumes of a node through its agent.
+//! Lists, renames and removes the volumes of a node through its agent.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{ListVolumesRequest, RemoveVolumeRequest};
+use gantry_proto::internal::RenameVolumeRequest;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 use tonic::transport::Channel;
@@ -57,6 +59,12 @@ pub async fn purge(context: &Context, node: &Node, name: String) -> Result<(), A
         },
     )
     .await
+}
+
+/// Renames a volume if it exists. The agent refuses one that is mounted, and a name that is taken.
+pub async fn rename(context: &Context, node: &Node, request: RenameVolumeRequest) -> Result<(), ApiError> {
+    let mut agent = NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits();
+    call(node, REMOVE_TIMEOUT, agent.rename_volume(request)).await.map(drop)
 }
 
 async fn remove(context: &Context, node: &Node, request: RemoveVolumeRequest) -> Result<(), ApiError> {

@@ -449,6 +449,9 @@ pub trait Volumes: Send + Sync + 'static {
     /// Turns the owner's anonymous volumes into deleted copies, and removes the empty ones.
     fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
 
+    /// Renames a named volume. Succeeds if it does not exist, and otherwise fails if a volume has the new name.
+    fn rename(&self, name: String, new_name: String) -> BoxFuture<'_, Result<(), ApiError>>;
+
     /// Makes a deleted, old or standby copy a volume again, and returns its name. Fails if a volume has that name.
     fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>>;
 

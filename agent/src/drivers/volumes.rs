@@ -29,6 +29,7 @@ use futures::future::BoxFuture;
 use gantry_env::{Env, System, sync_dir};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
+use gantry_model::claim_volumes::original_name;
 use gantry_model::container::AnonymousVolume;
 use gantry_model::spec::{
     ContainerSpec, Mount, MountKind, SharedVolume, VolumeDevice, anonymous_volume, is_anonymous_volume,
@@ -378,13 +379,25 @@ impl LocalVolumes {
         let copy = RetiredName {
             kind: CopyKind::Deleted,
             id: MoveId(System.random_u64()),
-            volume: name,
+            // A claim can use the recovered volume only under this name.
+            volume: original_name(name),
         };
         let volumes = self.data_dir.join("volumes");
         match copies::retire(&dir, &volumes, copy, None).and_then(|()| sync_dir(&volumes)) {
-            Ok(()) => Ok(Some(copy.kind.copy_name(copy.id, name))),
+            Ok(()) => Ok(Some(copy.kind.copy_name(copy.id, copy.volume))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_failure("delete", &dir, &error)),
+        }
+    }
+
+    fn rename_named(&self, name: &str, new_name: &str) -> Result<(), Failure> {
+        let dir = self.dir_of(name)?;
+        let new_dir = self.dir_of(new_name)?;
+        let _rename = self.gate.begin(name);
+        let _guard = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+        match copies::rename_new(&dir, &new_dir).and_then(|()| sync_dir(&self.data_dir.join("volumes"))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_failure("rename", &dir, &error)),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
@@ -701,6 +714,14 @@ impl Volumes for LocalVolumes {
     fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
         self.change(move |own| own.delete_named(&name).map_err(|failure| problem(&name, failure)))
             .boxed()
+    }
+
+    fn rename(&self, name: String, new_name: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.change(move |own| {
+            own.rename_named(&name, &new_name)
+                .map_err(|failure| problem(&name, failure))
+        })
+        .boxed()
     }
 
     fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {

@@ -32,8 +32,8 @@ use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, DescribeMoveReply,
     DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, PinImageRequest,
-    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RetainBlobRequest, SnapshotList, UploadPiece,
-    UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest, RetainBlobRequest, SnapshotList,
+    UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -333,6 +333,12 @@ impl NodeAgent for NodeService {
     async fn cancel_backup(&self, request: Request<CancelBackupRequest>) -> Result<Response<Empty>, Status> {
         authorize(&request, &[Role::Server])?;
         respond(self.moves.cancel_backup(&request.get_ref().volume).map(|()| Empty {}))
+    }
+
+    async fn rename_volume(&self, request: Request<RenameVolumeRequest>) -> Result<Response<Empty>, Status> {
+        authorize(&request, &[Role::Server])?;
+        let RenameVolumeRequest { name, new_name } = request.into_inner();
+        respond(engine::volumes::rename(self, name, new_name).await)
     }
 
     async fn list_snapshots(&self, request: Request<VolumeRepository>) -> Result<Response<SnapshotList>, Status> {

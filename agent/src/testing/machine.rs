@@ -525,6 +525,10 @@ impl Volumes for FakeHost {
         async { Ok(()) }.boxed()
     }
 
+    fn rename(&self, _name: String, _new_name: String) -> BoxFuture<'_, Result<(), ApiError>> {
+        async { Ok(()) }.boxed()
+    }
+
     fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
         async { Ok(copy) }.boxed()
     }

@@ -1,4 +1,5 @@
-//! Has the nodes delete volumes and remove expendable copies. `volume_deletion` and `retention` of `gantry_leader` decide each step.
+//! Has the nodes delete and rename volumes, and remove expendable copies. `volume_deletion`, `volume_renaming` and `retention` of
+//! `gantry_leader` decide each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,9 +8,11 @@ use std::time::Duration;
 use futures::StreamExt;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::volume_deletion::{self, Step};
+use gantry_leader::admission::volume_renaming;
 use gantry_leader::retention::{self, Expendable};
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_proto::internal::RenameVolumeRequest;
 use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
 
 use crate::context::Context;
@@ -46,8 +49,53 @@ pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
             }
         }
     };
-    let both = futures::future::join(work, purge_copies(context));
-    term.ended.run_until_cancelled(both).await;
+    let all = futures::future::join3(work, rename_volumes(context), purge_copies(context));
+    term.ended.run_until_cancelled(all).await;
+}
+
+/// Never returns.
+async fn rename_volumes(context: &Context) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let mut has_failed = false;
+        let due = due_renames(&context.raft.state());
+        for record in due {
+            if let Err(error) = advance_rename(context, &record).await {
+                tracing::warn!(%error, volume = record.key, "failed to rename a retained volume; retrying");
+                has_failed = true;
+            }
+        }
+        if has_failed {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+fn due_renames(state: &State) -> Vec<VolumeRecord> {
+    let is_due = |record: &&VolumeRecord| volume_renaming::next_step(state, record).is_some();
+    state.renamable_volumes().filter(is_due).cloned().collect()
+}
+
+async fn advance_rename(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {
+    let state = context.raft.linearizable().await?;
+    let step = volume_renaming::next_step(&state, record).filter(|_| state.volume(&record.key) == Some(record));
+    let node = state.node(record.node).cloned();
+    drop(state);
+    match step.zip(node) {
+        None => Ok(()),
+        Some((volume_renaming::Step::Begin, _)) => commit(context, record, volume_renaming::begin).await,
+        Some((volume_renaming::Step::Rename, node)) => {
+            let request = RenameVolumeRequest {
+                name: record.name_on_node().to_string(),
+                new_name: record.name.clone(),
+            };
+            node_volumes::rename(context, &node, request).await?;
+            match await_report(context, record).await {
+                true => commit(context, record, volume_renaming::finish).await,
+                false => Ok(()),
+            }
+        }
+    }
 }
 
 /// Never returns.
@@ -145,15 +193,17 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
     }
 }
 
-/// Waits until the node no longer reports the volume. Until then, a new claim of the same name would be bound to that node.
-async fn await_report(context: &Context, record: &VolumeRecord) {
+/// Waits until the node no longer reports the volume's name, and returns whether that happened in time. Until then, a new claim of the
+/// same name would be bound to that node.
+async fn await_report(context: &Context, record: &VolumeRecord) -> bool {
     for _ in 0..REPORT_POLLS_MAX {
-        let is_reported = |node: &Node| node.facts.volumes.contains_key(&record.name);
+        let is_reported = |node: &Node| node.facts.volumes.contains_key(record.name_on_node());
         if !context.raft.state().node(record.node).is_some_and(is_reported) {
-            return;
+            return true;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    false
 }
 
 async fn commit(

@@ -216,6 +216,27 @@ fn a_deleted_volume_is_recovered_with_its_lineage_and_its_whole_name() {
 }
 
 #[test]
+fn a_rename_replaces_nothing_and_a_renamed_volume_is_recovered_under_its_first_name() {
+    let dir = tempfile::tempdir().expect("a temp dir");
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let name = "shop_PVC.data";
+    let new_name = gantry_model::claim_volumes::released_key(name, "1");
+    let (data, _) = volumes.ensure_named(&owner(), name, None).expect("created");
+    fs::write(data.join("row"), "kept").expect("written");
+    for _ in 0..2 {
+        volumes.rename_named(name, &new_name).expect("renamed");
+    }
+    volumes.ensure_named(&owner(), name, None).expect("created again");
+    assert!(!data.join("row").exists());
+    assert!(volumes.rename_named(name, &new_name).is_err(), "the name is taken");
+
+    volumes.delete_named(name).expect("deleted");
+    let copy = volumes.delete_named(&new_name).expect("deleted").expect("it existed");
+    assert_eq!(volumes.undelete_copy(&copy).expect("recovered"), name);
+    assert_eq!(fs::read_to_string(data.join("row")).expect("read"), "kept");
+}
+
+#[test]
 fn missing_bind_source_is_created_only_on_request() {
     let dir = tempfile::tempdir().expect("a temp dir");
     let volumes = LocalVolumes::new(dir.path().to_path_buf());

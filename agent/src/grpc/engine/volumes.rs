@@ -236,6 +236,29 @@ pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalV
     Ok(volume.to_proto())
 }
 
+/// Serves `NodeAgent.RenameVolume`.
+pub(in crate::grpc) async fn rename(service: &NodeService, name: String, new_name: String) -> Result<Empty, ApiError> {
+    if let Some(users) = users(&service.shared, &service.engine, &[&name], false)?.remove(&name) {
+        let reason = format!("is mounted by {}", users.join(", "));
+        return Err(ApiError::new(ErrorCode::Conflict, format!("volume {name}"), reason));
+    }
+    let volumes = &service.engine.context().volumes;
+    volumes.rename(name.clone(), new_name.clone()).await?;
+    service.shared.dynamic_info.send_modify(|dynamic_info| {
+        if let Some(used_at) = dynamic_info.volumes.remove(&name) {
+            dynamic_info.volumes.insert(new_name.clone(), used_at);
+        }
+        if let Some(size) = dynamic_info.volume_sizes.remove(&name) {
+            dynamic_info.volume_sizes.insert(new_name.clone(), size);
+        }
+        if let Some(mut copy) = dynamic_info.copies.remove(&name) {
+            copy.volume.clone_from(&new_name);
+            dynamic_info.copies.insert(new_name, copy);
+        }
+    });
+    Ok(Empty {})
+}
+
 /// Returns the name of the deleted copy.
 async fn delete(service: &NodeService, name: String) -> Result<Option<String>, ApiError> {
     let context = service.engine.context();

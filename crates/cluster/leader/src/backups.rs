@@ -74,6 +74,7 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueBackup> {
         let is_held = state
             .move_of(&volume.key)
             .is_some_and(|volume_move| state.holds_users(volume_move))
+            || volume.renamed_from.is_some()
             || gantry_reconcile::copies::dispute(state, volume).is_some();
         (now >= due_at.max(retry_at.unwrap_or_default()) && !is_held).then(|| DueBackup {
             key: volume.key.clone(),
@@ -93,6 +94,7 @@ pub fn due_checks(state: &State, now: Timestamp) -> Vec<String> {
         let interval = if is_retried { RETRY_DELAY } else { CHECK_INTERVAL };
         status.checked_at.is_none_or(|at| now.since(at) >= interval)
             && volume.lost.is_none()
+            && volume.renamed_from.is_none()
             && state.is_ready(volume.node)
             && state.backup_policy(volume).is_some()
             && state

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::claim_volumes::original_name;
 use gantry_model::object::{NodeCondition, Replica, VolumeRecord};
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
@@ -25,7 +26,8 @@ pub struct Expendable {
     pub is_early: bool,
 }
 
-/// The current and the deleted copies of all nodes, by the last component of their volume's name. An adoption may change the rest.
+/// The current and the deleted copies of all nodes, by the last component of their volume's name. An adoption or a rename may change
+/// the rest.
 struct Successors<'a>(BTreeMap<&'a str, Vec<Located<'a>>>);
 
 impl<'a> Successors<'a> {
@@ -51,7 +53,7 @@ fn last_component<'a>(located: &Located<'a>) -> &'a str {
     let volume = located.copy.volume.as_str();
     match gantry_model::spec::is_anonymous_volume(volume) {
         true => volume.rsplit('.').next().unwrap_or(volume),
-        false => volume,
+        false => original_name(volume),
     }
 }
 

@@ -168,8 +168,8 @@ impl Work {
 
     /// Data that moves or is released affects the replicas that wait for it and those that must follow it.
     fn note_volume(&mut self, state: &State, volume: &VolumeRecord, change: &Change) {
-        if volume.is_released() {
-            self.note_users(state, &volume.name);
+        if volume.is_released() || volume.renamed_from.is_some() {
+            self.note_users(state, gantry_model::claim_volumes::original_name(&volume.name));
         }
         if change.before.is_some() && state.volume_node(&volume.key) != Some(volume.node) {
             self.dirty.extend(std::mem::take(&mut self.unschedulable));

@@ -313,6 +313,7 @@ pub fn records_of(state: &State, replica: &Replica) -> Vec<VolumeRecord> {
             backup: None,
             lineages: BTreeMap::new(),
             is_missing: false,
+            renamed_from: None,
         },
     });
     records.collect()

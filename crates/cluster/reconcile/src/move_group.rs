@@ -127,6 +127,9 @@ impl MoveGroup {
         let what = record.kind.describe(&record.name);
         match record.kind {
             _ if record.deleted_at.is_some() => return Err(format!("{what} was deleted")),
+            _ if record.renamed_from.is_some() && record.lost.is_none() => {
+                return Err(format!("{what} is being renamed"));
+            }
             LocalKind::Bind => return Err(format!("{} uses {what}, which only its node has", record.user)),
             LocalKind::Named if record.key != record.name && record.key.ends_with('.') => {
                 return Err(format!("{} has a separate {what} on each node", record.user));

@@ -33,7 +33,7 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
                 format!("persistentvolumeclaim {name:?} is being deleted"),
                 "it is deleted when all pods that mount it have exited".to_string(),
             )),
-            Some(_) => earlier_volume_gate(state, pod, slot, volume),
+            Some(_) => rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume)),
         }
     })
 }
@@ -53,6 +53,18 @@ fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Sl
         true => state.volume_claims(service, spec, slot),
         false => Vec::new(),
     }
+}
+
+/// A retained volume that is bound again first gets the name of its claim back.
+fn rename_gate(state: &State, volume: &VolumeClaim) -> Option<Explanation> {
+    let record = state
+        .volume(&volume.name)
+        .filter(|record| record.renamed_from.is_some() && record.lost.is_none())?;
+    let node = &state.node(record.node)?.name;
+    Some(waiting(
+        format!("waiting for node {node} to rename the retained volume of the claim"),
+        format!("if this lasts, `gantry volume ls --node {node}` shows whether another volume has its name"),
+    ))
 }
 
 /// A pod waits for a removal that is under way, so that it can return to its node. Otherwise it waits only if no other node is left.
@@ -82,9 +94,8 @@ fn earlier_volume_gate(
             String::new(),
         ),
         None => waiting(
-            format!("node {node} has the retained volume of an earlier claim {claim:?}, and no other node is suitable"),
-            "`kubectl get pv` shows it as Released: name it in spec.volumeName of the claim to use its data, or add a node"
-                .to_string(),
+            format!("waiting for node {node} to rename the retained volume of an earlier claim {claim:?}"),
+            "the node must be up, and no container may mount that volume".to_string(),
         ),
     })
 }

@@ -1,4 +1,4 @@
-//! The volumes of deleted Kubernetes claims. Each occupies its name on its node until its data is removed.
+//! The volumes of deleted Kubernetes claims. Each occupies its name on its node until it is removed or renamed.
 
 use gantry_model::NodeId;
 use gantry_model::claim_volumes::{claim_of, released_key};
@@ -22,13 +22,16 @@ pub(crate) fn occupied_nodes(state: &State, volume: &str) -> Vec<NodeId> {
     records(state, volume).iter().flat_map(nodes_of).collect()
 }
 
-/// Returns the released volumes of this name whose data exists.
+/// Returns the released volumes whose data exists, and has or is about to get this name.
 pub(crate) fn records(state: &State, volume: &str) -> Vec<VolumeRecord> {
     if claim_of(volume).is_none() {
         return Vec::new();
     }
     let prefix = released_key(volume, "");
-    let records = state.volumes(&prefix).filter(|record| record.lost.is_none());
+    let has_name = |record: &VolumeRecord| record.name == volume || record.name_on_node() == volume;
+    let records = state
+        .volumes(&prefix)
+        .filter(|record| record.lost.is_none() && has_name(record));
     records.cloned().collect()
 }
 

@@ -368,6 +368,7 @@ pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec,
             backup: None,
             lineages: BTreeMap::new(),
             is_missing: false,
+            renamed_from: None,
         })
     };
     group.claims(slot).into_iter().filter_map(unconfirmed).collect()

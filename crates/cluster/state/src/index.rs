@@ -40,6 +40,8 @@ pub(crate) struct Indexes {
     pub(crate) network_users: OrdSet<(String, ServiceId)>,
     /// The keys of the volume records whose data is still to be removed.
     pub(crate) deleted_volumes: OrdSet<String>,
+    /// The keys of the volume records that are being renamed, or may have to be.
+    pub(crate) renamable_volumes: OrdSet<String>,
     pub(crate) owners: OwnerIndex,
     pub(crate) nodes_ready: Trie<()>,
     /// The nodes that have unverified copies.
@@ -212,6 +214,12 @@ impl Indexes {
         }
         if let Some(Object::Volume(record)) = before {
             self.deleted_volumes.remove(&record.key);
+            self.renamable_volumes.remove(&record.key);
+        }
+        if let Some(Object::Volume(record)) = after
+            && (record.renamed_from.is_some() || (record.key != record.name && record.is_released()))
+        {
+            self.renamable_volumes.insert(record.key.clone());
         }
         if let Some(Object::Volume(record)) = after
             && record.deleted_at.is_some()

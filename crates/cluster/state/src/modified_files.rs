@@ -89,6 +89,7 @@ impl State {
                 directory: None,
                 lineages: Default::default(),
                 is_missing: false,
+                renamed_from: None,
             })
         });
         records.collect()

@@ -67,7 +67,9 @@ impl State {
             self.follow_copy(node, copy, at, changes);
         }
         for name in gone {
-            let is_bound = |record: &&VolumeRecord| record.node == node.id && record.lineages.contains_key(&name);
+            let is_bound = |record: &&VolumeRecord| {
+                record.node == node.id && record.renamed_from.is_none() && record.lineages.contains_key(&name)
+            };
             let Some(mut record) = self.record_of(&name).filter(is_bound).cloned() else {
                 continue;
             };
@@ -81,7 +83,9 @@ impl State {
     }
 
     fn follow_copy(&mut self, node: &Node, copy: &VolumeCopy, at: Timestamp, changes: &mut Vec<Change>) {
-        let here = self.record_of(&copy.volume).filter(|record| record.node == node.id);
+        let here = self
+            .record_of(&copy.volume)
+            .filter(|record| record.node == node.id && record.renamed_from.is_none());
         let Some(mut record) = here.cloned() else { return };
         let former = record.lineages.insert(copy.volume.clone(), copy.lineage.clone());
         // The record may have been created before the node has reported the deletion of the volume's predecessor.

@@ -70,6 +70,11 @@ impl State {
         self.indexes.deleted_volumes.iter().filter_map(|key| self.volume(key))
     }
 
+    /// The records of the volumes that are being renamed, and of the released ones that still have the names of their claims.
+    pub fn renamable_volumes(&self) -> impl Iterator<Item = &VolumeRecord> {
+        self.indexes.renamable_volumes.iter().filter_map(|key| self.volume(key))
+    }
+
     /// The node that has the data; `None` if it was never placed or is lost.
     #[must_use]
     pub fn volume_node(&self, key: &str) -> Option<NodeId> {
@@ -218,6 +223,7 @@ impl State {
                 backup: None,
                 lineages: BTreeMap::new(),
                 is_missing: false,
+                renamed_from: None,
             };
             record.lineages = self.current_lineages(&record);
             // `delete --volumes` has released the project directory; a late report must not pin it again.
@@ -311,7 +317,13 @@ impl State {
         let deleted = before.filter(|name| !node.facts.volumes.contains_key(*name));
         let records = deleted.flat_map(|name| self.volumes(name).filter(move |record| record.name == *name));
         let here = records.filter(|record| record.node == node.id && record.lost.is_none() && !record.is_missing);
-        for record in here.cloned().collect::<Vec<_>>() {
+        let settled = here.filter(|record| record.renamed_from.is_none());
+        for record in settled.cloned().collect::<Vec<_>>() {
+            // The node has renamed it in a history that a recovery has lost.
+            if record.is_released() && node.facts.volumes.contains_key(&record.key) {
+                self.store_volume(record.renamed(&record.key), changes);
+                continue;
+            }
             let reason = format!("the volume was deleted from node {}", node.name);
             // After a recovery, the replica may have stopped and the volume moved in the lost history.
             let is_recovered = self.node(node.id).is_some_and(|old| old.facts.is_outdated);

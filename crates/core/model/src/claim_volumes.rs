@@ -2,11 +2,15 @@
 //!
 //! **Invariant:** the name of a claim alone decides that of its volume. It has no `_` and no capitals, so no two claims share a volume.
 //! The record of a deleted claim's volume gets a [`released_key`], so that a later claim of that name does not find it.
+//! A retained volume is renamed to that key when such a claim exists.
 
 use crate::resource::{GenericType, Kind, ResourceKey};
 use crate::spec::VOLUME_SLOT;
 
 const PLURAL: &str = "persistentvolumeclaims";
+
+/// Separates the name of a volume from the id in a [`released_key`].
+const RELEASED: &str = "@released-";
 
 /// Returns the volume of a claim. That of `BASE-ORDINAL` is the one that a slot gets from [`slot_volumes`].
 #[must_use]
@@ -23,9 +27,11 @@ pub fn slot_volumes(namespace: &str, base: &str) -> String {
     format!("{namespace}_STS.{base}.{VOLUME_SLOT}")
 }
 
-/// The inverse of [`volume_of`]: returns the namespace and the claim; `None` for any other volume, and for a template.
+/// The inverse of [`volume_of`]: returns the namespace and the claim; `None` for any other volume, and for a template. A renamed volume
+/// has the claim that it was released from.
 #[must_use]
 pub fn claim_of(volume: &str) -> Option<(&str, String)> {
+    let volume = original_name(volume);
     let (namespace, key) = volume.rsplit_once('_')?;
     let claim = match key.split_once('.')? {
         ("PVC", claim) => claim.to_string(),
@@ -58,7 +64,13 @@ pub fn resource_of(volume: &str) -> Option<ResourceKey> {
 /// Returns the key of a volume's record once its claim is gone. `id` distinguishes the successive volumes of one name.
 #[must_use]
 pub fn released_key(volume: &str, id: &str) -> String {
-    format!("{volume}@released-{id}")
+    format!("{volume}{RELEASED}{id}")
+}
+
+/// Returns the name that a volume had before it was renamed to its [`released_key`]; that of any other volume unchanged.
+#[must_use]
+pub fn original_name(volume: &str) -> &str {
+    volume.split_once(RELEASED).map_or(volume, |(name, _)| name)
 }
 
 /// Splits off a number without leading zeros.

@@ -16,7 +16,7 @@ pub const COPY_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
 pub const ANCESTORS_MAX: usize = 32;
 
 /// Longest name of a directory (`NAME_MAX`, linux/limits.h).
-const NAME_BYTES_MAX: usize = 255;
+pub const NAME_BYTES_MAX: usize = 255;
 
 /// The identity and the history of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -191,6 +191,41 @@ fn the_data_of_a_deleted_claim_is_recovered_with_the_printed_command() {
 }
 
 #[test]
+fn a_new_claim_shares_the_only_node_with_a_retained_volume_that_can_be_bound_again() {
+    let Some(cluster) = Kubernetes::start(1) else { return };
+    let workload = STATEFUL.replace("replicas: 2", "replicas: 1");
+    let start = || {
+        let _ = cluster.apply(&workload).ok();
+        cluster.until_rolled_out("statefulset/db");
+        shell(&cluster, "db-0", "ls /data")
+    };
+    let delete = || {
+        kubectl(&cluster, "delete statefulset db --cascade=foreground");
+        kubectl(&cluster, "delete pvc data-db-0");
+    };
+    start();
+    shell(&cluster, "db-0", "touch /data/old");
+    let volume = kubectl(&cluster, "get pvc data-db-0 -o jsonpath={.spec.volumeName}");
+    let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    kubectl(&cluster, &format!("patch pv {volume} -p {retain}"));
+    delete();
+    assert_eq!(start(), "log\n");
+    for node in cluster.agents() {
+        let _ = cluster.gantry(&["volume", "prune", "-a", "-f", "--node", &node]).ok();
+    }
+
+    delete();
+    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data-db-0},
+        spec: {volumeName: VOLUME, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}";
+    let _ = cluster
+        .apply(&format!("---\n{}", claim.replace("VOLUME", &volume)))
+        .ok();
+    assert_eq!(start(), "log\nold\n");
+    let events = cluster.gantry(&["events"]).ok();
+    assert!(!events.contains("lost its data"), "{events}");
+}
+
+#[test]
 fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
     let Some(cluster) = Kubernetes::start(2) else { return };
     let _ = cluster.apply(&STATEFUL.replace("replicas: 2", "replicas: 1")).ok();
@@ -228,7 +263,7 @@ fn a_budget_holds_up_the_eviction_and_the_drain_of_a_pod_with_a_claim() {
 
 #[test]
 fn a_hook_gets_an_empty_claim_each_time_also_if_the_last_volume_is_retained() {
-    let Some(cluster) = Kubernetes::start(2) else { return };
+    let Some(cluster) = Kubernetes::start(1) else { return };
     let chart = cluster.dir().join("chart");
     std::fs::create_dir_all(chart.join("templates")).expect("the directory is created");
     let description = "{apiVersion: v2, name: hook, version: 0.1.0}";

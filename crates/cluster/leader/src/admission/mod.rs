@@ -28,6 +28,7 @@ pub mod volume_adoption;
 pub mod volume_deletion;
 pub mod volume_moves;
 mod volume_policies;
+pub mod volume_renaming;
 mod volumes;
 mod workload;
 

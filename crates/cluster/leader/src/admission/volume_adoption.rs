@@ -232,6 +232,9 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
     if record.deleted_at.is_some() {
         return Err(refused(record, "it is being deleted"));
     }
+    if record.renamed_from.is_some() && record.lost.is_none() {
+        return Err(refused(record, "it is being renamed"));
+    }
     if state.recovery_hold().is_some() {
         return Err(refused(record, "the cluster is paused").hint("see `gantry cluster status`"));
     }

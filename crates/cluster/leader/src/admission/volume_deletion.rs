@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::container::{LABEL_SEEDED, Volume};
-use gantry_model::object::{NodeStatus, Service, VolumeRecord};
+use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
 use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
@@ -188,6 +188,7 @@ impl Selection {
             backup: None,
             lineages: BTreeMap::new(),
             is_missing: false,
+            renamed_from: None,
         }
     }
 }
@@ -234,6 +235,8 @@ pub fn release(state: &State, now: Timestamp, record: &VolumeRecord, key: String
             name: namespace.clone(),
         },
         deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
+        // Only a recovery of the deleted volume puts it in force again.
+        backup: record.backup.clone().filter(|_| is_deleted),
         ..record.clone()
     };
     let ops = vec![
@@ -262,17 +265,14 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
     let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
         return Step::Finish;
     };
-    if record.is_released() {
-        // In a history that a recovery has lost, a later claim may have created a volume of this name.
-        let mut copies = Located::on(node).filter(|located| located.is_bound(record));
-        if copies.any(|located| !located.is_owned_by(record)) {
-            return Step::Finish;
-        }
-        // A pod outlives its claim if a user removes the claim's finalizer.
-        let mut running = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
-        if running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name)) {
-            return Step::Wait;
-        }
+    if record.renamed_from.is_some() {
+        return Step::Wait;
+    }
+    if record.is_released() && has_namesake(node, record) {
+        return Step::Finish;
+    }
+    if record.is_released() && is_name_mounted(state, record) {
+        return Step::Wait;
     }
     // A replica that has not stopped yet could create the volume again.
     let own = state
@@ -285,6 +285,19 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
         true => Step::Remove,
         false => Step::Wait,
     }
+}
+
+/// Returns whether another volume has the name of a released one. A later claim may have created it, in a history that a recovery has lost.
+pub(super) fn has_namesake(node: &Node, record: &VolumeRecord) -> bool {
+    Located::on(node).any(|located| located.is_bound(record) && !located.is_owned_by(record))
+}
+
+/// Returns whether a pod mounts a released volume. It outlives its claim if a user removes the claim's finalizer.
+pub(super) fn is_name_mounted(state: &State, record: &VolumeRecord) -> bool {
+    let mut running = state
+        .replicas_on(record.node)
+        .filter(|replica| replica.holds_resources());
+    running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name))
 }
 
 /// Returns whether a standalone container mounts the volume. Only the names of replicas have a namespace.
@@ -319,7 +332,8 @@ pub(crate) fn keep(record: &VolumeRecord) -> Op {
     }
 }
 
-fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut ops: Vec<Op>) -> Transaction {
+/// Returns a transaction of `ops`, or of none if the record has changed since.
+pub(super) fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut ops: Vec<Op>) -> Transaction {
     if state.volume(&record.key) != Some(record) {
         ops.clear();
     }

@@ -237,7 +237,7 @@ pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) ->
     let is_released = |other: &VolumeRecord| other.is_released() && other.node == node.id && other.lost.is_none();
     let mut namesakes = state
         .volumes(&record.name)
-        .filter(|other| other.key != record.key && other.name == record.name);
+        .filter(|other| other.key != record.key && other.name_on_node() == record.name);
     if record.kind == LocalKind::Named && namesakes.any(is_released) {
         return Err(format!(
             "node {} has the volume of an earlier claim under this name",

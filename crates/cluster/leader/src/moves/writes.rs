@@ -169,6 +169,7 @@ fn rebind(state: &State, now: Timestamp, record: &VolumeMove, node: NodeId) -> T
         let mut bound = VolumeRecord {
             node,
             lost: is_gone.then(|| "its node was removed or no longer has it".to_string()),
+            renamed_from: None,
             ..volume.clone()
         };
         if volume.lost.is_some() && record.transfer.origin == Origin::Adopted {

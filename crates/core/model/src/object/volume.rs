@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::claim_volumes::released_key;
+use crate::claim_volumes::{original_name, released_key};
 use crate::spec::{BackupPolicy, LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
 use crate::{Name, NodeId, QualifiedName, Timestamp};
@@ -47,6 +47,9 @@ pub struct VolumeRecord {
     /// Whether the node lacked such a copy after a recovery of the cluster. Its users wait until it is found or given up.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_missing: bool,
+    /// The name that the volume has until its node has renamed it. Meanwhile it is not mounted, moved, backed up or removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renamed_from: Option<String>,
 }
 
 /// A volume's backup policy, and the outcome of its backups.
@@ -152,7 +155,25 @@ impl VolumeRecord {
     /// Whether it is the volume of a Kubernetes claim that was deleted. No replica starts on it.
     #[must_use]
     pub fn is_released(&self) -> bool {
-        self.key != self.name && self.key.starts_with(&released_key(&self.name, ""))
+        self.key.starts_with(&released_key(original_name(&self.name), ""))
+    }
+
+    /// Returns the name that the volume has on its node, unless the node has just renamed it.
+    #[must_use]
+    pub fn name_on_node(&self) -> &str {
+        self.renamed_from.as_deref().unwrap_or(&self.name)
+    }
+
+    /// Returns the record of a named volume that its node has to rename to `name`, if that is another name.
+    #[must_use]
+    pub fn renamed(&self, name: &str) -> Self {
+        let lineage = self.lineages.get(&self.name);
+        Self {
+            name: name.to_string(),
+            lineages: BTreeMap::from_iter(lineage.map(|lineage| (name.to_string(), lineage.clone()))),
+            renamed_from: (name != self.name).then(|| self.name.clone()),
+            ..self.clone()
+        }
     }
 
     /// For messages: `volume shop_data (shop/db)`.

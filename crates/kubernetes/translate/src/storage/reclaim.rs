@@ -104,11 +104,15 @@ pub(super) fn bind(
         let error = FieldError::forbidden("spec.volumeName", why);
         return Err(Status::invalid(resource, &key.name, &[error]));
     };
+    if record.renamed_from.is_some() {
+        let message = format!("the node of the volume {name} is renaming it: try again");
+        return Err(Status::new(409, "Conflict", message).about(resource, &key.name));
+    }
     claim.set(VOLUME_ID, &record.key[prefix.len()..]);
     claim.set(POLICY, RETAIN);
     let bound = VolumeRecord {
         key: volume.clone(),
-        ..record.clone()
+        ..record.renamed(&volume)
     };
     write.depend_on(Key::Volume(volume.clone()));
     write.depend_on(Key::Volume(record.key.clone()));

@@ -3,7 +3,7 @@
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission::resources;
-use gantry_model::claim_volumes::{claim_of, volume_of_resource};
+use gantry_model::claim_volumes::{claim_of, original_name, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::Kind;
 use gantry_state::{Change, Key, State, Table};
@@ -99,7 +99,7 @@ impl Handler for Volumes {
             None => {
                 let why = format!(
                     "it is being deleted: `gantry volume undelete {}` recovers it afterwards",
-                    record.name
+                    original_name(&record.name)
                 );
                 Err(Status::forbidden(resource, name, why))
             }

@@ -154,10 +154,23 @@ fn a_retained_volume_is_bound_only_to_a_claim_that_names_it() {
     cluster.assert_warned("is retained");
     cluster.apply(CLAIM, "{}");
     cluster.apply("Pod/a", MOUNT);
-    assert_pending(&cluster, "a", "retained volume of an earlier claim");
+    assert_eq!(cluster.named_pods(), "a v1 Ready");
     assert_eq!(cluster.get(&volume).text("status.phase"), "Released");
+    let second = volume_of(&cluster, "data");
+    assert_ne!(second, volume);
+
+    cluster.apply(&second, "spec: {persistentVolumeReclaimPolicy: Retain}");
+    cluster.delete("Pod/a");
+    cluster.delete(CLAIM);
+    cluster.disconnect("n1");
     let name = volume.trim_start_matches("PersistentVolume/");
     cluster.apply(CLAIM, &format!("spec: {{volumeName: {name}}}"));
+    cluster.apply("Pod/a", MOUNT);
+    assert_pending(&cluster, "a", "to rename the retained volume");
+    cluster.reconnect("n1");
+    let handle = |volume: &str| cluster.get(volume).text("spec.csi.volumeHandle").to_string();
+    assert_eq!(handle(&volume), "default_PVC.data");
+    assert!(handle(&second).starts_with("default_PVC.data@released-"));
     assert_eq!(cluster.named_pods(), "a v1 Ready");
     assert_eq!(volume_of(&cluster, "data"), volume);
     assert_eq!(

@@ -12,7 +12,7 @@ use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
 use gantry_leader::admission::volume_deletion::{self, Step};
-use gantry_leader::admission::{self, owners, policy};
+use gantry_leader::admission::{self, owners, policy, volume_renaming};
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
@@ -204,8 +204,9 @@ impl Cluster {
 
     fn settle(&mut self) {
         let mut steps = 0..STEPS_MAX;
-        let is_settled =
-            steps.any(|_| !(self.reconcile() || self.run_agents() || self.collect() || self.remove_volume()));
+        let is_settled = steps.any(|_| {
+            !(self.reconcile() || self.run_agents() || self.collect() || self.remove_volume() || self.rename_volume())
+        });
         assert!(is_settled, "the cluster keeps changing: {}", self.pods());
     }
 
@@ -293,6 +294,18 @@ impl Cluster {
             Step::Remove | Step::Finish => Some(volume_deletion::finish(&self.state, self.env.now(), record)),
         });
         drop(deleted);
+        due.map(|transaction| self.commit(&transaction)).is_some()
+    }
+
+    /// Takes one step of a rename, if any is due.
+    fn rename_volume(&mut self) -> bool {
+        let now = self.env.now();
+        let due = self.state.renamable_volumes().find_map(|record| {
+            Some(match volume_renaming::next_step(&self.state, record)? {
+                volume_renaming::Step::Begin => volume_renaming::begin(&self.state, now, record),
+                volume_renaming::Step::Rename => volume_renaming::finish(&self.state, now, record),
+            })
+        });
         due.map(|transaction| self.commit(&transaction)).is_some()
     }
 

@@ -612,8 +612,13 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
         let separated = located.find(|(_, other)| other.id != node.id);
         let mut movable = [claim].into_iter().chain(separated.map(|(other, _)| other));
         if let Some(named) = movable.find(|volume| volume.kind == LocalKind::Named) {
+            // Only a volume that a replica has been placed on can move.
+            let first = match state.volume(&named.key) {
+                Some(_) => "first",
+                None => "first start a service with that volume on its node, and then",
+            };
             hint = format!(
-                "to take the data along, first run 'gantry volume move {} NODE'; {hint}",
+                "to take the data along, {first} run 'gantry volume move {} NODE'; {hint}",
                 named.name
             );
         }

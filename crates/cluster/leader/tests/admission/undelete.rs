@@ -84,3 +84,20 @@ fn the_policy_is_kept_as_long_as_the_deleted_copy() {
     }
     assert!(!is_kept(&cluster));
 }
+
+#[test]
+fn a_volume_that_is_recovered_on_an_excluded_node_must_be_used_before_it_moves() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(NodeFacts::default());
+    report(&mut cluster, Timestamp(1), Some((CopyKind::Current, Uid(1))));
+    let mut db = objects::with_volumes(&["data"]);
+    db.placement
+        .constraints
+        .push("node.hostname==beta".parse().expect("a constraint"));
+    let refused = admission::apply(&cluster.state, &cluster.env, &application(&[("db", db)]), false);
+    let error = format!("{:?}", refused.err());
+    assert!(
+        error.contains("first start a service with that volume on its node"),
+        "{error}"
+    );
+}

@@ -49,7 +49,9 @@ impl Resource {
         if let Some(name) = trimmed.strip_suffix("/blobs/uploads") {
             return Repository::parse(name).map(Self::Uploads);
         }
-        let (rest, last) = trimmed.rsplit_once('/').ok_or_else(unknown)?;
+        // Only the path above may end with a slash.
+        let split = path.rsplit_once('/').filter(|(_, last)| !last.is_empty());
+        let (rest, last) = split.ok_or_else(unknown)?;
         if let Some(name) = rest.strip_suffix("/blobs/uploads") {
             return Ok(Self::Upload(Repository::parse(name)?, last.to_string()));
         }
@@ -146,6 +148,8 @@ mod tests {
         for (path, code) in [
             ("/v2/web", Code::Unsupported),
             ("/v2/web/x/y", Code::Unsupported),
+            ("/v2/web/manifests/uploads/", Code::Unsupported),
+            (&format!("/v2/web/blobs/{SHA}/"), Code::Unsupported),
             ("/v2/Web/tags/list", Code::NameInvalid),
             ("/v2/a..b/tags/list", Code::NameInvalid),
             ("/v2/web:1/tags/list", Code::NameInvalid),

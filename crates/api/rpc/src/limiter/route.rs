@@ -158,18 +158,46 @@ impl Route {
     fn registry(mut self, head: &Parts) -> Self {
         self.protocol = Protocol::Registry;
         // The name of a repository can contain these words too, but not in the last two segments.
-        let mut segments = head.uri.path().rsplit('/');
+        let mut segments = head.uri.path().trim_end_matches('/').rsplit('/');
         let last = segments.next().unwrap_or_default();
         match (segments.next().unwrap_or_default(), last) {
-            ("manifests", _) => self.message_bytes_max = MANIFEST_BYTES_MAX,
+            ("manifests", _) => {
+                self.message_bytes_max = MANIFEST_BYTES_MAX;
+                self.output = Output::Relayed;
+            }
             ("uploads", _) | ("blobs", "uploads") => {
                 self.input = Input::Upload;
                 self.output = Output::Relayed;
                 self.response_timeout = None;
             }
-            ("blobs", _) => self.output = Output::Relayed,
+            ("blobs" | "referrers", _) => self.output = Output::Relayed,
             _ => {}
         }
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn registry_requests_for_content_count_with_their_connection_in_every_spelling() {
+        for (path, input, output) in [
+            ("/v2/web/blobs/sha256:1", Input::Document, Output::Relayed),
+            ("/v2/web/manifests/v1", Input::Document, Output::Relayed),
+            ("/v2/web/manifests/uploads", Input::Document, Output::Relayed),
+            ("/v2/web/referrers/sha256:1", Input::Document, Output::Relayed),
+            ("/v2/web/blobs/uploads", Input::Upload, Output::Relayed),
+            ("/v2/web/blobs/uploads/1", Input::Upload, Output::Relayed),
+            ("/v2/web/tags/list", Input::Document, Output::Prompt),
+            ("/v2", Input::Document, Output::Prompt),
+        ] {
+            for suffix in ["", "/"] {
+                let request = hyper::Request::put(format!("{path}{suffix}")).body(()).unwrap();
+                let route = Route::of(&request.into_parts().0);
+                assert_eq!((route.input, route.output), (input, output), "{path}{suffix}");
+            }
+        }
     }
 }

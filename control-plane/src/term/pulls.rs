@@ -216,7 +216,7 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
 /// Resolves the name that a reference to the cluster's own registry stands for.
 fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, ApiError> {
     let reference = name.parse::<ImageReference>().ok();
-    let digest = reference.and_then(|reference| image_access::resolve(state, &pull.namespace, &reference));
+    let digest = reference.and_then(|reference| image_access::resolve_exactly(state, &pull.namespace, &reference));
     digest.ok_or_else(|| {
         let reason = format!(
             "is not in the cluster's registry, or not shared with namespace {}",

@@ -3,7 +3,8 @@
 //! A tag under `gantry.local/NAMESPACE/` is private to that namespace, and every other tag is shared. An image is available to the namespaces
 //! that have a tag of it or already use it.
 //!
-//! **Invariant:** knowing a digest grants nothing.
+//! **Invariant:** knowing a digest grants nothing here. The caches of the nodes make no such promise; see `SECURITY.md`.
+//! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for.
 //! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,28 +33,42 @@ pub fn private_tag(namespace: &Name, reference: &ImageReference) -> Option<Strin
     name.parse::<ImageReference>().ok().map(|parsed| parsed.to_string())
 }
 
-/// Returns the tags that a reference can mean in `namespace`: itself, the [`private_tag`], and for a name without a registry the one
+/// Returns the private tags that a reference can mean in `namespace`: the [`private_tag`], and for a name without a registry the one
 /// that the namespace's editors build it as.
-fn names_in(namespace: &Name, reference: &ImageReference) -> impl Iterator<Item = String> + use<> {
+fn own_names(namespace: &Name, reference: &ImageReference) -> impl Iterator<Item = String> + use<> {
     let is_short_tag = reference.registry() == REGISTRY_DEFAULT && reference.digest().is_none();
     let built = is_short_tag.then(|| format!("{NAMESPACE_IMAGE_PREFIX}{namespace}/{}", reference.familiar()));
-    let names = [Some(reference.to_string()), private_tag(namespace, reference), built];
-    names.into_iter().flatten()
+    private_tag(namespace, reference).into_iter().chain(built)
 }
 
-/// Returns the tag that a reference means in `namespace`. Of several, it is the one that was set last.
+/// Returns the private tag that a reference means in `namespace`. Of two, it is the one that was set last.
+#[must_use]
+pub fn own_tag<'a>(state: &'a State, namespace: &Name, reference: &ImageReference) -> Option<&'a TagRecord> {
+    let tags = own_names(namespace, reference).filter_map(|name| state.tag(&name));
+    tags.max_by_key(|tag| tag.updated_at)
+}
+
+/// Returns the tag that a reference means in `namespace`. Its [own](own_tag) comes first, because a pull of any namespace can create
+/// the shared one.
 #[must_use]
 pub fn tag_for<'a>(state: &'a State, namespace: &Name, reference: &ImageReference) -> Option<&'a TagRecord> {
-    let tags = names_in(namespace, reference).filter_map(|name| state.tag(&name));
-    tags.max_by_key(|tag| tag.updated_at)
+    own_tag(state, namespace, reference).or_else(|| state.tag(&reference.to_string()))
 }
 
 /// Returns the digest that a reference means in `namespace`, if the namespace may use that image.
 #[must_use]
 pub fn resolve(state: &State, namespace: &Name, reference: &ImageReference) -> Option<String> {
+    let own = own_tag(state, namespace, reference).map(|tag| tag.digest.clone());
+    own.or_else(|| resolve_exactly(state, namespace, reference))
+}
+
+/// Like [`resolve`], for a name under which an image was just built, or pushed to the cluster's registry. No other tag stands in for it.
+#[must_use]
+pub fn resolve_exactly(state: &State, namespace: &Name, reference: &ImageReference) -> Option<String> {
     match reference.digest() {
         Some(digest) => Some(digest.to_string()).filter(|digest| is_available(state, namespace, digest)),
-        None => tag_for(state, namespace, reference)
+        None => state
+            .tag(&reference.to_string())
             .filter(|tag| is_visible(&tag.reference, Some(namespace)))
             .map(|tag| tag.digest.clone()),
     }
@@ -144,7 +159,8 @@ pub fn privileged_tags(state: &State) -> BTreeMap<String, &Service> {
             .images()
             .filter_map(|(image, _)| image.parse::<ImageReference>().ok());
         for reference in references.filter(|reference| reference.digest().is_none()) {
-            tags.extend(names_in(&service.namespace, &reference).map(|tag| (tag, service)));
+            let names = own_names(&service.namespace, &reference).chain([reference.to_string()]);
+            tags.extend(names.map(|tag| (tag, service)));
         }
     }
     tags

@@ -123,8 +123,13 @@ fn pin_one(
     let earlier = pinned
         .clone()
         .filter(|digest| is_requested_held && is_held(state, digest));
-    let known = earlier.or_else(|| resolve(state, namespace, &reference));
-    let tag = image_access::tag_for(state, namespace, &reference);
+    // The client has built or pushed the image under exactly this name.
+    let is_exact = is_tag && policy == PullPolicy::Build;
+    let known = earlier.or_else(|| resolve(state, namespace, &reference).filter(|_| !is_exact));
+    let tag = match is_exact {
+        true => state.tag(&name),
+        false => image_access::tag_for(state, namespace, &reference),
+    };
     let (may_pull, is_outdated) = match policy {
         PullPolicy::Missing => (true, false),
         PullPolicy::Always => (true, true),

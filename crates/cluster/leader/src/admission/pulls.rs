@@ -14,6 +14,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
     LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service,
 };
+use gantry_model::resource::image_namespace;
 use gantry_model::spec::{DataKind, ServiceSpec};
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ServiceId};
 use gantry_state::{Key, Object, Op, State};
@@ -79,12 +80,14 @@ impl Pull {
         images::resolve(state, &self.namespace, &self.reference).filter(|_| !self.refresh)
     }
 
-    /// Returns the tag that the pull sets. An image that is pulled with credentials gets a private one. Only a refresh moves a tag.
+    /// Returns the tag that the pull sets. It is a private one if the pull has credentials, or if the namespace has its own image of
+    /// that name, which a shared tag would not replace. Only a refresh moves a tag.
     #[must_use]
     pub fn tag(&self, state: &State) -> Option<String> {
-        let tag = match self.auth {
-            Some(_) => image_access::private_tag(&self.namespace, &self.reference),
-            None => self.reference.digest().is_none().then(|| self.reference.to_string()),
+        let has_own = image_access::own_tag(state, &self.namespace, &self.reference).is_some();
+        let tag = match self.auth.is_some() || has_own {
+            true => image_access::private_tag(&self.namespace, &self.reference),
+            false => self.reference.digest().is_none().then(|| self.reference.to_string()),
         };
         tag.filter(|tag| self.refresh || state.tag(tag).is_none())
     }
@@ -93,7 +96,7 @@ impl Pull {
     /// shared tag.
     #[must_use]
     pub fn requested(&self, state: &State, digest: Digest) -> String {
-        match self.tag(state).filter(|_| self.auth.is_none()) {
+        match self.tag(state).filter(|tag| image_namespace(tag).is_none()) {
             Some(tag) => format!("{tag}@{digest}"),
             None => format!("{}@{digest}", self.reference.name()),
         }

@@ -361,3 +361,37 @@ fn a_short_name_finds_the_build_of_its_own_namespace() {
         assert_eq!(cluster.pull().is_some(), is_pulled, "{owner}");
     }
 }
+
+#[test]
+fn no_shared_tag_replaces_the_own_image_of_a_namespace() {
+    const SHARED: &str = "docker.io/library/mine:1";
+    let running = |cluster: &Cluster| cluster.service("web").spec.template.first().spec.image_digest.clone();
+    for own in ["gantry.local/shop/mine:1", "gantry.local/shop/docker.io/library/mine:1"] {
+        let mut cluster = Cluster::new();
+        let mut built = Transaction::new(Timestamp(1), Vec::new());
+        point_tag(&cluster.state, own, &digest("1"), "an editor", &mut built);
+        cluster.commit(&built);
+
+        let mut other = web("mine:1", PullPolicy::Missing);
+        other.namespace = name("other");
+        cluster.apply(&other);
+        let waiting = cluster.state.service_named(&name("other"), &name("web"));
+        let pull = Pull::of(&cluster.state, waiting.expect("it exists")).expect("the image is private");
+        cluster.complete(&pull, "2");
+        assert_eq!(cluster.tagged(SHARED), Some(digest("2")));
+
+        cluster.apply(&web("mine:1", PullPolicy::Missing));
+        assert_eq!(running(&cluster), Some(digest("1")), "{own}");
+
+        // What an administrator's `apply` has built has the shared tag.
+        cluster.apply(&web("mine:1", PullPolicy::Build));
+        assert_eq!(running(&cluster), Some(digest("2")), "{own}");
+
+        // The result of the namespace's own refresh lasts, and concerns no other namespace.
+        cluster.apply(&web("mine:1", PullPolicy::Always));
+        cluster.complete(&cluster.pull().expect("a refresh is due"), "3");
+        cluster.apply(&web("mine:1", PullPolicy::Missing));
+        assert_eq!(running(&cluster), Some(digest("3")), "{own}");
+        assert_eq!(cluster.tagged(SHARED), Some(digest("2")));
+    }
+}

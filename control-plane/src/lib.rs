@@ -14,6 +14,7 @@
 mod access;
 mod accounts;
 mod address;
+mod agent_client;
 mod audit;
 pub mod backup;
 mod call;

@@ -16,31 +16,18 @@ use gantry_proto::api::{
     Chunk, ExecInput, ExecOutput, ExecStart, ExportImageRequest, ImportImageChunk, ImportImageReply, PortForwardInput,
     PortForwardOutput, SetTagsRequest, exec_input, import_image_chunk, port_forward_input,
 };
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
 use gantry_state::State;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::{tags, wire};
+use crate::agent_client::agent;
 use crate::context::Context;
 use crate::find;
 use crate::node_images;
 
 /// A tonic response stream.
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-/// Returns a client for a node's agent.
-pub(super) fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
-}
-
-/// Like [`agent`], with a connection of its own. A few streams that a user does not read would exhaust the flow control window of the
-/// shared one, and so block every other call to that node.
-fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
-}
 
 pub(super) fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")
@@ -85,7 +72,7 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         sets_user: !start.user.is_empty(),
     };
     let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
-    let mut client = streaming_agent(context, node_of(&state, replica)?);
+    let mut client = agent(context, node_of(&state, replica)?);
     let start = ExecStart {
         replica: replica.id.to_string(),
         ..start
@@ -141,7 +128,7 @@ pub async fn port_forward(
     let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
     let node = node_of(&state, replica)?;
     start.replica = replica.id.to_string();
-    let mut client = streaming_agent(context, node);
+    let mut client = agent(context, node);
     let first = stream::iter([PortForwardInput {
         input: Some(port_forward_input::Input::Start(start)),
     }]);
@@ -265,7 +252,7 @@ pub async fn export_image(
         let object = format!("images {}", request.images.join(", "));
         ApiError::new(ErrorCode::Unavailable, object, "no ready node has all of them").hint("save them separately")
     })?;
-    let response = streaming_agent(context, node)
+    let response = agent(context, node)
         .export_image(request)
         .await
         .map_err(|status| agent_error(&status))?;

@@ -24,7 +24,7 @@ use gantry_proto::api::{RemoveImageReply, RemoveImageRequest};
 use gantry_rpc::status::to_error;
 use gantry_state::Transaction;
 
-use super::proxy::agent;
+use crate::agent_client::agent;
 use crate::context::Context;
 
 /// Maximum number of concurrent requests to nodes.

@@ -17,9 +17,10 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use super::contents::{Contents, holders};
-use super::nodes::{agent, holder, no_ready_node, problem, storage_candidates};
+use super::nodes::{holder, no_ready_node, problem, storage_candidates};
 use super::uploads::{decision, put, unchanged, unlink_blob};
 use super::{Registry, grants, transfer, unknown_manifest};
+use crate::agent_client::agent;
 use crate::node_images::record_of;
 
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.

@@ -7,7 +7,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `contents` | pure queries for repository contents and their locations |
-//! | `nodes` | agent clients and node selection |
+//! | `nodes` | node selection |
 //! | `transfer` | blob downloads with failover between nodes |
 //! | `uploads`, `manifests` | pushes and deletes |
 //! | `auth` | authentication and authorization |

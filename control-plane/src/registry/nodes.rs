@@ -1,28 +1,14 @@
-//! Agent clients and node selection for the registry.
+//! Node selection for the registry.
 
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::internal::Holder;
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_registry_server::{Code, RegistryError};
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
 use gantry_state::State;
 use tonic::Status;
-use tonic::transport::Channel;
 
 use super::contents::rendezvous_order;
-use crate::context::Context;
-
-/// Returns a client for a node's agent.
-pub(super) fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
-}
-
-/// Like [`agent`], with a connection of its own, which a client that stops reading may stall.
-pub(super) fn streaming_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
-}
 
 pub(super) fn problem(status: &Status, node: &Node) -> ApiError {
     to_error(status, &format!("node {}", node.name))

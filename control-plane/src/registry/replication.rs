@@ -20,13 +20,13 @@ use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_state::{Key, Op, Precondition, RegistryKey, State, Transaction};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::contents::rendezvous_order;
 use super::grants;
-use super::nodes::{agent, problem};
+use super::nodes::problem;
 use super::uploads::UPLOAD_RETENTION;
+use crate::agent_client::{AgentChannel, agent};
 use crate::context::Context;
 
 /// Interval between checks for state changes.
@@ -339,7 +339,7 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) -
     }
 }
 
-async fn remove(agent: &mut NodeAgentClient<Channel>, image: String) -> Result<(), Status> {
+async fn remove(agent: &mut NodeAgentClient<AgentChannel>, image: String) -> Result<(), Status> {
     let result = agent.remove_image(RemoveImageRequest { image, force: true }).await;
     match result {
         // Already deleted.

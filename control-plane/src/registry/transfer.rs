@@ -14,7 +14,8 @@ use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::Streaming;
 
 use super::contents::holders;
-use super::nodes::{problem, streaming_agent};
+use super::nodes::problem;
+use crate::agent_client::agent;
 use crate::context::Context;
 
 /// Time without data after which a transfer switches to another node.
@@ -137,7 +138,7 @@ impl Transfer {
             length: self.end - self.position,
             grant: String::new(),
         };
-        let mut agent = streaming_agent(&self.context, node);
+        let mut agent = agent(&self.context, node);
         let opened = tokio::time::timeout(STALL_TIMEOUT, agent.get_blob(request)).await;
         let opened =
             opened.map_err(|_| ApiError::new(ErrorCode::Timeout, format!("node {}", node.name), "did not respond"))?;

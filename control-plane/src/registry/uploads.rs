@@ -15,8 +15,9 @@ use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, S
 use tokio::sync::Notify;
 
 use super::contents::{Contents, holders};
-use super::nodes::{agent, no_ready_node, problem, ready, storage_candidates};
+use super::nodes::{no_ready_node, problem, ready, storage_candidates};
 use super::{Registry, unknown_blob};
+use crate::agent_client::agent;
 
 /// How long an uploaded blob is retained without a manifest that references it. Agents use the same period.
 pub(super) const UPLOAD_RETENTION: DurationMs = DurationMs::secs(24 * 3600);

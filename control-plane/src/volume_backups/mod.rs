@@ -16,17 +16,15 @@ use gantry_model::spec::{BackupPolicy, DataKind};
 use gantry_model::{ApiError, ErrorCode, MoveId, Name, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{VolumeProtection, VolumeSnapshot};
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, PrepareRestoreRequest,
     RestoredVolume, SnapshotList, VolumeRepository,
 };
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use crate::agent_client::agent;
 use crate::context::Context;
 use crate::node_volumes;
 
@@ -212,7 +210,7 @@ async fn until_saved(
 ) -> Result<BackUpVolumeReply, ApiError> {
     let (started_at, mut reconnects) = (context.env.now(), 0);
     loop {
-        let status = match dedicated_agent(context, node).back_up_volume(request.clone()).await {
+        let status = match agent(context, node).back_up_volume(request.clone()).await {
             Ok(reply) => return Ok(reply.into_inner()),
             Err(status) => status,
         };
@@ -309,7 +307,7 @@ pub async fn list(
     node: &Node,
     repository: VolumeRepository,
 ) -> Result<Vec<VolumeSnapshot>, ApiError> {
-    snapshots(node, dedicated_agent(context, node).list_snapshots(repository)).await
+    snapshots(node, agent(context, node).list_snapshots(repository)).await
 }
 
 /// Gives the target of a restore the credentials, and returns the snapshots that it has selected.
@@ -320,7 +318,7 @@ pub async fn prepare_restore(
     volumes: Vec<RestoredVolume>,
 ) -> Result<Vec<VolumeSnapshot>, ApiError> {
     let request = PrepareRestoreRequest { move_id: id.0, volumes };
-    snapshots(node, dedicated_agent(context, node).prepare_restore(request)).await
+    snapshots(node, agent(context, node).prepare_restore(request)).await
 }
 
 async fn snapshots(
@@ -338,15 +336,6 @@ pub fn ready_node(state: &State, id: NodeId) -> Result<&Node, ApiError> {
         Some(node) => Err(problem(&node.name, "is down")),
         None => Err(problem(&id.to_string(), "was removed")),
     }
-}
-
-fn agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
-}
-
-/// Returns a client with a connection of its own, for calls that last as long as a user's repository takes.
-fn dedicated_agent(context: &Context, node: &Node) -> NodeAgentClient<Channel> {
-    NodeAgentClient::new(context.channels.user_channel(&node.address, Remote::Agent(node.id))).with_limits()
 }
 
 /// Describes the backups and the standby copy of a volume, if it has a policy for either.

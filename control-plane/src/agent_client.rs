@@ -1,0 +1,78 @@
+//! The client through which a server calls a node's agent for a user.
+//!
+//! **Invariant:** a call whose pace a user can set has a connection of its own. A few stalled streams, in either direction, would exhaust
+//! the flow control window of the shared connection, and so block every other call to that node.
+
+use std::task::{self, Poll};
+
+use gantry_model::object::Node;
+use gantry_proto::MethodType;
+use gantry_proto::internal::node_agent_client::NodeAgentClient;
+use gantry_rpc::{Channels, REPLY_BYTES_MAX, Remote};
+use hyper::{Request, Response};
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tower::ServiceExt;
+use tower::util::Oneshot;
+
+use crate::context::Context;
+
+/// Unary methods that last as long as a user's backup repository takes.
+const REPOSITORY_METHODS: [&str; 3] = ["BackUpVolume", "ListSnapshots", "PrepareRestore"];
+
+/// Returns a client for a node's agent.
+pub fn agent(context: &Context, node: &Node) -> NodeAgentClient<AgentChannel> {
+    let channel = AgentChannel {
+        channels: context.channels.clone(),
+        address: node.address.clone(),
+        remote: Remote::Agent(node.id),
+    };
+    NodeAgentClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX)
+}
+
+/// Selects the connection of each call by its method.
+pub struct AgentChannel {
+    channels: Channels,
+    address: String,
+    remote: Remote,
+}
+
+impl tower::Service<Request<Body>> for AgentChannel {
+    type Response = Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = Oneshot<Channel, Request<Body>>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let channel = match needs_own_connection(request.uri().path()) {
+            true => self.channels.user_channel(&self.address, self.remote),
+            false => self.channels.channel(&self.address, self.remote),
+        };
+        channel.oneshot(request)
+    }
+}
+
+fn needs_own_connection(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap_or_default();
+    REPOSITORY_METHODS.contains(&name)
+        || MethodType::of(path).is_none_or(|method| method.has_request_stream() || method.has_response_stream())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_prompt_unary_calls_share_the_connection_to_a_node() {
+        let streams = ["ImportImage", "WriteUpload", "ExportImage", "GetBlob", "Exec"];
+        let own = streams.into_iter().chain(REPOSITORY_METHODS).map(|name| (name, true));
+        for (name, expected) in own.chain([("BeginUpload", false), ("RemoveImage", false)]) {
+            let path = format!("/gantry.internal.v1.NodeAgent/{name}");
+            assert!(MethodType::of(&path).is_some(), "{path}");
+            assert_eq!(needs_own_connection(&path), expected, "{path}");
+        }
+    }
+}

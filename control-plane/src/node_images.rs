@@ -111,3 +111,29 @@ pub(crate) fn sync_names(state: &State, request: &SyncImageNamesRequest) -> Sync
         recovered_at_ms: state.recovery().map_or(0, |recovery| recovery.at.0),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::limits::MANIFEST_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_node_cannot_report_a_manifest_above_the_limit() {
+        let report = |bytes: usize| {
+            let manifest = ManifestMetadata {
+                size: ByteSize(bytes as u64),
+                ..ManifestMetadata::default()
+            };
+            let image = ImageInfo {
+                digest: format!("sha256:{}", "1".repeat(64)),
+                manifest: Some(manifest.to_proto()),
+                ..ImageInfo::default()
+            };
+            record_of(&image, NodeId(1))
+        };
+        report(MANIFEST_BYTES_MAX).unwrap();
+        let error = report(MANIFEST_BYTES_MAX + 1).unwrap_err();
+        assert!(error.to_string().contains("manifest.size"), "{error}");
+    }
+}

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use gantry_leader::{admission, catalog};
-use gantry_model::limits::MANIFEST_REFERENCES_MAX;
+use gantry_model::limits::{MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX};
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, TagRecord};
 use gantry_model::{Digest, ErrorCode};
 use gantry_proto::api::{ImageInfo, RemoveImageRequest};
@@ -165,13 +165,13 @@ impl Registry {
         if let Some(bytes) = self.cache.get(digest) {
             return Ok(bytes);
         }
-        // The size is unknown if no report included it; the limit for manifests is small.
-        let end = match record.manifest.size.0 {
-            0 => gantry_registry_server::MANIFEST_BYTES_MAX as u64,
-            size => size,
+        // The size is a node's claim, and 0 if no report included it.
+        let size = match usize::try_from(record.manifest.size.0) {
+            Ok(size @ 1..=MANIFEST_BYTES_MAX) => size,
+            Ok(_) | Err(_) => MANIFEST_BYTES_MAX,
         };
-        let stream = transfer::read(&self.context, digest, 0, end).await?;
-        let content = stream.try_fold(Vec::new(), |mut content, bytes| async move {
+        let stream = transfer::read(&self.context, digest, 0, size as u64).await?;
+        let content = stream.try_fold(Vec::with_capacity(size), |mut content, bytes| async move {
             content.extend_from_slice(&bytes);
             Ok(content)
         });

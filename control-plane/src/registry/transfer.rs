@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{Stream, StreamExt, stream};
 use gantry_model::object::Node;
 use gantry_model::{ApiError, Digest, ErrorCode, NodeId};
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::GetBlobRequest;
 use gantry_registry_server::{ByteStream, RegistryError};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use super::contents::holders;
 use super::nodes::problem;
@@ -20,6 +20,9 @@ use crate::context::Context;
 
 /// Time without data after which a transfer switches to another node.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Largest message of a node. Agents send chunks of 256 KiB.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of passes over all holders, and the delay between passes. New holders may appear, and busy ones may
 /// free up.
@@ -64,7 +67,7 @@ pub(super) async fn read(
         }
     });
     let first = stream::iter(first.map(Ok));
-    Ok(Box::pin(futures::StreamExt::chain(first, rest)))
+    Ok(Box::pin(first.chain(rest)))
 }
 
 impl Transfer {
@@ -75,20 +78,16 @@ impl Transfer {
                 Some(source) => source,
                 None => self.open().await?,
             };
-            let next = tokio::time::timeout(STALL_TIMEOUT, chunks.message()).await;
-            match next {
-                Ok(Ok(Some(chunk))) if chunk.data.is_empty() => self.source = Some((node, chunks)),
-                Ok(Ok(Some(chunk))) => {
+            match receive(&mut chunks).await {
+                Ok(data) => {
                     let left = usize::try_from(self.end - self.position).unwrap_or(usize::MAX);
-                    let bytes = chunk.data.slice(..chunk.data.len().min(left));
+                    let bytes = data.slice(..data.len().min(left));
                     self.position += bytes.len() as u64;
                     self.rounds = 0;
                     self.source = Some((node, chunks));
                     return Ok(Some(bytes));
                 }
-                Ok(Ok(None)) => self.mark_failed(&node, "unexpected end of stream"),
-                Ok(Err(status)) => self.mark_failed(&node, &problem(&status, &node).to_string()),
-                Err(_) => self.mark_failed(&node, "transfer stalled"),
+                Err(status) => self.mark_failed(&node, &problem(&status, &node).to_string()),
             }
         }
         Ok(None)
@@ -138,12 +137,34 @@ impl Transfer {
             length: self.end - self.position,
             grant: String::new(),
         };
-        let mut agent = agent(&self.context, node);
+        let mut agent = agent(&self.context, node).max_decoding_message_size(CHUNK_BYTES_MAX);
         let opened = tokio::time::timeout(STALL_TIMEOUT, agent.get_blob(request)).await;
         let opened =
             opened.map_err(|_| ApiError::new(ErrorCode::Timeout, format!("node {}", node.name), "did not respond"))?;
         opened
             .map(tonic::Response::into_inner)
             .map_err(|status| problem(&status, node))
+    }
+}
+
+/// Returns the next bytes of an unfinished blob. An empty chunk is a failure, or a node could hold the transfer for good.
+async fn receive(chunks: &mut (impl Stream<Item = Result<Chunk, Status>> + Unpin)) -> Result<Bytes, Status> {
+    let next = tokio::time::timeout(STALL_TIMEOUT, chunks.next()).await;
+    let next = next.map_err(|_| Status::deadline_exceeded("transfer stalled"))?;
+    let chunk = next.transpose()?.filter(|chunk| !chunk.data.is_empty());
+    let chunk = chunk.ok_or_else(|| Status::unavailable("unexpected end of stream"))?;
+    Ok(chunk.data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_empty_chunk_is_no_progress() {
+        let mut chunks = stream::iter(["a", "", "b"].map(|data| Chunk { data: data.into() })).map(Ok);
+        assert_eq!(receive(&mut chunks).await.unwrap(), "a");
+        let status = receive(&mut chunks).await.unwrap_err();
+        assert_eq!(status.message(), "unexpected end of stream");
     }
 }

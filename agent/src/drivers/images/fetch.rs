@@ -416,6 +416,10 @@ async fn receive(
         let Some(chunk) = next.map_err(|status| status::to_error(&status, peer))? else {
             return Ok(());
         };
+        // Otherwise a node could hold the transfer for good.
+        if chunk.data.is_empty() {
+            return Err(stalled());
+        }
         // If the store stops reading, it reports its own error.
         if chunks.send(Ok(chunk.data)).await.is_err() {
             return Ok(());

@@ -99,6 +99,8 @@ pub const NODE_FACTS_BYTES_MAX: usize = 1 << 20;
 pub const NODE_IMAGES_MAX: usize = 20_000;
 /// Estimated size of those records together, in bytes: room for [`NODE_IMAGES_MAX`] images of 40 layers.
 pub const NODE_IMAGES_BYTES_MAX: usize = 128 << 20;
+/// Size of an image manifest, in bytes: what registries must accept (OCI distribution specification, "Pushing Manifests").
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// Distinct blobs or manifests that one image manifest refers to. overlayfs mounts at most 500 layers.
 pub const MANIFEST_REFERENCES_MAX: usize = 3000;
 /// `VOLUME` paths in an agent's description of one image.

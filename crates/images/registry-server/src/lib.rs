@@ -33,12 +33,9 @@ pub use backend::{
     Backend, ByteStream, IssuedToken, Manifest, ManifestTarget, Referrer, Repository, StoredManifest, UploadChunk,
 };
 pub use error::{Code, RegistryError};
+pub use gantry_model::limits::MANIFEST_BYTES_MAX;
 pub use serve::{login, router};
 pub use token::parse_scopes;
-
-/// Maximum manifest size: the minimum that registries must accept (OCI distribution specification, "Pushing
-/// Manifests").
-pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 
 /// Maximum entries per page of a list, regardless of what the client requests.
 pub const PAGE_MAX: usize = 10_000;

@@ -6,7 +6,8 @@ use super::Violations;
 use super::field::{Field, collect};
 use crate::limits::{
     CPU_MAX, DURATION_MAX, IDENTIFIER_BYTES_MAX, IMAGE_VOLUMES_BYTES_MAX, IMAGE_VOLUMES_MAX, LABELS_BYTES_MAX,
-    LABELS_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX, TOKEN_LIFETIME_MIN,
+    LABELS_MAX, MANIFEST_BYTES_MAX, MANIFEST_REFERENCES_MAX, NODE_FACTS_BYTES_MAX, RULES_MAX, SIZE_MAX,
+    TOKEN_LIFETIME_MIN,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
@@ -136,6 +137,8 @@ impl ImageRecord {
             root.key("platform").length(self.platform.len(), IDENTIFIER_BYTES_MAX);
             root.key("size").size(self.size);
             let (at, manifest) = (root.key("manifest"), &self.manifest);
+            at.key("size")
+                .at_most::<u64>(manifest.size.0, MANIFEST_BYTES_MAX as u64);
             at.key("media_type")
                 .length(manifest.media_type.len(), IDENTIFIER_BYTES_MAX);
             let artifact_type = manifest.artifact_type.as_deref().unwrap_or_default();

@@ -11,7 +11,9 @@ use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, Ta
 use gantry_model::{Digest, ErrorCode};
 use gantry_proto::api::{ImageInfo, RemoveImageRequest};
 use gantry_proto::internal::PutManifestRequest;
-use gantry_registry_server::{Code, Manifest, ManifestTarget, Referrer, RegistryError, Repository, StoredManifest};
+use gantry_registry_server::{
+    Code, Manifest, ManifestTarget, Referrer, RegistryError, Repository, StoredManifest, embedded_media_type,
+};
 use gantry_state::{Key, Op, RegistryKey, RegistryObject, State, Transaction};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
@@ -26,8 +28,11 @@ use crate::node_images::record_of;
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.
 const CACHE_BYTES_MAX: usize = 32 << 20;
 
-/// Bytes of manifests that one referrers listing reads for their annotations.
-const REFERRER_BYTES_MAX: u64 = 16 << 20;
+/// What one referrers listing spends on annotations, in the bytes of [`annotation_bytes`].
+const REFERRER_BYTES_MAX: usize = 16 << 20;
+
+/// What a parsed annotation takes apart from its text: two strings, their allocations and their place in a map.
+const ANNOTATION_OVERHEAD_BYTES: usize = 128;
 
 /// Cache of manifests by digest.
 #[derive(Default)]
@@ -75,7 +80,7 @@ struct Descriptor {
 #[derive(Default, Deserialize)]
 struct Annotated {
     #[serde(default)]
-    annotations: BTreeMap<String, serde_json::Value>,
+    annotations: BTreeMap<String, String>,
 }
 
 impl ManifestReferences {
@@ -102,10 +107,16 @@ impl ManifestReferences {
     }
 }
 
+/// The specification allows only strings as values. A manifest with others has no annotations.
 fn annotations(manifest: &[u8]) -> BTreeMap<String, String> {
     let Annotated { annotations } = serde_json::from_slice(manifest).unwrap_or_default();
-    let text = |(key, value): (String, serde_json::Value)| Some((key, value.as_str()?.to_string()));
-    annotations.into_iter().filter_map(text).collect()
+    annotations
+}
+
+/// Returns an upper bound of the memory that the annotations of a manifest take. Each of them has a colon.
+fn annotation_bytes(manifest: &[u8]) -> usize {
+    let entries = manifest.iter().filter(|byte| **byte == b':').count();
+    manifest.len() + entries * ANNOTATION_OVERHEAD_BYTES
 }
 
 fn digest_of(bytes: &[u8]) -> Digest {
@@ -144,21 +155,34 @@ impl Registry {
         state: &State,
         repository: &Repository,
         subject: Digest,
-    ) -> Vec<Referrer> {
+    ) -> Result<Vec<Referrer>, RegistryError> {
         let mut referrers = Contents::of(state, repository).referrers(subject);
         let mut budget = REFERRER_BYTES_MAX;
+        let mut reservations = Vec::new();
         for referrer in &mut referrers {
-            let (digest, left) = (referrer.digest, budget.checked_sub(referrer.size));
-            let (Some(record), Some(left)) = (state.image(&digest.to_string()), left) else {
+            let digest = referrer.digest;
+            let record = state.image(&digest.to_string());
+            let Some(record) = record.filter(|_| referrer.size <= budget as u64) else {
                 continue;
             };
-            budget = left;
-            match self.manifest_bytes(record, digest).await {
-                Ok(bytes) => referrer.annotations = annotations(&bytes),
-                Err(rejection) => tracing::warn!(%digest, ?rejection, "failed to read the annotations of a referrer"),
+            let manifest = match self.manifest_bytes(record, digest).await {
+                Ok(manifest) => manifest,
+                Err(rejection) if rejection.code == Code::TooManyRequests => return Err(rejection),
+                Err(rejection) => {
+                    tracing::warn!(%digest, ?rejection, "failed to read the annotations of a referrer");
+                    continue;
+                }
+            };
+            let bytes = annotation_bytes(&manifest);
+            if bytes > budget {
+                budget = budget.saturating_sub(manifest.len());
+                continue;
             }
+            budget -= bytes;
+            reservations.push(self.share.reserve(bytes)?);
+            referrer.annotations = annotations(&manifest);
         }
-        referrers
+        Ok(referrers)
     }
 
     async fn manifest_bytes(&self, record: &ImageRecord, digest: Digest) -> Result<Bytes, RegistryError> {
@@ -170,6 +194,7 @@ impl Registry {
             Ok(size @ 1..=MANIFEST_BYTES_MAX) => size,
             Ok(_) | Err(_) => MANIFEST_BYTES_MAX,
         };
+        let _memory = self.share.reserve(size)?;
         let stream = transfer::read(&self.context, digest, 0, size as u64).await?;
         let content = stream.try_fold(Vec::with_capacity(size), |mut content, bytes| async move {
             content.extend_from_slice(&bytes);
@@ -410,7 +435,27 @@ fn media_type(record: &ImageRecord, bytes: &[u8]) -> String {
     if !record.manifest.media_type.is_empty() {
         return record.manifest.media_type.clone();
     }
-    let value: Option<serde_json::Value> = serde_json::from_slice(bytes).ok();
-    let own = value.as_ref().and_then(|value| value.get("mediaType")?.as_str());
-    own.unwrap_or("application/vnd.oci.image.manifest.v1+json").to_string()
+    let embedded = embedded_media_type(bytes).ok().flatten();
+    embedded.unwrap_or_else(|| "application/vnd.oci.image.manifest.v1+json".to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn many_small_annotations_count_with_their_parsed_size() {
+        let manifest = |count: usize, value: &str| {
+            let annotations: BTreeMap<String, &str> = (0..count).map(|key| (key.to_string(), value)).collect();
+            json!({ "annotations": annotations }).to_string().into_bytes()
+        };
+        let large = manifest(1, &"a".repeat(4_000_000));
+        assert!(annotation_bytes(&large) < REFERRER_BYTES_MAX);
+        assert_eq!(annotations(&large).len(), 1);
+        let many = manifest(200_000, "");
+        assert!(many.len() < large.len());
+        assert!(annotation_bytes(&many) > REFERRER_BYTES_MAX);
+    }
 }

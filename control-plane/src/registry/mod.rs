@@ -35,6 +35,8 @@ use gantry_registry_server::{
     Access, Backend, ByteStream, Code, IssuedToken, Login, Manifest, ManifestTarget, Referrer, RegistryError,
     Repository, StoredManifest, UploadChunk,
 };
+use gantry_rpc::Caller;
+use gantry_rpc::limiter::Share;
 use gantry_state::State;
 
 use crate::context::Context;
@@ -54,6 +56,8 @@ const LINEARIZABLE_READ_TIMEOUT: std::time::Duration = std::time::Duration::from
 pub(crate) struct Registry {
     context: Arc<Context>,
     cache: Arc<ManifestCache>,
+    /// The memory of the caller of the current request.
+    share: Share,
 }
 
 impl Registry {
@@ -62,6 +66,7 @@ impl Registry {
         Self {
             context,
             cache: Arc::default(),
+            share: Share::default(),
         }
     }
 
@@ -92,6 +97,13 @@ pub(crate) fn resolve_cluster_reference(context: &Context, text: &str) -> Option
 }
 
 impl Backend for Registry {
+    fn for_request(mut self, extensions: &Extensions) -> Self {
+        if let Some(caller) = extensions.get::<Caller>() {
+            self.share = caller.share.clone();
+        }
+        self
+    }
+
     fn certificate_access(&self, extensions: &Extensions) -> Option<Access> {
         auth::certified(&self.context.raft.state(), extensions)
     }
@@ -133,7 +145,7 @@ impl Backend for Registry {
 
     async fn referrers(&self, repository: &Repository, subject: Digest) -> Result<Vec<Referrer>, RegistryError> {
         let state = self.latest_state().await;
-        Ok(self.list_referrers(&state, repository, subject).await)
+        self.list_referrers(&state, repository, subject).await
     }
 
     async fn blob_size(&self, repository: &Repository, digest: Digest) -> Result<u64, RegistryError> {

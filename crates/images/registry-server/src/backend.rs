@@ -110,6 +110,12 @@ pub struct IssuedToken {
 
 /// The registry's storage and authorization. All methods may be called concurrently from any number of tasks.
 pub trait Backend: Clone + Send + Sync + 'static {
+    /// Returns the backend that serves one request, for example in order to count its memory against the caller.
+    #[must_use]
+    fn for_request(self, _extensions: &Extensions) -> Self {
+        self
+    }
+
     /// Returns the permissions of the connection's client certificate, if it presented one.
     fn certificate_access(&self, extensions: &Extensions) -> Option<Access>;
 

@@ -34,6 +34,7 @@ pub use backend::{
 };
 pub use error::{Code, RegistryError};
 pub use gantry_model::limits::MANIFEST_BYTES_MAX;
+pub use manifests::embedded_media_type;
 pub use serve::{login, router};
 pub use token::parse_scopes;
 

@@ -6,6 +6,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use gantry_model::Digest;
 use http_body_util::{BodyExt, Limited};
+use serde::Deserialize;
 
 use crate::backend::{Backend, ManifestTarget, Repository};
 use crate::serve::{RequestContext, empty, set_header};
@@ -61,16 +62,28 @@ async fn read(body: Body) -> Result<Bytes, RegistryError> {
     Ok(collected.to_bytes())
 }
 
+/// Returns the `mediaType` of a manifest. The other fields are skipped, because their tree can take many times the manifest's size.
+///
+/// # Errors
+/// [`Code::ManifestInvalid`] if the manifest is not JSON, or that field is not a string.
+pub fn embedded_media_type(manifest: &[u8]) -> Result<Option<String>, RegistryError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Typed {
+        media_type: Option<String>,
+    }
+    let typed: Typed = serde_json::from_slice(manifest)
+        .map_err(|error| RegistryError::new(Code::ManifestInvalid, format!("invalid manifest: {error}")))?;
+    Ok(typed.media_type)
+}
+
 /// Checks that the manifest's `mediaType` matches the request's `Content-Type`, because clients rely on either.
 fn check_type(declared: Option<&HeaderValue>, bytes: &[u8]) -> Result<(), RegistryError> {
     let invalid = |message: String| Err(RegistryError::new(Code::ManifestInvalid, message));
-    let Ok(value) = serde_json::from_slice::<serde_json::Value>(bytes) else {
-        return invalid("manifest is not valid JSON".to_string());
-    };
-    let embedded = value.get("mediaType").and_then(serde_json::Value::as_str);
+    let embedded = embedded_media_type(bytes)?;
     let declared = declared.and_then(|value| value.to_str().ok());
     let declared = declared.map(|value| value.split(';').next().unwrap_or_default().trim());
-    match (embedded, declared) {
+    match (embedded.as_deref(), declared) {
         (Some(embedded), Some(declared)) if embedded != declared && declared != "application/json" => invalid(format!(
             "manifest has mediaType {embedded}, but the request has Content-Type {declared}"
         )),

@@ -46,6 +46,7 @@ impl RequestContext {
 async fn serve<B: Backend>(State(backend): State<B>, request: Request) -> Response {
     let head = request.method() == Method::HEAD;
     let host = host(&request);
+    let backend = backend.for_request(request.extensions());
     let mut response = match handle(&backend, request).await {
         Ok(response) => response,
         Err(failure) => error_response(&failure, &host),
@@ -228,11 +229,13 @@ fn error_response(failure: &Failure, host: &str) -> Response {
 
 /// Builds a JSON response.
 pub(crate) fn json_response(status: StatusCode, value: &Value) -> Response {
-    let mut response = Response::new(Body::from(value.to_string()));
+    let text = value.to_string();
+    let length = HeaderValue::from(text.len());
+    let mut response = Response::new(Body::from(text));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    headers.insert(header::CONTENT_LENGTH, HeaderValue::from(value.to_string().len()));
+    headers.insert(header::CONTENT_LENGTH, length);
     response
 }
 

@@ -84,13 +84,14 @@ async fn handle<B: Backend>(backend: &B, request: Request) -> Result<Response, F
         .and_then(|resource| resource.required_access(&parts.method));
     let scope = required.map(|(repository, action)| scope(repository, action));
     let login = login(&parts.headers);
-    let is_bearer = matches!(login, Some(Login::Bearer(_)));
-    let access = match backend.certificate_access(&parts.extensions) {
-        Some(access) => Some(access),
-        None => match login {
-            Some(login) => backend.login(login).await?,
-            None => None,
-        },
+    let certified = backend.certificate_access(&parts.extensions);
+    let is_bearer = certified.is_none() && matches!(login, Some(Login::Bearer(_)));
+    let access = match (certified, login) {
+        (Some(access), _) => Some(access),
+        // A bearer token that could renew itself would never expire.
+        (None, _) if is_bearer && matches!(resource, Ok(Resource::Token)) => None,
+        (None, Some(login)) => backend.login(login).await?,
+        (None, None) => None,
     };
     let unauthenticated = || Failure {
         error: RegistryError::new(

@@ -143,6 +143,17 @@ async fn unauthenticated_requests_get_a_bearer_challenge() {
 }
 
 #[tokio::test]
+async fn a_bearer_token_cannot_renew_itself() {
+    let registry = Registry::new();
+    let path = "/v2/token?service=r&scope=repository:public/a:pull";
+    let issued = registry.send(get_request(path, Some(&basic(READER)))).await.json();
+    let bearer = format!("Bearer {}", issued["token"].as_str().expect("token is a string"));
+    assert_eq!(registry.send(get_request("/v2/", Some(&bearer))).await.status, 200);
+    let renewal = registry.send(get_request(path, Some(&bearer))).await;
+    assert_eq!(renewal.error(), (401, "UNAUTHORIZED".to_string()));
+}
+
+#[tokio::test]
 async fn token_grants_only_requested_and_permitted_scopes() {
     let registry = Registry::new();
     registry.manifest("public/a", "1", json!({})).await;

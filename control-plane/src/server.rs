@@ -44,9 +44,8 @@ use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::recovery::Fence;
-use crate::registry::Registry;
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
-use crate::{access, address, backup, join, leadership, memory, metrics, renewal, restore, revocation};
+use crate::{access, address, backup, join, leadership, memory, metrics, registry, renewal, restore, revocation};
 
 /// Runs a server until `shutdown` is cancelled, then transfers leadership if it is the leader.
 ///
@@ -261,10 +260,9 @@ fn routes(
                 .max_decoding_message_size(FRAME_BYTES_MAX)
                 .max_encoding_message_size(FRAME_BYTES_MAX),
         );
-    let registry = gantry_registry_server::router(Registry::new(context.clone()));
     let services = gantry_rpc::check_compatibility(services, context.raft.versions());
     let services = with_discovery(services).into_axum_router();
-    Routes::from(access::protect(context, services, registry))
+    Routes::from(access::guard(context, services).merge(registry::router(context)))
 }
 
 /// Returns the `Manifests` service, with the APIs that it calls as its caller.

@@ -9,7 +9,6 @@ mod body;
 mod grant;
 mod http;
 mod identity;
-mod registry;
 mod replicas;
 mod requests;
 mod scrape;
@@ -49,7 +48,7 @@ use identity::Identity;
 use table::{Method, Rule};
 
 pub use http::{HttpCall, Refusal, token_holder};
-pub use identity::{Credential, certified};
+pub use identity::{Credential, audit_name, certified};
 pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 pub use table::Audit;
@@ -59,12 +58,6 @@ const UNKNOWN_CREDENTIAL_READS_MAX: usize = 8;
 
 /// How long an admin's call waits for its audit record before it proceeds without it.
 const ADMIN_AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns the routes of a server: `services` behind the access layer, and `registry`, which authorizes its own requests.
-pub fn protect(context: &Arc<Context>, services: Router, registry: Router) -> Router {
-    let registry = registry.route_layer(from_fn_with_state(context.clone(), registry::audit));
-    guard(context, services).merge(registry)
-}
 
 /// Returns gRPC services behind the access layer.
 pub fn guard(context: &Arc<Context>, services: Router) -> Router {

@@ -37,6 +37,26 @@ struct Claims {
     expires_at: Timestamp,
 }
 
+/// The credential from which an [`Access`] derives, also through a bearer token.
+pub(super) enum Holder<'a> {
+    /// The certificate with this role and id.
+    Identity(Role, &'a str),
+    /// A registry token.
+    Token(TokenId),
+}
+
+impl<'a> Holder<'a> {
+    /// Parses [`Access::principal`].
+    pub(super) fn parse(principal: &'a str) -> Option<Self> {
+        if let Some(id) = principal.strip_prefix(TOKEN_SUBJECT_PREFIX) {
+            return id.parse().ok().map(Self::Token);
+        }
+        let (name, id) = principal.split_once(' ')?;
+        let role = Role::ALL.into_iter().find(|role| role.as_str() == name)?;
+        Some(Self::Identity(role, id))
+    }
+}
+
 /// Returns the access granted by the client certificate: full access for admins and servers, and for a user what its roles allow. An
 /// agent has none, because it fetches from other nodes, with a grant.
 pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access> {
@@ -71,11 +91,14 @@ fn narrow_to_user(state: &State, mut granted: Access, identity: &str) -> Option<
     Some(granted)
 }
 
-/// Narrows the access of a bearer token, if it was issued to a user.
-fn narrow(state: &State, granted: Access) -> Option<Access> {
-    match granted.principal.clone().split_once(' ') {
-        Some((role, identity)) if role == Role::User.as_str() => narrow_to_user(state, granted, identity),
-        Some(_) | None => Some(granted),
+/// Narrows the access of a bearer token to what its holder may do now. Returns `None` if the holder's credential has been revoked.
+fn narrow(state: &State, granted: Access, now: Timestamp) -> Option<Access> {
+    let principal = granted.principal.clone();
+    match Holder::parse(&principal)? {
+        Holder::Token(id) => state.registry_token(id)?.is_valid(now).then_some(granted),
+        Holder::Identity(_, id) if state.is_revoked(id) => None,
+        Holder::Identity(Role::User, id) => narrow_to_user(state, granted, id),
+        Holder::Identity(Role::Admin | Role::Server | Role::Agent, _) => Some(granted),
     }
 }
 
@@ -96,26 +119,8 @@ pub(super) fn login(context: &Context, login: &Login) -> Result<Option<Access>, 
             context.cluster(&state)?;
             let text = Some(text).filter(|text| text.len() <= BEARER_BYTES_MAX);
             let claims = text.and_then(|text| verify::<Claims>(&state, text));
-            let Some(claims) = claims.filter(|claims| now < claims.expires_at) else {
-                return Ok(None);
-            };
-            // A bearer token is revoked with the registry token or the identity (`ROLE ID`) that it was issued to.
-            if claims
-                .access
-                .principal
-                .split_once(' ')
-                .is_some_and(|(_, id)| state.is_revoked(id))
-            {
-                return Ok(None);
-            }
-            let parent_token: Option<TokenId> = claims
-                .access
-                .principal
-                .strip_prefix(TOKEN_SUBJECT_PREFIX)
-                .and_then(|id| id.parse().ok());
-            let is_valid =
-                parent_token.is_none_or(|id| state.registry_token(id).is_some_and(|token| token.is_valid(now)));
-            Ok(narrow(&state, claims.access).filter(|_| is_valid))
+            let claims = claims.filter(|claims| now < claims.expires_at);
+            Ok(claims.and_then(|claims| narrow(&state, claims.access, now)))
         }
     }
 }

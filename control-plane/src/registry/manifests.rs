@@ -20,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::contents::{Contents, holders};
 use super::nodes::{holder, no_ready_node, problem, storage_candidates};
-use super::uploads::{decision, put, unchanged, unlink_blob};
+use super::uploads::{put, unchanged, unlink_blob};
 use super::{Registry, grants, transfer, unknown_manifest};
 use crate::agent_client::agent;
 use crate::node_images::record_of;
@@ -350,7 +350,7 @@ impl Registry {
             let listed = listed.filter(|child| state.registry_manifest(&repository.name, *child).is_some());
             let keys = listed.map(|child| RegistryKey::Manifest(repository.name.clone(), child));
             transaction.ops.extend(keys.map(|key| Op::Delete(Key::Registry(key))));
-            Ok(decision(transaction))
+            Ok(self.decision(transaction))
         });
         committed.await.map(drop).map_err(RegistryError::from)
     }
@@ -390,7 +390,7 @@ impl Registry {
                 let key = RegistryKey::Manifest(repository.name.clone(), *digest);
                 transaction.ops.push(Op::Delete(Key::Registry(key)));
             }
-            Ok(decision(transaction))
+            Ok(self.decision(transaction))
         });
         committed.await?;
         // The tags are already deleted. An unreachable node catches up in its next session.

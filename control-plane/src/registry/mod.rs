@@ -11,12 +11,14 @@
 //! | `transfer` | blob downloads with failover between nodes |
 //! | `uploads`, `manifests` | pushes and deletes |
 //! | `auth` | authentication and authorization |
+//! | `audit` | audit records |
 //! | `grants` | image locations and grants for transfers between nodes |
 //! | `replication` | image replication, run by the leader |
 //!
 //! **Invariant:** a repository exposes only content that was pushed to it or tagged in it, and never reveals that other
 //! repositories have the same content.
 
+mod audit;
 mod auth;
 mod contents;
 mod grants;
@@ -28,8 +30,12 @@ mod uploads;
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::http::Extensions;
+use axum::middleware::from_fn_with_state;
 use bytes::Bytes;
+use gantry_leader::admission::Decision;
+use gantry_model::audit::AuditRecord;
 use gantry_model::{Digest, ImageReference};
 use gantry_registry_server::{
     Access, Backend, ByteStream, Code, IssuedToken, Login, Manifest, ManifestTarget, Referrer, RegistryError,
@@ -37,7 +43,7 @@ use gantry_registry_server::{
 };
 use gantry_rpc::Caller;
 use gantry_rpc::limiter::Share;
-use gantry_state::State;
+use gantry_state::{Op, State, Transaction};
 
 use crate::context::Context;
 use contents::Contents;
@@ -51,22 +57,40 @@ pub(crate) use replication::replicate_images;
 /// Timeout of a linearizable read before falling back to the local state, so that pulls work without a leader.
 const LINEARIZABLE_READ_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
+/// Returns the routes of the registry, which authorizes and audits its own requests.
+pub(crate) fn router(context: &Arc<Context>) -> Router {
+    let router = gantry_registry_server::router(Registry::new(context.clone()));
+    router.route_layer(from_fn_with_state(context.clone(), audit::audit))
+}
+
 /// The registry backend.
 #[derive(Clone)]
-pub(crate) struct Registry {
+struct Registry {
     context: Arc<Context>,
     cache: Arc<ManifestCache>,
     /// The memory of the caller of the current request.
     share: Share,
+    /// The audit record of the current request, if it is an audited write.
+    record: Option<AuditRecord>,
 }
 
 impl Registry {
     /// Creates the backend.
-    pub(crate) fn new(context: Arc<Context>) -> Self {
+    fn new(context: Arc<Context>) -> Self {
         Self {
             context,
             cache: Arc::default(),
             share: Share::default(),
+            record: None,
+        }
+    }
+
+    /// Returns the decision to commit a transaction together with the request's audit record.
+    fn decision(&self, mut transaction: Transaction) -> Decision {
+        transaction.ops.extend(self.record.clone().map(Box::new).map(Op::Audit));
+        Decision {
+            transaction,
+            changes: Vec::new(),
         }
     }
 
@@ -101,6 +125,7 @@ impl Backend for Registry {
         if let Some(caller) = extensions.get::<Caller>() {
             self.share = caller.share.clone();
         }
+        self.record = extensions.get::<AuditRecord>().cloned();
         self
     }
 

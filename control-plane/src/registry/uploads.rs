@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use gantry_leader::admission::Decision;
 use gantry_model::object::{Node, UploadedBlob};
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, NodeId};
 use gantry_proto::api::Empty;
@@ -134,9 +133,7 @@ impl Registry {
             blob.repositories
                 .insert(repository.name.clone(), now.after(UPLOAD_RETENTION));
             let transaction = Transaction::new(now, vec![put(RegistryObject::Blob(blob))]);
-            Ok(decision(
-                transaction.requiring(unchanged(state, RegistryKey::Blob(digest))),
-            ))
+            Ok(self.decision(transaction.requiring(unchanged(state, RegistryKey::Blob(digest)))))
         });
         committed.await.map(drop).map_err(RegistryError::from)
     }
@@ -184,9 +181,7 @@ impl Registry {
                 .uploaded_blob(digest)
                 .map(|blob| unlink_blob(blob, &repository.name));
             let transaction = Transaction::new(now, ops.into_iter().collect());
-            Ok(decision(
-                transaction.requiring(unchanged(state, RegistryKey::Blob(digest))),
-            ))
+            Ok(self.decision(transaction.requiring(unchanged(state, RegistryKey::Blob(digest)))))
         });
         committed.await.map(drop).map_err(RegistryError::from)
     }
@@ -209,13 +204,6 @@ pub(super) fn put(object: RegistryObject) -> Op {
 
 pub(super) fn unchanged(state: &State, key: RegistryKey) -> Precondition {
     gantry_leader::admission::unchanged(state, Key::Registry(key))
-}
-
-pub(super) const fn decision(transaction: Transaction) -> Decision {
-    Decision {
-        transaction,
-        changes: Vec::new(),
-    }
 }
 
 /// Signals that the client aborted the upload, and why.

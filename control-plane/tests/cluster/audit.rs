@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use gantry_proto::Convert;
 use gantry_proto::api::access_client::AccessClient;
 use gantry_proto::api::{
@@ -9,10 +11,14 @@ use gantry_proto::api::{
     exec_input,
 };
 use gantry_rpc::Idempotency;
+use http_body_util::BodyExt;
+use serde_json::Value;
 use tonic::Code;
+use tonic::body::Body;
+use tonic::codegen::http;
 
 use crate::agent::IMAGE;
-use crate::client::{code, dry_run, resource, role, user};
+use crate::client::{Client, code, dry_run, resource, role, user};
 use crate::servers::{Cluster, DEADLINE};
 use crate::services::{application, request, with_agents};
 
@@ -348,4 +354,55 @@ async fn short_names_and_ids_are_recorded_with_their_namespace() {
         let record = records.iter().find(|one| one.method.ends_with(method)).expect(method);
         assert_eq!(format!("{}/{}", record.namespace, record.name), expected, "{method}");
     }
+}
+
+/// Sends a request to the registry, and returns the status and the JSON body, if there is one.
+async fn call_registry(client: &Client, method: &str, path: &str, login: Option<&str>) -> (u16, Value) {
+    let mut request = http::Request::builder().method(method).uri(path);
+    if let Some(login) = login {
+        request = request.header("authorization", login);
+    }
+    let (head, body) = client.send(request, Body::empty()).await.into_parts();
+    let bytes = body.collect().await.expect("a complete body").to_bytes();
+    (head.status.as_u16(), serde_json::from_slice(&bytes).unwrap_or_default())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn registry_writes_are_recorded_whatever_the_credential() {
+    const TAG: &str = "/v2/app/manifests/v1";
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let anonymous = cluster.anonymous();
+    let lines = |records: &[AuditRecord]| -> Vec<String> {
+        let deletions = records.iter().filter(|record| record.method == "DELETE");
+        deletions
+            .map(|record| format!("{:?} {}", record.outcome(), record.name))
+            .collect()
+    };
+
+    let creation = api::CreateRegistryTokenRequest {
+        name: "ci".into(),
+        actions: vec![api::RegistryAction::Pull.into()],
+        repositories: "*".into(),
+        ttl_ms: 0,
+    };
+    let created = cluster.admin().cluster().create_registry_token(creation).await;
+    let secret = created.expect("created").into_inner().token;
+    let basic = format!("Basic {}", BASE64_STANDARD.encode(format!("x:{secret}")));
+    assert_eq!(call_registry(&anonymous, "DELETE", TAG, Some(&basic)).await.0, 403);
+    let records = cluster.until_denied("system:registry-token:ci").await;
+    assert_eq!(lines(&records), ["Denied app/manifests/v1"]);
+
+    let carol = cluster.add_user("carol", "cluster-admin", "").await;
+    let (_, issued) = call_registry(&carol, "GET", "/v2/token?scope=repository:app:delete", None).await;
+    let bearer = format!("Bearer {}", issued["token"].as_str().expect("a token"));
+    let (status, body) = call_registry(&anonymous, "DELETE", TAG, Some(&bearer)).await;
+    assert_eq!(status, 202, "{body}");
+    assert_eq!(
+        lines(&cluster.audit("carol").await),
+        ["Allowed app/manifests/v1"],
+        "the record is part of the write"
+    );
+    assert_eq!(call_registry(&anonymous, "DELETE", TAG, Some(&bearer)).await.0, 404);
+    let records = cluster.until_audit("carol", |records| lines(records).len() > 1).await;
+    assert_eq!(lines(&records), ["Allowed app/manifests/v1", "Failed app/manifests/v1"]);
 }

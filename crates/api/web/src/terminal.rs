@@ -10,8 +10,8 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::channel::mpsc;
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt, StreamExt};
+use futures::stream::SplitSink;
+use futures::{SinkExt, Stream, StreamExt};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::status::from_error;
 use hyper::StatusCode;
@@ -36,8 +36,12 @@ const PROTOCOL: &str = "gantry.v1";
 const TERMINALS_MAX: usize = 1024;
 const TERMINALS_PER_USER_MAX: usize = 64;
 
-/// Largest message from a browser, which bounds the memory of a terminal.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Largest message from a browser. The console sends at most 64 KiB of input in one. With the buffers below, a terminal stays within the
+/// 512 KiB that the limiter counts for it.
+const MESSAGE_BYTES_MAX: usize = 80 << 10;
+
+/// Room for a message of output, of which agents send at most 32 KiB, and for the replies to pings while the client does not read.
+const WRITE_BUFFER_BYTES_MAX: usize = 128 << 10;
 
 const READ_BUFFER_BYTES: usize = 8 << 10;
 
@@ -47,10 +51,14 @@ const PING_INTERVAL: Duration = Duration::from_secs(15);
 /// A browser that sends nothing, or reads nothing, for this long is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
+/// Time for the first message, as in the limiter. The call is authorized only with that message, so pings do not extend it.
+const START_TIMEOUT: Duration = gantry_rpc::CALL_TIMEOUT;
+
 /// How long a browser may take to confirm the close. Closing a socket with unread data discards what it has not sent.
 const LINGER: Duration = Duration::from_secs(5);
 
 type Socket = WebSocketStream<TokioIo<Upgraded>>;
+type Received = Result<Message, tokio_tungstenite::tungstenite::Error>;
 
 /// The users of the open WebSockets.
 #[derive(Default)]
@@ -124,8 +132,8 @@ impl Upgrade {
 async fn run(connection: Upgraded, inputs: mpsc::Sender<Bytes>, response: impl Future<Output = Response>) {
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
-        // Replies to pings accumulate there while the client does not read.
-        .max_write_buffer_size(MESSAGE_BYTES_MAX)
+        .write_buffer_size(0)
+        .max_write_buffer_size(WRITE_BUFFER_BYTES_MAX)
         .max_message_size(Some(MESSAGE_BYTES_MAX))
         .max_frame_size(Some(MESSAGE_BYTES_MAX));
     let socket: Socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(config)).await;
@@ -147,17 +155,31 @@ async fn run(connection: Upgraded, inputs: mpsc::Sender<Bytes>, response: impl F
     let _ = timeout(LINGER, closing).await;
 }
 
-async fn forward_input(stream: &mut SplitStream<Socket>, mut inputs: mpsc::Sender<Bytes>) -> Status {
+async fn forward_input(stream: &mut (impl Stream<Item = Received> + Unpin), mut inputs: mpsc::Sender<Bytes>) -> Status {
+    let mut received = timeout(START_TIMEOUT, receive(stream)).await.unwrap_or_else(|_| {
+        let reason = format!("its first message did not arrive within {} s", START_TIMEOUT.as_secs());
+        Err(from_error(&ApiError::new(ErrorCode::Timeout, "WebSocket", reason)))
+    });
+    loop {
+        let message = match received {
+            Ok(message) => framed(&message),
+            Err(status) => return status,
+        };
+        // If the call has ended, its output has the reason.
+        let _ = inputs.send(message).await;
+        received = receive(stream).await;
+    }
+}
+
+/// Returns the next binary message.
+async fn receive(stream: &mut (impl Stream<Item = Received> + Unpin)) -> Result<Bytes, Status> {
     loop {
         match timeout(SILENCE_MAX, stream.next()).await {
-            Ok(Some(Ok(Message::Binary(message)))) => {
-                // If the call has ended, its output has the reason.
-                let _ = inputs.send(framed(&message)).await;
-            }
+            Ok(Some(Ok(Message::Binary(message)))) => return Ok(message),
             Ok(Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_)))) => {}
-            Ok(Some(Ok(Message::Text(_)))) => return invalid("expected a binary message"),
-            Ok(Some(Err(error))) => return invalid(&error.to_string()),
-            Ok(Some(Ok(Message::Close(_))) | None) | Err(_) => return disconnected(),
+            Ok(Some(Ok(Message::Text(_)))) => return Err(invalid("expected a binary message")),
+            Ok(Some(Err(error))) => return Err(invalid(&error.to_string())),
+            Ok(Some(Ok(Message::Close(_))) | None) | Err(_) => return Err(disconnected()),
         }
     }
 }
@@ -191,6 +213,23 @@ fn disconnected() -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pings_keep_a_terminal_open_only_after_its_first_message() {
+        let outcome = async |first: Message| {
+            let pings = futures::stream::repeat(()).then(|()| async {
+                tokio::time::sleep(PING_INTERVAL).await;
+                Message::Ping(Bytes::new())
+            });
+            let mut stream = futures::stream::iter([first]).chain(pings).map(Ok).boxed();
+            let (inputs, _received) = mpsc::channel(1);
+            let ended = timeout(Duration::from_secs(3600), forward_input(&mut stream, inputs)).await;
+            ended.ok().map(|status| status.code())
+        };
+        assert_eq!(outcome(Message::Binary(Bytes::new())).await, None);
+        let expected = Some(tonic::Code::DeadlineExceeded);
+        assert_eq!(outcome(Message::Ping(Bytes::new())).await, expected);
+    }
 
     #[test]
     fn a_user_at_the_limit_blocks_no_other_user() {

@@ -248,7 +248,7 @@ pub async fn export_image(
             *image = name.with_digest(digest).to_string();
         }
     }
-    let node = holders.first().ok_or_else(|| {
+    let node = most_trusted(holders).ok_or_else(|| {
         let object = format!("images {}", request.images.join(", "));
         ApiError::new(ErrorCode::Unavailable, object, "no ready node has all of them").hint("save them separately")
     })?;
@@ -257,4 +257,43 @@ pub async fn export_image(
         .await
         .map_err(|status| agent_error(&status))?;
     Ok(Box::pin(response.into_inner()))
+}
+
+/// Selects the holder that exports. Any node can claim to hold an image, and the archive is not verified, so the order depends only on
+/// what no node can change.
+fn most_trusted(holders: Vec<&Node>) -> Option<&Node> {
+    let rank = |node: &&Node| (!node.is_trusted_for_images(), node.joined_at, node.id);
+    holders.into_iter().min_by_key(rank)
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::object::{Availability, LABEL_TRUSTED_FOR_IMAGES};
+    use gantry_model::{NodeId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn a_labeled_holder_exports_and_otherwise_the_oldest() {
+        let node = |id: u64, joined_at: u64| Node {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            address: String::new(),
+            subnet: "10.128.0.0/24".parse().unwrap(),
+            labels: Default::default(),
+            availability: Availability::Active,
+            status: NodeStatus::Ready,
+            status_since: Timestamp(joined_at),
+            facts: Default::default(),
+            metadata: Default::default(),
+            joined_at: Timestamp(joined_at),
+            keeps_volumes: false,
+        };
+        let mut nodes = [node(1, 20), node(2, 10), node(3, 30)];
+        assert_eq!(most_trusted(nodes.iter().collect()).unwrap().id, NodeId(2));
+        nodes[2]
+            .labels
+            .insert(LABEL_TRUSTED_FOR_IMAGES.to_string(), "true".to_string());
+        assert_eq!(most_trusted(nodes.iter().collect()).unwrap().id, NodeId(3));
+    }
 }

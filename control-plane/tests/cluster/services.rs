@@ -40,6 +40,7 @@ pub fn application(replicas: u32, image: &str) -> Application {
         configs: Default::default(),
         secrets: Default::default(),
         keep_replicas: Default::default(),
+        unselected: Default::default(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Loads manifests from local files, selecting files and variables like Compose.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -125,8 +125,6 @@ pub struct Manifest {
     pub is_deployable: bool,
     /// The image source of each service, which is handled by the client.
     pub images: BTreeMap<Name, ImageSource>,
-    /// The services whose profiles are inactive.
-    pub disabled: BTreeSet<Name>,
     /// The project-relative bind sources.
     pub project: Project,
 }
@@ -196,7 +194,6 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
             application,
             is_deployable: loaded.is_deployable,
             images,
-            disabled: loaded.disabled,
             project,
         });
     }

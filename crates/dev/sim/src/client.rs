@@ -317,6 +317,7 @@ fn apply(view: &State, env: &Seeded, name: &str, spec: ServiceSpec) -> Result<Tr
         configs: Default::default(),
         secrets: Default::default(),
         keep_replicas: Default::default(),
+        unselected: Default::default(),
     };
     admission::apply(view, env, &application, false).map(|decision| decision.transaction)
 }

@@ -50,8 +50,6 @@ pub struct LoadResult {
     pub is_deployable: bool,
     /// The image source of each service. Empty if there is no application.
     pub images: BTreeMap<Name, ImageSource>,
-    /// The services whose profiles are inactive. Empty if there is no application.
-    pub disabled: BTreeSet<Name>,
     /// The bind sources that the caller must check, as absolute paths: those relative to the project, and the Docker socket. Each
     /// comes with its first position.
     pub project_paths: BTreeMap<String, Location>,
@@ -117,15 +115,14 @@ pub(crate) fn load_inspecting(
     let read = read(sources, options, &mut referenced, &project_paths, inspect);
     let project_paths = project_paths.into_inner().into_iter();
     let sources = [sources, &referenced.read].concat();
-    let (application, images, disabled) = match read.filter(|_| !sink.has_errors()) {
-        Some((application, images, disabled)) => (Some(application), images, disabled),
+    let (application, images) = match read.filter(|_| !sink.has_errors()) {
+        Some((application, images)) => (Some(application), images),
         None => Default::default(),
     };
     LoadResult {
         is_deployable: application.is_some() && !sink.has_deferred(),
         application,
         images,
-        disabled,
         project_paths: project_paths.map(|(path, site)| (path, sink.locate(site))).collect(),
         diagnostics: sink.into_sorted(),
         sources,

@@ -70,7 +70,6 @@ pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations)
         loaded.diagnostics.sort_by_key(|diagnostic| diagnostic.span);
         (loaded.application, loaded.is_deployable) = (None, false);
         loaded.images.clear();
-        loaded.disabled.clear();
     }
     (loaded, declarations)
 }

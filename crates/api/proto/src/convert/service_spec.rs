@@ -150,7 +150,7 @@ message! { spec::SecretRef => api::SecretRef { source, id } }
 message! { spec::Acme => api::Acme { directory, email } }
 
 message! { spec::Application => api::Application {
-    namespace, services, networks, volumes, configs, secrets, keep_replicas,
+    namespace, services, networks, volumes, configs, secrets, keep_replicas, unselected,
 } }
 
 message! { spec::NetworkSpec => api::NetworkSpec { shared_name, external, internal, ipv6, attachable, policy, labels } }

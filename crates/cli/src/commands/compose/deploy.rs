@@ -167,7 +167,6 @@ impl Plan {
         if !args.remove_orphans {
             down::warn_about_orphans(&std::mem::take(&mut orphans));
         }
-        let is_decided = |one: &Service| applied.contains(&one.name) || orphans.contains(&one.name);
         let is_renewed = |service: &&Service| {
             args.renew_anon_volumes && applied.contains(&service.name) && has_anonymous_volumes(service)
         };
@@ -177,7 +176,7 @@ impl Plan {
                 .filter(is_renewed)
                 .map(|service| service.name.clone())
                 .collect(),
-            prune: !orphans.is_empty() && deployed.iter().all(is_decided),
+            prune: !orphans.is_empty(),
             prepared,
             selected,
             kept,
@@ -197,9 +196,10 @@ impl Plan {
             application.services.insert(job.clone(), derive(&spec)?);
         }
         application.keep_replicas.remove(service);
+        application.unselected.insert(service.clone());
         ensure_images::retain_needed(&mut self.prepared.steps, application);
         self.selected.remove(service);
-        // It would delete the service.
+        // A one-off command needs no permission to delete configs and secrets.
         self.prune = false;
         Ok(())
     }

@@ -143,7 +143,7 @@ pub fn is_declared(service: &Service) -> bool {
 /// Returns the services that a manifest defines, including those of inactive profiles.
 pub fn defined(manifest: &Manifest) -> Names {
     let active = manifest.application.services.keys();
-    active.chain(manifest.disabled.iter()).cloned().collect()
+    active.chain(&manifest.application.unselected).cloned().collect()
 }
 
 /// Returns the names as the API takes them.
@@ -166,6 +166,8 @@ pub fn narrow(application: &mut Application, names: &Names) {
         )
     };
     let before = used(application);
+    let others = application.services.keys().filter(|name| !names.contains(*name));
+    application.unselected.extend(others.cloned());
     application.services.retain(|name, _| names.contains(name));
     application.keep_replicas.retain(|name| names.contains(name));
     let after = used(application);
@@ -246,5 +248,6 @@ configs:
         narrow(&mut application, &["db".parse().expect("a name")].into());
         assert_eq!(strings(application.services.keys()), ["db"]);
         assert_eq!(strings(application.configs.keys()), ["db"]);
+        assert_eq!(strings(&application.unselected), ["api", "web"]);
     }
 }

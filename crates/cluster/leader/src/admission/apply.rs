@@ -25,7 +25,7 @@ use super::{
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
 const ANNOTATION_SCALED: &str = "gantry.scaled";
 
-/// Admits `application`. Other services of its namespace are retained, or deleted with `prune`.
+/// Admits `application`. Services of its namespace that its manifest does not define are retained, or deleted with `prune`.
 ///
 /// # Errors
 /// An invalid spec, or a [`ApiError`] about the first object that cannot be resolved: an image that cannot be pulled,
@@ -74,7 +74,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     let (state, namespace) = (builder.state, &application.namespace);
     let valid = application.validate();
     valid.map_err(|violations| violations.into_error(format!("application {namespace}")))?;
-    if !prune {
+    if !prune || !application.unselected.is_empty() {
         let written = |name: &Name| application.services.get(name);
         validate::acyclic(state, namespace, application.services.keys(), written)?;
     }
@@ -84,7 +84,10 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
     let data = data::resolve(&mut builder, application)?;
     let decided: Vec<&Service> = match prune {
-        true => state.services_in(namespace).collect(),
+        true => state
+            .services_in(namespace)
+            .filter(|service| !application.unselected.contains(&service.name))
+            .collect(),
         false => application
             .services
             .keys()
@@ -114,7 +117,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     data::check_mounts(&builder)?;
     // Runs of a cron job are managed by the cron job.
     let is_unlisted = |service: &&Service| {
-        let named = application.services.contains_key(&service.name);
+        let named = application.services.contains_key(&service.name) || application.unselected.contains(&service.name);
         // A one-off command is never in a manifest. It is pruned once it has finished.
         let is_kept = service.spec.is_one_off() && !(prune && service.job.ended.is_some());
         // Nor is a Kubernetes workload.

@@ -58,5 +58,6 @@ pub fn application_of(state: &State, namespace: &Name, name: &Name, spec: &Servi
         configs: declared(DataKind::Config),
         secrets: declared(DataKind::Secret),
         keep_replicas: Default::default(),
+        unselected: Default::default(),
     }
 }

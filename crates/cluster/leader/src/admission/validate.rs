@@ -52,7 +52,8 @@ pub(super) fn acyclic<'a>(
 pub(super) fn dependencies_exist(state: &State, application: &Application, prune: bool) -> Result<(), ApiError> {
     let namespace = &application.namespace;
     let exists = |name: &Name| {
-        application.services.contains_key(name) || (!prune && state.service_named(namespace, name).is_some())
+        let stays = !prune || application.unselected.contains(name);
+        application.services.contains_key(name) || (stays && state.service_named(namespace, name).is_some())
     };
     for (name, spec) in &application.services {
         let mut dependencies = spec.depends_on.iter();

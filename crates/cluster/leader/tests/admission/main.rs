@@ -168,6 +168,7 @@ fn application(services: &[(&str, ServiceSpec)]) -> Application {
         configs: BTreeMap::new(),
         secrets: BTreeMap::new(),
         keep_replicas: Default::default(),
+        unselected: Default::default(),
     }
 }
 

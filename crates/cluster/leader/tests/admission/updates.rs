@@ -409,3 +409,17 @@ fn apply_without_a_count_keeps_only_a_scaled_one() {
         assert_eq!(cluster.service("web").spec.mode.slots(), Some(expected));
     }
 }
+
+#[test]
+fn an_unselected_service_is_not_an_orphan() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&application(&[("web", spec()), ("debug", spec()), ("old", spec())]));
+    let mut narrowed = application(&[("web", spec())]);
+    narrowed.unselected.insert("debug".parse().expect("a name"));
+    for (prune, action) in [(false, admission::Action::Kept), (true, admission::Action::Delete)] {
+        let decision = admission::apply(&cluster.state, &cluster.env, &narrowed, prune).expect("it is valid");
+        let others = decision.changes.iter().filter(|change| change.name != "web");
+        let others: Vec<_> = others.map(|change| (change.name.as_str(), change.action)).collect();
+        assert_eq!(others, [("old", action)]);
+    }
+}

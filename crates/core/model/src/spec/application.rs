@@ -31,6 +31,9 @@ pub struct Application {
     /// The services for which the manifest names no replica count. They keep a count that was set by scaling.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub keep_replicas: BTreeSet<Name>,
+    /// The other services of the manifest: their profiles are inactive, or a command has not selected them. They are not orphans.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unselected: BTreeSet<Name>,
 }
 
 impl Application {

@@ -50,6 +50,7 @@ pub(super) fn manifest(layout: Layout, standby: Standby) -> Application {
         configs: Default::default(),
         secrets: [(name("restic"), secret)].into(),
         keep_replicas: Default::default(),
+        unselected: Default::default(),
     }
 }
 

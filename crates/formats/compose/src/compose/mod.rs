@@ -144,8 +144,8 @@ pub(crate) struct ParsedService {
     pub has_count: bool,
 }
 
-/// An application, the image source of each service, and the services whose profiles are inactive.
-pub(crate) type ParsedApplication = (Application, BTreeMap<Name, ImageSource>, BTreeSet<Name>);
+/// An application, and the image source of each service.
+pub(crate) type ParsedApplication = (Application, BTreeMap<Name, ImageSource>);
 
 /// Reads a whole application. The result is only valid if the sink has no errors.
 pub(crate) fn application(
@@ -191,12 +191,13 @@ pub(crate) fn application(
         configs,
         secrets,
         keep_replicas,
+        unselected: inactive,
     };
     // After an error, the application contains defaults in place of the invalid values.
     if !sink.has_errors() {
         validation::report(&application, root, &sites, sink);
     }
-    (application, images, inactive)
+    (application, images)
 }
 
 /// Reads the top-level declarations that services may refer to.

@@ -234,7 +234,7 @@ fn extends_is_resolved_within_each_document() {
         ),
         (
             "services: {a: {image: i}, p: {image: i, profiles: [off]}, b: {extends: p}}",
-            SERVICE,
+            "services: {a: {image: i}, p: {image: i, profiles: [off]}, b: {image: i, profiles: [off]}}",
         ),
         (
             "services: {c: {image: i, user: u, dns: 1.1.1.1}}\n---\n\

@@ -48,13 +48,41 @@ up -d --scale cache=2 cache       | cache+ cache+                        | @0 @1
 up -d --always-recreate-deps      | cache db+ proxy+ web+                | @0 @11 @16 @16 @4 custom data gold keys shared uploads
 up -d --scale cache=2 cache       | cache cache+ db proxy web            | @0 @11 @16 @16 @4 custom data gold keys shared uploads
 up -d --no-recreate               | cache db proxy web                   | @0 @11 @16 @16 @4 custom data gold keys shared uploads
+up -d debug                       | cache db debug+ proxy web            | @0 @11 @16 @16 @4 custom data gold keys shared traces uploads
+less up -d --remove-orphans cache | cache db debug web                   | @0 @11 @16 @16 @4 custom data gold keys shared traces uploads
+down --remove-orphans             | debug                                | @0 @11 @16 @16 @4 custom data gold keys shared traces uploads
+up -d                             | cache+ db+ debug proxy+ web+         | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
 ";
 
 #[test]
 fn commands_remove_what_compose_removes() {
     let cluster = Cluster::start(SHAPE);
     cluster.import_busybox(&["busybox:v1"]);
-    check_cases(&mut Project::new(&cluster, None, "shop"));
+    let mut project = Project::new(&cluster, None, "shop");
+    check_cases(&mut project);
+
+    // `debug` is running, and its profile is inactive. Only `proxy` is an orphan.
+    let without_proxy = File {
+        lacks_proxy: true,
+        ..File::default()
+    };
+    let file = cluster.manifest("compose.yaml", &without_proxy.text("shop"));
+    for line in [
+        "plan",
+        "plan --prune",
+        "compose --dry-run up -d cache",
+        "apply",
+        "apply --prune",
+    ] {
+        let mut words: Vec<&str> = line.split(' ').collect();
+        words.splice(1..1, ["-f", file.as_str()]);
+        let output = cluster.gantry(&words).ok();
+        assert!(
+            output.contains("proxy") && !output.contains("debug"),
+            "{line}: {output}"
+        );
+    }
+    let _ = cluster.until_ready("debug", 1);
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn diff(path: &str, expected: &Value, actual: &Value, into: &mut Vec<String>) {
     }
 }
 
-/// Returns what must survive a round trip through the model, which omits unused networks and volumes.
+/// Returns what must survive a round trip through the model, which omits inactive services, and unused networks and volumes.
 fn essence(result: &LoadResult, model: &Value) -> Value {
     let Some(mut application) = result.application.clone() else {
         return json!(errors(result));
@@ -127,6 +127,7 @@ fn essence(result: &LoadResult, model: &Value) -> Value {
     application
         .volumes
         .retain(|name, _| model["volumes"].get(name.as_str()).is_some());
+    application.unselected.clear();
     json!({"application": application, "project_paths": Vec::from_iter(result.project_paths.keys())})
 }
 

@@ -254,7 +254,10 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         let env = self.context.env.clone();
         self.change_service(&request.namespace, &request.service, |state, service| {
-            admission::scale(state, env.as_ref(), service, request.replicas)
+            match request.until_apply {
+                true => admission::scale_until_apply(state, env.as_ref(), service, request.replicas),
+                false => admission::scale(state, env.as_ref(), service, request.replicas),
+            }
         })
         .await
     }

@@ -149,6 +149,7 @@ async fn apply_is_idempotent_and_scaling_keeps_the_revision() {
         namespace: "shop".into(),
         service: "web".into(),
         replicas: 7,
+        until_apply: false,
     };
     let call = |channel| {
         let scale = scale.clone();

@@ -367,6 +367,7 @@ async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcom
             namespace,
             service,
             replicas: *replicas,
+            until_apply: false,
         };
         let reply = client
             .call(Idempotency::Idempotent, |mut cluster| {

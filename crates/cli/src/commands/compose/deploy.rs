@@ -237,6 +237,7 @@ impl Plan {
                 namespace: namespace.clone(),
                 service: name.to_string(),
                 replicas: count,
+                until_apply: true,
             };
             let scaled = client.call(Idempotency::Idempotent, |mut cluster| {
                 let request = request.clone();

@@ -46,7 +46,7 @@ pub use apply::{DeleteScope, apply, apply_request, apply_workload, delete, delet
 pub use cron::{CronAction, control_cron};
 pub use external::lacks_volume;
 pub use images::require_project_files;
-pub use operate::{ServiceEdit, edit_service, rollback, scale};
+pub use operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
 pub use rollout::{RolloutAction, rollout_action};
 pub use single::{application_of, data_references};
 

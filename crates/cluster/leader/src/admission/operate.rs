@@ -35,6 +35,24 @@ pub struct ServiceEdit {
 /// # Errors
 /// When the service is not replicated, or the count exceeds a limit or conflicts with its node-local volumes.
 pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> Result<Decision, ApiError> {
+    set_count(state, env, service, replicas, UpdateCause::Scale)
+}
+
+/// Like [`scale`], for a count that the next apply replaces even if its manifest names none, as after `docker compose up --scale`.
+///
+/// # Errors
+/// As [`scale`].
+pub fn scale_until_apply(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> Result<Decision, ApiError> {
+    set_count(state, env, service, replicas, UpdateCause::ScaleUntilApply)
+}
+
+fn set_count(
+    state: &State,
+    env: &dyn Env,
+    service: &Service,
+    replicas: u32,
+    cause: UpdateCause,
+) -> Result<Decision, ApiError> {
     if let Some(autoscale) = &service.spec.autoscale {
         let (min, max) = (autoscale.min, autoscale.max);
         let reason = format!("is autoscaled between {min} and {max} replicas");
@@ -62,7 +80,7 @@ pub fn scale(state: &State, env: &dyn Env, service: &Service, replicas: u32) -> 
         }
     }
     let mut builder = TransactionBuilder::new(state, env);
-    update_service(&mut builder, service, spec, UpdateCause::Scale)?;
+    update_service(&mut builder, service, spec, cause)?;
     // Scaling in can resolve a conflict, so it is always allowed.
     if service.spec.mode.slots().is_some_and(|before| replicas > before) {
         volumes::check_conflicts(&builder)?;

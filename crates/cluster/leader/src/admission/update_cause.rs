@@ -11,6 +11,8 @@ pub(super) enum UpdateCause {
     Image,
     Restart,
     Scale,
+    /// Like [`Self::Scale`], but the next apply replaces the count.
+    ScaleUntilApply,
     /// A secret or config that the service uses has a new version.
     Rotation,
     /// A certificate was issued for one of its ingress hosts.
@@ -27,7 +29,7 @@ impl fmt::Display for UpdateCause {
             Self::Apply => "apply",
             Self::Update | Self::Image => "update",
             Self::Restart => "restart",
-            Self::Scale => "scale",
+            Self::Scale | Self::ScaleUntilApply => "scale",
             Self::Rotation => "rotation",
             Self::Certificate => "certificate",
             Self::Pull => "pull",

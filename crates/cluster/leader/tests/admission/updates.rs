@@ -408,6 +408,11 @@ fn apply_without_a_count_keeps_only_a_scaled_one() {
         cluster.apply(application);
         assert_eq!(cluster.service("web").spec.mode.slots(), Some(expected));
     }
+    let scaled = admission::scale_until_apply(&cluster.state, &cluster.env, &cluster.service("web"), 3);
+    cluster.commit(&scaled.expect("it is replicated").transaction);
+    assert_eq!(cluster.service("web").spec.mode.slots(), Some(3));
+    cluster.apply(&uncounted);
+    assert_eq!(cluster.service("web").spec.mode.slots(), Some(1));
 }
 
 #[test]

@@ -136,8 +136,8 @@ impl Generator {
         }
         if services.is_empty() {
             let recreates = !words.contains(&"--no-recreate");
-            // A slot keeps its anonymous volumes, of which `cache` has none. With `--no-recreate`, later commands keep the count.
-            words.extend((self.one_in(5) && recreates).then_some("--scale cache=2"));
+            // A slot keeps its anonymous volumes, of which `cache` has none.
+            words.extend(self.one_in(5).then_some("--scale cache=2"));
             self.is_db_stale &= !recreates;
         } else if self.one_in(4) {
             words.push("--no-deps");

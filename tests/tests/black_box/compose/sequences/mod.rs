@@ -52,6 +52,8 @@ up -d debug                       | cache db debug+ proxy web            | @0 @1
 less up -d --remove-orphans cache | cache db debug web                   | @0 @11 @16 @16 @4 custom data gold keys shared traces uploads
 down --remove-orphans             | debug                                | @0 @11 @16 @16 @4 custom data gold keys shared traces uploads
 up -d                             | cache+ db+ debug proxy+ web+         | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
+up -d --no-recreate --scale cache=2 | cache cache+ db debug proxy web    | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
+up -d                             | cache db debug proxy web             | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
 ";
 
 #[test]

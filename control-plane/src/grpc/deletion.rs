@@ -45,6 +45,9 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         if request.of_manifest {
             selection.restrict_to(named);
         }
+        if request.keep_inherited_volumes {
+            selection.keep_inherited();
+        }
         let mut decision = admission::delete_and_forget_directories(state, env, &namespace, &scope)?;
         let found = selection.delete(state, inventories, &mut decision.transaction);
         reply.volumes = found

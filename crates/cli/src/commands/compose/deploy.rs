@@ -16,7 +16,7 @@ use gantry_rpc::Idempotency;
 use super::down;
 use super::lifecycle::{preview, request_start};
 use super::options::StopTimeout;
-use super::removal::{deletion, has_anonymous_volumes, note_new_anonymous_volumes};
+use super::removal::{deletion, note_new_anonymous_volumes};
 use super::selection::{self, Names, Services, strings};
 use super::tracker::Tracker;
 use super::view::Goal;
@@ -168,7 +168,7 @@ impl Plan {
             down::warn_about_orphans(&std::mem::take(&mut orphans));
         }
         let is_renewed = |service: &&Service| {
-            args.renew_anon_volumes && applied.contains(&service.name) && has_anonymous_volumes(service)
+            args.renew_anon_volumes && applied.contains(&service.name) && service.has_anonymous_volumes()
         };
         Ok(Self {
             renewed: deployed

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use gantry_client::Client;
 use gantry_model::object::{NodeCondition, NodeStatus, Service};
-use gantry_model::spec::{LocalKind, MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
+use gantry_model::spec::{MountKind, ServiceSpec, VOLUME_SLOT, anonymous_service_prefix};
 use gantry_model::{ApiError, DurationMs, Name};
 use gantry_proto::api::DeleteServicesRequest;
 
@@ -131,10 +131,23 @@ impl Removal<'_> {
             }
             false
         });
-        let prefixes: Vec<String> = self.owners().map(|owner| anonymous_service_prefix(owner.id)).collect();
+        let prefixes: Vec<(String, &Service)> = self
+            .owners()
+            .map(|owner| (anonymous_service_prefix(owner.id), owner))
+            .collect();
         existing.retain(|name| {
-            patterns.iter().any(|pattern| is_instance(name, pattern))
-                || prefixes.iter().any(|prefix| name.starts_with(prefix))
+            let owner = prefixes.iter().find_map(|(prefix, owner)| name.starts_with(prefix).then_some(owner));
+            match owner {
+                Some(owner) if owner.is_outlived_by(name) => {
+                    output::note(&format!(
+                        "keeping volume {name}: an earlier replica of {} has created it; `gantry volume prune` removes it",
+                        owner.name
+                    ));
+                    false
+                }
+                Some(_) => true,
+                None => patterns.iter().any(|pattern| is_instance(name, pattern)),
+            }
         });
         for node in nodes
             .iter()
@@ -151,6 +164,7 @@ impl Removal<'_> {
             }
         }
         request.volumes = true;
+        request.keep_inherited_volumes = true;
         request.manifest_volumes = patterns.into_iter().collect();
         Ok(existing.into_iter().cloned().collect())
     }
@@ -171,7 +185,7 @@ impl Removal<'_> {
                 output::note(volume::RECOVERY_NOTE);
             }
         }
-        let abandons = |service: &&Service| self.volumes == Volumes::None && has_anonymous_volumes(service);
+        let abandons = |service: &&Service| self.volumes == Volumes::None && service.has_anonymous_volumes();
         for service in self.owners().filter(abandons) {
             note_new_anonymous_volumes(&service.name);
         }
@@ -183,12 +197,6 @@ pub fn note_new_anonymous_volumes(service: &Name) {
     output::note(&format!(
         "service {service} will next start on empty anonymous volumes; its current ones remain until `gantry volume prune`"
     ));
-}
-
-/// Returns whether the replicas of a service pass anonymous volumes on to their successors.
-pub fn has_anonymous_volumes(service: &Service) -> bool {
-    let mut data = service.spec.local_data(&service.namespace);
-    data.any(|(kind, _)| kind == LocalKind::Anonymous)
 }
 
 /// Returns the request that deletes these services of a manifest, if they exist.

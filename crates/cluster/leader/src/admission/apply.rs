@@ -488,6 +488,10 @@ pub(super) fn update_service(
     if spec.mode != existing.spec.mode {
         mark_scaled(&mut service, cause);
     }
+    // `docker compose restart` keeps the containers.
+    if rollout && cause != UpdateCause::Restart {
+        service.pass_on_anonymous_volumes();
+    }
     service.set_spec(Arc::new(spec));
     service.quarantine = Default::default();
     service.updated_at = builder.env.now();

@@ -26,6 +26,8 @@ pub struct Selection {
     external: BTreeSet<String>,
     /// Whether the seeded volumes of services that were deleted earlier are included.
     has_seeded: bool,
+    /// Whether the anonymous volumes that [outlive](Service::is_outlived_by) their service are left out.
+    keeps_inherited: bool,
 }
 
 /// What happens to one volume on one node.
@@ -71,13 +73,14 @@ impl Selection {
             patterns: named.iter().filter(|name| !name.ends_with('*')).cloned().collect(),
             external: external.iter().cloned().collect(),
             has_seeded: *scope == DeleteScope::All,
+            keeps_inherited: false,
         };
         for service in state.services_in(namespace).filter(is_selected) {
             let spec = &service.spec;
             selection.services.insert(service.id);
             selection.patterns.extend(spec.own_volumes(namespace));
             selection.external.extend(spec.external_volumes.iter().cloned());
-            if spec.has_writable_copies() || spec.local_data(namespace).any(|(kind, _)| kind == LocalKind::Anonymous) {
+            if spec.has_writable_copies() || service.has_anonymous_volumes() {
                 selection
                     .patterns
                     .insert(format!("{}*", anonymous_service_prefix(service.id)));
@@ -90,6 +93,11 @@ impl Selection {
     /// Drops the named volumes that are not among `named`. A stored service may mount volumes that its manifest no longer has.
     pub fn restrict_to(&mut self, named: &[String]) {
         self.patterns.retain(|name| name.ends_with('*') || named.contains(name));
+    }
+
+    /// Drops the anonymous volumes that Docker Compose leaves.
+    pub const fn keep_inherited(&mut self) {
+        self.keeps_inherited = true;
     }
 
     /// Returns the selected names and patterns that no other service uses.
@@ -110,13 +118,13 @@ impl Selection {
         let mut found = BTreeMap::new();
         for node in state.nodes() {
             let Some(volumes) = inventories.get(&node.id) else {
-                let names = node.facts.volumes.keys().filter(|name| self.matches(name));
+                let names = node.facts.volumes.keys().filter(|name| self.matches(state, name));
                 found.extend(names.map(|name| ((node.id, name.clone()), Disposition::Deferred)));
                 continue;
             };
             for volume in volumes
                 .iter()
-                .filter(|volume| self.matches(&volume.name) || self.is_seeded(volume))
+                .filter(|volume| self.matches(state, &volume.name) || self.is_seeded(volume))
             {
                 let disposition = if has_container(volume) {
                     Disposition::Kept
@@ -141,7 +149,7 @@ impl Selection {
             // A replica may have been placed on a volume that its node has not created yet.
             let is_deleted = match found.get(&place) {
                 Some(disposition) => *disposition != Disposition::Kept,
-                None => self.matches(&place.1) && !self.is_used_by_others(state, &place.1),
+                None => self.matches(state, &place.1) && !self.is_used_by_others(state, &place.1),
             };
             if is_deleted {
                 unrecorded.remove(&place);
@@ -154,8 +162,12 @@ impl Selection {
         found
     }
 
-    fn matches(&self, volume: &str) -> bool {
-        !self.external.contains(volume) && self.patterns.iter().any(|pattern| matches_pattern(volume, pattern))
+    fn matches(&self, state: &State, volume: &str) -> bool {
+        let is_kept =
+            self.keeps_inherited && anonymous_owner(state, volume).is_some_and(|owner| owner.is_outlived_by(volume));
+        !is_kept
+            && !self.external.contains(volume)
+            && self.patterns.iter().any(|pattern| matches_pattern(volume, pattern))
     }
 
     fn is_seeded(&self, volume: &Volume) -> bool {

@@ -284,6 +284,50 @@ fn anonymous_volumes_are_kept_while_another_service_inherits_them() {
 }
 
 #[test]
+fn compose_deletes_only_the_anonymous_volumes_that_a_current_replica_has_created() {
+    use gantry_model::object::Slot;
+    use gantry_model::spec::{Mode, anonymous_prefix, anonymous_volume};
+
+    let mut cluster = Cluster::new();
+    let mut db = with_volumes(&["data"]);
+    if let MountKind::Volume { name, node_name, .. } = &mut db.template.containers[0].spec.mounts[0].kind {
+        *name = None;
+        *node_name = None;
+    }
+    db.mode = Mode::Replicated { replicas: 1 };
+    cluster.apply(&application(&[("db", db.clone())]));
+    let id = cluster.service("db").id;
+    let volume = |slot| anonymous_volume(&anonymous_prefix(id, Slot::Index(slot)), "", "/data");
+    cluster.add_node(NodeFacts {
+        volumes: [1, 2, 3].map(|slot| (volume(slot), Timestamp(1))).into(),
+        ..NodeFacts::default()
+    });
+    let deleted = |cluster: &Cluster| -> Vec<String> {
+        let scope = DeleteScope::OfManifest(vec![name("db")]);
+        let mut selection = Selection::new(&cluster.state, &name("shop"), &scope, (&[][..], &[][..]));
+        selection.keep_inherited();
+        let mut transaction = gantry_state::Transaction::new(Timestamp(2), Vec::new());
+        let found = selection.delete(&cluster.state, &Default::default(), &mut transaction);
+        found.into_keys().map(|(_, volume)| volume).collect()
+    };
+    let restart = admission::ServiceEdit {
+        restart: true,
+        ..Default::default()
+    };
+    let restarted = admission::edit_service(&cluster.state, &cluster.env, &cluster.service("db"), &restart);
+    cluster.commit(&restarted.expect("it can restart").transaction);
+    assert_eq!(deleted(&cluster), [volume(1)]);
+
+    db.template.containers[0]
+        .spec
+        .environment
+        .insert("VERSION".to_string(), Some("2".to_string()));
+    db.mode = Mode::Replicated { replicas: 2 };
+    cluster.apply(&application(&[("db", db)]));
+    assert_eq!(deleted(&cluster), [volume(2)]);
+}
+
+#[test]
 fn a_deleted_volume_waits_for_its_node_and_is_kept_if_it_is_mounted_again() {
     let mut cluster = Cluster::new();
     let volumes = ["shop_own", "shop_lent", "shop_gold", "shop_other"].map(|name| (name.to_string(), Timestamp(1)));

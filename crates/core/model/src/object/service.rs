@@ -8,11 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::{Exposure, PullStatus, Rollout};
 use crate::boxed_or_default::static_default;
 use crate::resource::RecordMeta;
-use crate::spec::{PolicyRule, PortSpec, ServiceSpec};
+use crate::spec::{LocalKind, PolicyRule, PortSpec, ServiceSpec, anonymous_service_prefix};
 use crate::{BoxedOrDefault, Name, ServiceId, SmallMap, Text, Timestamp};
 
 /// Default number of revisions to keep, as for a Kubernetes Deployment (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
+
+/// The annotation with the highest slot whose anonymous volumes an update has passed on to a new replica.
+const ANNOTATION_INHERITED_SLOTS: &str = "gantry.inherited-slots";
 
 /// A service as stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +81,42 @@ impl Service {
     #[must_use]
     pub fn retained(&self) -> &[Exposure] {
         self.rollout.as_deref().map_or(&[], |rollout| &rollout.retained)
+    }
+
+    /// Returns whether its replicas pass anonymous volumes on to their successors.
+    #[must_use]
+    pub fn has_anonymous_volumes(&self) -> bool {
+        let mut data = self.spec.local_data(&self.namespace);
+        data.any(|(kind, _)| kind == LocalKind::Anonymous)
+    }
+
+    /// Records that an update replaces the replicas of the current spec, whose successors inherit their anonymous volumes.
+    pub fn pass_on_anonymous_volumes(&mut self) {
+        if self.has_anonymous_volumes() {
+            let highest = self.spec.mode.slots().unwrap_or(u32::MAX).max(self.inherited_slots());
+            let key = ANNOTATION_INHERITED_SLOTS.to_string();
+            self.metadata.annotations.insert(key, highest.to_string());
+        }
+    }
+
+    /// Returns whether `name` is an anonymous volume of the service, or the prefix of those of a slot, that `docker compose down -v`
+    /// leaves. Docker removes only the volumes that were created with a current container: neither inherited ones nor those of a
+    /// slot that was scaled in.
+    #[must_use]
+    pub fn is_outlived_by(&self, name: &str) -> bool {
+        let Some(rest) = name.strip_prefix(&anonymous_service_prefix(self.id)) else {
+            return false;
+        };
+        let slot = rest.split('.').next().and_then(|slot| slot.parse::<u32>().ok());
+        match slot.zip(self.spec.mode.slots()) {
+            Some((slot, count)) => slot <= self.inherited_slots() || (slot > count && self.has_anonymous_volumes()),
+            None => self.inherited_slots() > 0,
+        }
+    }
+
+    fn inherited_slots(&self) -> u32 {
+        let highest = self.metadata.annotations.get(ANNOTATION_INHERITED_SLOTS);
+        highest.and_then(|slot| slot.parse().ok()).unwrap_or(0)
     }
 }
 

@@ -54,6 +54,8 @@ down --remove-orphans             | debug                                | @0 @1
 up -d                             | cache+ db+ debug proxy+ web+         | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
 up -d --no-recreate --scale cache=2 | cache cache+ db debug proxy web    | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
 up -d                             | cache db debug proxy web             | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
+up -d --force-recreate web        | cache db debug proxy web+            | @0 @11 @16 @16 @22 @22 @4 custom data gold keys shared traces uploads
+rm -fsv db web                    | cache debug proxy                    | @0 @11 @16 @16 @22 @4 custom data gold keys shared traces uploads
 ";
 
 #[test]
@@ -212,19 +214,7 @@ impl<'a> Project<'a> {
         let Some(docker) = self.docker else {
             return self.cluster.gantry(&[&["compose"], &words[..]].concat());
         };
-        // Compose means to remove an anonymous volume that a recreated container has inherited, but the engine takes it for a named one.
-        let mut inherited = String::new();
-        for id in self.client(&["ps", "-aq"]).lines().filter(|_| words.contains(&"-v")) {
-            inherited += &self.client(&["inspect", "-f", "{{range .HostConfig.Mounts}}{{.Source}} {{end}}", id]);
-        }
         let output = docker.compose(&words).stdin(Stdio::null()).output();
-        for name in inherited
-            .split_whitespace()
-            .filter(|name| !name.starts_with(&self.name))
-        {
-            // This fails if the container still exists.
-            let _ = docker.run(&["volume", "rm", name]);
-        }
         CommandOutput::of(&output.expect("the command runs"))
     }
 

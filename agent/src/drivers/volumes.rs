@@ -111,8 +111,8 @@ impl LocalVolumes {
     /// Returns each named volume with the time a replica last started using it (or its creation time), plus the volumes
     /// of modified shipped files.
     pub(crate) fn last_used(&self) -> BTreeMap<String, Timestamp> {
-        let is_current = |volume: &NamedVolume| !volume.anonymous && CopyKind::of(&volume.name) == CopyKind::Current;
-        let named = self.list(false).into_iter().filter(is_current);
+        let current = self.select(false, |name| CopyKind::of(name) == CopyKind::Current);
+        let named = current.into_iter().filter(|volume| !volume.anonymous);
         let used = |volume: &NamedVolume| {
             let marked = fs::metadata(volume.path.with_file_name(USED)).and_then(|found| found.modified());
             marked.map_or(volume.created_at, timestamp)
@@ -316,13 +316,17 @@ impl LocalVolumes {
     }
 
     fn list(&self, sizes: bool) -> Vec<NamedVolume> {
+        self.select(sizes, |_| true)
+    }
+
+    fn select(&self, sizes: bool, is_selected: impl Fn(&str) -> bool) -> Vec<NamedVolume> {
         let entries = fs::read_dir(self.data_dir.join("volumes"))
             .into_iter()
             .flatten()
             .flatten();
         let volume = |entry: fs::DirEntry| {
             let (name, dir) = (entry.file_name().into_string().ok()?, entry.path());
-            if name.starts_with('.') {
+            if name.starts_with('.') || !is_selected(&name) {
                 return None;
             }
             let (path, metadata) = (dir.join("_data"), entry.metadata().ok()?);

@@ -8,7 +8,7 @@ use gantry_env::{Env, System};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{LocalKind, VOLUME_SLOT, anonymous_prefix};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind};
-use gantry_model::volume_move::MoveReport;
+use gantry_model::volume_move::{MoveReport, Transfer};
 use gantry_model::{ApiError, ByteSize, DurationMs, Timestamp, Uid};
 use gantry_volume_sync::Control;
 
@@ -75,6 +75,19 @@ impl Moves {
             false
         });
         is_changed
+    }
+
+    /// Like [`Self::refresh_copies`], after a move has added its volumes. Their users wait for this report, so no other copy is read.
+    pub(super) async fn add_copies(&self, transfer: &Transfer) {
+        let _listing = self.listing.lock().await;
+        let store = self.store.clone();
+        let transfer = transfer.clone();
+        let added = blocking(move || store.current_copies(&transfer)).await;
+        self.shared.dynamic_info.send_if_modified(|info| {
+            info.copies.extend(added);
+            info.copies = copies::limit(std::mem::take(&mut info.copies));
+            false
+        });
     }
 
     /// Forks the copies that replicas use after a recovery of the cluster, whose lost history may have replaced them elsewhere.

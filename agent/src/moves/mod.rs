@@ -267,11 +267,16 @@ impl Moves {
                     .unwrap_or_default();
                 let activate = move |store: &MoveStore, transfer: &Transfer| store.activate(transfer, &replaced);
                 self.on_disk(transfer, "activate the copy", activate).await?;
+                match transfer.origin {
+                    Origin::Source => self.add_copies(transfer).await,
+                    Origin::Standby | Origin::Backup | Origin::Adopted => _ = self.refresh_copies().await,
+                }
                 self.refresh_volumes(transfer).await;
                 Ok(())
             }
             MoveAction::Retire => {
                 self.on_disk(transfer, "retire the old copy", MoveStore::retire).await?;
+                self.refresh_copies().await;
                 self.refresh_volumes(transfer).await;
                 Ok(())
             }
@@ -323,7 +328,6 @@ impl Moves {
         let volumes = self.volumes.clone();
         let mut found = blocking(move || volumes.last_used()).await;
         found.retain(|name, _| transfer.includes(name));
-        self.refresh_copies().await;
         // Without a notification: the report that follows sends both changes in one message.
         self.shared.dynamic_info.send_if_modified(|info| {
             info.volumes.retain(|name, _| !transfer.includes(name));

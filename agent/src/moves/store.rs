@@ -260,8 +260,13 @@ impl MoveStore {
         for id in moves.iter().filter_map(|name| name.parse().ok()) {
             all.extend(self.standby_copies(id).unwrap_or_default());
         }
-        all.extend(copies::all(&self.volumes));
+        all.extend(copies::select(&self.volumes, |_| true));
         copies::limit(all)
+    }
+
+    /// Returns the copies that have the names of the transfer, without reading the others.
+    pub(super) fn current_copies(&self, transfer: &Transfer) -> BTreeMap<String, VolumeCopy> {
+        copies::select(&self.volumes, |name| transfer.includes(name))
     }
 
     fn standby_copies(&self, id: MoveId) -> io::Result<Vec<(String, VolumeCopy)>> {
@@ -350,8 +355,14 @@ impl MoveStore {
         Ok(syncfs(file_system)?)
     }
 
-    /// Flushes the copies and their metadata, and records that they are complete.
+    /// Flushes the copies and their metadata, and records that they are complete. The same flush covers their next lineages, because
+    /// the users wait for the activation.
     pub(super) fn stage(&self, transfer: &Transfer) -> io::Result<()> {
+        let id = self.activation_id(transfer)?;
+        for name in names_in(&self.work(transfer).join("volumes"))? {
+            let dir = self.staged(transfer, &name);
+            metadata::write_next_lineage(&dir, &metadata::lineage(&dir)?.advance(id, &[]))?;
+        }
         syncfs(File::open(self.dir(transfer.id))?)?;
         self.save(transfer, CopyState::Staged)
     }
@@ -364,7 +375,13 @@ impl MoveStore {
         let staging = self.complete(transfer).join("volumes");
         for name in names_in(&staging)? {
             let is_replacing = transfer.is_in_place() && self.volume(&name).try_exists()?;
-            if !(is_replacing && self.is_exchanged(transfer, &name)?) {
+            let is_advanced = match transfer.origin {
+                Origin::Source => metadata::take_next_lineage(&staging.join(&name))?,
+                Origin::Standby | Origin::Backup | Origin::Adopted => {
+                    is_replacing && self.is_exchanged(transfer, &name)?
+                }
+            };
+            if !is_advanced {
                 self.advance(transfer, &name, &staging.join(&name), replaced)?;
             }
             match is_replacing {
@@ -383,11 +400,14 @@ impl MoveStore {
         if self.volume(volume).try_exists()? {
             replaced.push(metadata::lineage(&self.volume(volume))?);
         }
-        // The source knows the move's ID, and must not be able to compute the step. This value is the same when the activation is repeated.
+        let id = self.activation_id(transfer)?;
+        metadata::update_lineage(dir, |lineage| lineage.advance(id, &replaced))
+    }
+
+    /// The source knows the move's ID, and must not be able to compute the step. This value is the same when the activation is repeated.
+    fn activation_id(&self, transfer: &Transfer) -> io::Result<MoveId> {
         let private = metadata::lineage(&self.dir(transfer.id))?.uid;
-        metadata::update_lineage(dir, |lineage| {
-            lineage.advance(MoveId(transfer.id.0 ^ private.0), &replaced)
-        })
+        Ok(MoveId(transfer.id.0 ^ private.0))
     }
 
     /// Fails unless the copies of an adoption exist.

@@ -89,15 +89,15 @@ pub(crate) fn describe(dir: &Path, name: &str) -> io::Result<VolumeCopy> {
     })
 }
 
-/// Returns the copies in `volumes` by name. A volume with driver options, or whose creation has only begun, is not among them.
-pub(crate) fn all(volumes: &Path) -> BTreeMap<String, VolumeCopy> {
+/// Returns the selected copies in `volumes` by name. A volume with driver options, or whose creation has only begun, is not among them.
+pub(crate) fn select(volumes: &Path, is_selected: impl Fn(&str) -> bool) -> BTreeMap<String, VolumeCopy> {
     let entries = fs::read_dir(volumes).into_iter().flatten().flatten();
     let describe = |entry: fs::DirEntry| {
         let name = entry
             .file_name()
             .into_string()
             .ok()
-            .filter(|name| !name.starts_with('.'))?;
+            .filter(|name| !name.starts_with('.') && is_selected(name))?;
         let has_data = || entry.path().join("_data").exists() && !metadata::has_device(&entry.path());
         if CopyKind::of(&name) == CopyKind::Current && !has_data() {
             return None;

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
-use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_env::{Env, System, WriteOptions, sync_dir, write_atomic};
 use gantry_model::Uid;
 use gantry_model::volume_copy::{ANCESTORS_MAX, Lineage};
 use gantry_proto::internal::MovedVolume;
@@ -20,6 +20,9 @@ const MOVED_FILES: [&str; 5] = [LABELS, TARGET, LINEAGE, USED, shipped::ORIGINAL
 
 /// The file with the [`Lineage`].
 const LINEAGE: &str = "lineage.json";
+
+/// The file with the lineage that a staged copy gets when it is activated.
+const NEXT_LINEAGE: &str = "lineage.next.json";
 
 /// Longest name of a user that is reported: a namespace and a service.
 const USER_BYTES_MAX: usize = 2 * gantry_model::LONG_NAME_LENGTH_MAX + 1;
@@ -93,6 +96,19 @@ pub(crate) fn update_lineage(dir: &Path, change: impl FnOnce(&Lineage) -> Lineag
             file.sync_all()
         }
         written => written,
+    }
+}
+
+/// Stores a lineage for [`take_next_lineage`], without changing that of the copy in `dir`. The caller flushes it.
+pub(crate) fn write_next_lineage(dir: &Path, next: &Lineage) -> io::Result<()> {
+    fs::write(dir.join(NEXT_LINEAGE), serde_json::to_vec(next)?)
+}
+
+/// Durably gives the copy in `dir` its next lineage. Returns whether it had one.
+pub(crate) fn take_next_lineage(dir: &Path) -> io::Result<bool> {
+    match fs::rename(dir.join(NEXT_LINEAGE), dir.join(LINEAGE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        renamed => renamed.and_then(|()| sync_dir(dir)).map(|()| true),
     }
 }
 

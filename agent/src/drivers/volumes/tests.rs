@@ -198,20 +198,20 @@ fn a_deleted_volume_is_recovered_with_its_lineage_and_its_whole_name() {
     for name in ["db".to_string(), "a".repeat(255)] {
         let (data, _) = volumes.ensure_named(&owner(), &name, None).expect("created");
         fs::write(data.join("row"), "kept").expect("written");
-        let before = copies::all(&all)[&name].lineage.clone();
+        let before = copies::select(&all, |_| true)[&name].lineage.clone();
         assert!(volumes.purge_copy(&name).is_err(), "only a retired copy is purged");
         let copy = volumes.delete_named(&name).expect("deleted").expect("it existed");
         assert_eq!(copies::deleted(&all)[0].1, copy);
 
         volumes.ensure_named(&owner(), &name, None).expect("created again");
-        assert!(!copies::all(&all)[&name].lineage.includes(&before));
+        assert!(!copies::select(&all, |_| true)[&name].lineage.includes(&before));
         assert!(volumes.undelete_copy(&copy).is_err(), "the name is taken");
         let successor = volumes.delete_named(&name).expect("deleted").expect("it existed");
         volumes.purge_copy(&successor).expect("removed");
 
         assert_eq!(volumes.undelete_copy(&copy).expect("recovered"), name);
         assert_eq!(fs::read_to_string(data.join("row")).expect("read"), "kept");
-        assert_eq!(copies::all(&all)[&name].lineage, before);
+        assert_eq!(copies::select(&all, |_| true)[&name].lineage, before);
     }
 }
 

@@ -44,6 +44,31 @@ fn activation_never_replaces_a_volume_and_resumes() {
 }
 
 #[test]
+fn a_staged_copy_advances_once_and_only_when_it_is_activated() {
+    for is_resumed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = MoveStore::new(dir.path());
+        let transfer = transfer();
+        fill(&store, &transfer, "moved");
+        let staged = store.staged(&transfer, "a");
+        fs::create_dir(staged.join("_data")).unwrap();
+        fs::create_dir_all(store.volume("other").join("_data")).unwrap();
+        let source = metadata::ensure_lineage(&staged).unwrap();
+        store.stage(&transfer).unwrap();
+        assert_eq!(metadata::lineage(&staged).unwrap(), source);
+        if is_resumed {
+            assert!(metadata::take_next_lineage(&staged).unwrap());
+        }
+        store.activate(&transfer, &[]).unwrap();
+        let reported = store.current_copies(&transfer);
+        assert_eq!(Vec::from_iter(reported.keys()), ["a"]);
+        let lineage = &reported["a"].lineage;
+        assert_eq!(lineage.generation, source.generation + 1);
+        assert_eq!(lineage.ancestors, [source.step]);
+    }
+}
+
+#[test]
 fn retiring_keeps_the_data_under_another_name() {
     let (dir, transfer) = (tempfile::tempdir().unwrap(), transfer());
     let store = MoveStore::new(dir.path());

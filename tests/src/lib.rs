@@ -19,6 +19,7 @@ mod load;
 mod netem;
 mod random;
 mod release;
+mod remedy;
 mod shared;
 mod wait;
 
@@ -33,5 +34,6 @@ pub use load::{Load, LoadStats, Stream, under_load};
 pub use netem::{NetworkConditions, NetworkEmulator};
 pub use random::Random;
 pub use release::ReleaseKey;
+pub use remedy::find_remedy;
 pub use shared::SharedCluster;
 pub use wait::{DEADLINE, Stopwatch, elapsed_ms, machine_ms, until, within};

@@ -78,9 +78,10 @@ fn a_pinned_replica_survives_an_outage_until_its_volume_is_abandoned() {
     let error = cluster.gantry(&["node", "rm", "--force", &home]).fails_with(1);
     assert!(error.contains("volume shop_data (shop/db)"), "{error}");
     cluster.process("agent", &home).kill();
-    let _ = cluster
-        .gantry(&["node", "rm", "--force", "--abandon-volumes", &home])
-        .ok();
+    let abandon = cluster.until_remedy("explain db", "which is down", "--abandon-volumes");
+    let _ = cluster.run_line(&abandon).ok();
+    let log = "/var/lib/gantry/agent/volumes/shop_data/_data/log";
+    assert_eq!(cluster.lab.exec(&home, &["cat", log]).ok(), "start\n");
     assert_ne!(host(&cluster, "db"), home);
     until_output(&cluster, &["events"], "without the previous data of volume shop_data");
 }

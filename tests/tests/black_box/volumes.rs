@@ -63,13 +63,15 @@ fn tmpfs_volume_persists_until_deleted() {
 fn a_volume_that_only_its_node_knows_attracts_no_secret_until_it_is_adopted() {
     let cluster = &Cluster::start(ClusterSpec { agents: 2, ..SHAPE });
     cluster.import_busybox(&[IMAGE]);
-    for name in ["shop_data", "shop_public"] {
+    for name in ["shop_data", "shop_public", "shop_foreign"] {
         let _ = volume(cluster, &["create", name]).ok();
     }
     let _ = run(cluster, &["-v", "shop_data:/data"], "echo marker > /data/file").ok();
     until("the node reports the volumes", || {
         let node = cluster.json(&["node", "inspect", NODE])?.to_string();
-        (node.contains("shop_data") && node.contains("shop_public"))
+        ["shop_data", "shop_public", "shop_foreign"]
+            .iter()
+            .all(|name| node.contains(name))
             .then_some(())
             .ok_or(node)
     });
@@ -77,27 +79,32 @@ fn a_volume_that_only_its_node_knows_attracts_no_secret_until_it_is_adopted() {
     let sleeper = format!("image: '{IMAGE}', command: [sleep, '600'], stop_grace_period: 0s");
     let text = format!(
         "name: shop\nservices:\n  db: {{ {sleeper}, volumes: ['data:/data'], secrets: [password] }}\n  \
+         cache: {{ {sleeper}, volumes: ['foreign:/data'], secrets: [password] }}\n  \
          web: {{ {sleeper}, volumes: ['public:/data'] }}\n\
-         volumes: {{ data: {{}}, public: {{}} }}\nsecrets: {{ password: {{ file: '{secret}' }} }}\n"
+         volumes: {{ data: {{}}, public: {{}}, foreign: {{}} }}\nsecrets: {{ password: {{ file: '{secret}' }} }}\n"
     );
     let _ = cluster
         .gantry(&["apply", "-f", &cluster.manifest("shop.yaml", &text)])
         .ok();
     assert_eq!(cluster.host_of(&cluster.until_ready("web", 1)[0]), NODE);
-    until("the hold is explained", || {
-        let output = cluster.gantry(&["explain", "db"]).ok();
-        let is_explained = output.contains("gantry volume adopt shop/shop_data --node h2");
-        is_explained.then_some(()).ok_or(output)
-    });
+    let adopt = cluster.until_remedy("explain db", "no replica has created", "volume adopt");
     assert!(cluster.replicas("db").expect("a list")[0]["node"].is_null());
 
-    let adopt = |node: &str| cluster.gantry(&["volume", "adopt", "shop/shop_data", "--node", node]);
-    let error = adopt("h3").fails_with(1);
+    let error = cluster.run_line(&adopt.replace(NODE, "h3")).fails_with(1);
     assert!(error.contains("node h3 has no volume of this name"), "{error}");
-    let _ = adopt(NODE).ok();
+    let _ = cluster.run_line(&adopt).ok();
     let _ = cluster.until_ready("db", 1);
     let content = cluster.gantry(&["exec", "db.1", "--", "cat", "/data/file"]);
     assert_eq!(content.ok(), "marker\n");
+
+    let remove = cluster.until_remedy("explain cache", "no replica has created", "volume rm");
+    let _ = cluster.run_line(&remove).ok();
+    let _ = cluster.until_ready("cache", 1);
+    assert!(
+        volume(cluster, &["ls", "--deleted", "-q"])
+            .ok()
+            .contains("shop_foreign")
+    );
 }
 
 #[test]

@@ -110,7 +110,7 @@ pub struct Finding {
     pub object: String,
     /// What is wrong.
     pub reason: String,
-    /// What to do. Its commands lose no data.
+    /// What to do. Its commands remove no data from a disk.
     pub remedy: String,
     /// Whether replicas wait because of it.
     pub is_blocking: bool,
@@ -199,22 +199,36 @@ fn check_record(state: &State, successors: &Successors<'_>, record: &VolumeRecor
             "is lost, so its next replica starts on an empty volume: {reason}"
         ))
     };
+    let list = copies::list_command(record);
     let duplicate = || {
         let named = successors.0.get(record.key.as_str())?;
         let is_other =
             |candidate: &Located<'_>| candidate.copy.kind == CopyKind::Current && !candidate.is_bound(record);
         let mut others = named.iter().any(is_other).then(|| copies::of(state, record))?;
         others.retain(is_other);
-        (!others.is_empty()).then(|| format!("has a duplicate that no service uses: {}", copies::list(&others)))
+        let first = others.first()?;
+        // Adopting the bound copy would restart its users, and leave an unrelated duplicate.
+        let remedy = format!(
+            "if the duplicate has the data to keep, `{list} --node {node}` switches to it; \
+             otherwise `gantry volume rm {} --node {node}` deletes it. The other data remains for 24 hours",
+            first.name,
+            node = first.node.name
+        );
+        Some((
+            format!("has a duplicate that no service uses: {}", copies::list(&others)),
+            remedy,
+        ))
     };
+    let choose = || format!("start any node that is missing; `{list}` lists its copies, and how to choose one");
     let reason = dispute.map(|reason| format!("no replica starts on it: {reason}"));
+    let (reason, remedy) = reason
+        .or_else(lost)
+        .map(|reason| (reason, choose()))
+        .or_else(duplicate)?;
     Some(Finding {
-        reason: reason.or_else(lost).or_else(duplicate)?,
         object: format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.')),
-        remedy: format!(
-            "start any node that is missing; `{}` lists its copies, and how to choose one",
-            copies::list_command(record)
-        ),
+        reason,
+        remedy,
         is_blocking,
     })
 }

@@ -338,8 +338,12 @@ pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
 /// Returns the command that lists the copies of a record, and changes nothing.
 #[must_use]
 pub fn list_command(record: &VolumeRecord) -> String {
-    let name = record.key.trim_end_matches('.');
-    format!("gantry volume adopt {}/{name}", record.user.namespace)
+    format!("gantry volume adopt {}", argument(record))
+}
+
+/// Returns the argument by which a command finds the record, also in the directory of another project.
+pub(crate) fn argument(record: &VolumeRecord) -> String {
+    format!("{}/{}", record.user.namespace, record.key.trim_end_matches('.'))
 }
 
 /// Returns what a placement on undisputed volumes depends on: that no node makes its first report, or joins, before it is committed.

@@ -8,6 +8,7 @@ use gantry_model::object::{
 };
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
+use gantry_model::volume_move::MovePhase;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{FILTER_VOLUME_DATA, explain_removed_directory};
 use gantry_state::State;
@@ -194,13 +195,14 @@ fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)>
         .volume_moves()
         .filter(|one| replica.is_active() && (!one.phase.has_outcome() || state.holds_users(one)));
     if let Some(record) = unfinished.find(|one| keys.iter().any(|key| one.keys.contains(key))) {
-        let hint = record.phase.has_outcome().then_some(
-            "run 'gantry volume promote VOLUME'; to start without the data, remove x-gantry.standby from the volume",
-        );
-        return Some((
-            crate::moves::describe(state, record),
-            hint.unwrap_or_default().to_string(),
-        ));
+        let volume = record.keys.iter().find_map(|key| state.volume(key));
+        let hint = volume.filter(|_| record.phase == MovePhase::Standby).map(|volume| {
+            format!(
+                "run 'gantry volume promote {}'; to start without the data, remove x-gantry.standby from the volume",
+                crate::copies::argument(volume)
+            )
+        });
+        return Some((crate::moves::describe(state, record), hint.unwrap_or_default()));
     }
     let is_running = replica.is_active() && replica.node.is_some();
     let dispute = is_running.then(|| crate::copies::hold(state, replica)).flatten();

@@ -433,16 +433,15 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
         let claims = state.claims_of(replica);
         let replace = claims.iter().find_map(|claim| {
             let is_standby = |located: &copies::Located<'_>| located.copy.kind == CopyKind::Standby;
-            let has_copy = copies::of(state, state.volume(&claim.key)?)
-                .into_iter()
-                .find(is_standby);
-            let has_backup = || state.volume(&claim.key)?.backup.as_ref()?.succeeded_at;
+            let record = state.volume(&claim.key)?;
+            let has_copy = copies::of(state, record).into_iter().find(is_standby);
+            let has_backup = || record.backup.as_ref()?.succeeded_at;
             let command = has_copy
                 .map(|_| "promote")
                 .or_else(|| has_backup().map(|_| "restore"))?;
             Some(format!(
                 "if it is off, 'gantry volume {command} --force {}' continues from a copy; ",
-                claim.name
+                copies::argument(record)
             ))
         });
         let replace = replace.unwrap_or_default();

@@ -48,6 +48,13 @@ fn renames_deletions_and_drains_say_what_happens_to_the_data() {
 
     run(&renamed, "down");
     let shop = manifest("shop", "pgdata", "prefer");
+    let plan = run(&shop, "plan");
+    let option = plan.split('`').find(|part| part.starts_with("-p ")).expect("a remedy");
+    let continued = run(&shop, &format!("plan {option}"));
+    assert!(
+        continued.contains("store/db") && !continued.contains("empty volume"),
+        "{continued}"
+    );
     assert_has(
         &run(&shop, "up -d"),
         &["project store, which has no services, has volume store_pgdata"],

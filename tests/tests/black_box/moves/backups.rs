@@ -113,27 +113,10 @@ impl Site {
         let _ = self.cluster.gantry(&arguments).ok();
     }
 
-    /// Waits until `gantry doctor` reports this about the volume, and returns the commands in its remedy.
-    fn remedies(&self, reason: &str) -> Vec<String> {
-        until(&format!("doctor reports '{reason}'"), || {
-            let report = self.cluster.gantry(&["doctor"]).out;
-            let finding = report.split_once(&format!("volume shop/shop_data: {reason}"));
-            let remedy = finding.and_then(|(_, rest)| rest.lines().find(|line| line.contains("remedy:")));
-            let quoted = remedy.ok_or_else(|| report.clone())?.split('`').skip(1).step_by(2);
-            Ok(quoted.map(String::from).collect())
-        })
-    }
-
-    fn run_remedy(&self, command: &str) -> CommandOutput {
-        let arguments: Vec<&str> = command.split(' ').skip(1).collect();
-        self.cluster.gantry(&arguments)
-    }
-
-    fn until_without_findings(&self) {
-        until("doctor reports nothing about the volume", || {
-            let report = self.cluster.gantry(&["doctor"]).out;
-            (!report.contains("volume shop/shop_data")).then_some(()).ok_or(report)
-        });
+    /// Waits until `gantry doctor` reports this about the volume, and returns the command of its remedy that contains `part`.
+    fn remedy(&self, reason: &str, part: &str) -> String {
+        self.cluster
+            .until_remedy("doctor", &format!("volume shop/shop_data: {reason}"), part)
     }
 
     fn metrics(&self) -> String {
@@ -230,8 +213,10 @@ fn a_damaged_repository_overwrites_nothing_and_a_failed_backup_is_reported() {
         unverified.code != 0 && unverified.err.contains("damaged"),
         "{unverified:?}"
     );
-    site.remedies("its snapshots are damaged");
+    let details = site.remedy("its snapshots are damaged", "events");
+    assert!(cluster.run_line(&details).ok().contains("damaged"));
 
+    let config = fs::read(site.repository.join("config")).unwrap();
     fs::write(site.repository.join("config"), "damaged").unwrap();
     assert_ne!(cluster.gantry(&["volume", "backup", "shop_data"]).code, 0);
     let events = cluster.gantry(&["events", "-n", "shop"]).ok();
@@ -247,8 +232,23 @@ fn a_damaged_repository_overwrites_nothing_and_a_failed_backup_is_reported() {
     ] {
         assert!(metrics.contains(series), "{metrics}");
     }
-    let doctor = cluster.gantry(&["doctor"]).out;
-    assert!(doctor.contains("volume shop/shop_data: a backup failed"), "{doctor}");
+    let retry = site.remedy("a backup failed", "volume backup");
+    fs::write(site.repository.join("config"), config).unwrap();
+    let _ = cluster.run_line(&retry).ok();
+    let report = recovery::until_output(cluster, "doctor", "set x-gantry.backup.to to a new location");
+    assert!(!report.contains("a backup failed"), "{report}");
+
+    let snapshots = files(&site.repository.join("snapshots"));
+    let location = cluster.dir().join("second");
+    let _ = cluster.manifest(
+        "shop.yaml",
+        &MANIFEST.replace("REPOSITORY", &location.to_string_lossy()),
+    );
+    site.compose("up -d");
+    cluster.until_volumes_are_healthy();
+    let _ = cluster.gantry(&["volume", "backup", "shop_data", "--verify"]).ok();
+    assert_eq!(files(&site.repository.join("snapshots")), snapshots);
+    assert_eq!(site.run("cat /data/version"), "two\n");
 }
 
 #[test]
@@ -272,7 +272,9 @@ fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
     assert!(failed.code != 0 && failed.err.contains("is down"), "{failed:?}");
     let unfenced = cluster.gantry(&["volume", "restore", "shop_data"]);
     assert!(unfenced.code != 0 && unfenced.err.contains("--force"), "{unfenced:?}");
-    let _ = cluster.gantry(&["volume", "restore", "shop_data", "--force"]).ok();
+    let restore = cluster.until_remedy("explain db", "which is down", "volume restore");
+    let _ = cluster.run_line(&restore).ok();
+    cluster.until_explain_lacks("db", "which is down");
     assert_eq!(site.run("md5sum /data/large"), digest);
     assert_eq!(site.listed()["node"], "h3");
     site.back_up();
@@ -307,23 +309,29 @@ fn the_policy_outlives_the_services_and_the_snapshots_outlive_the_volume() {
     site.compose("down -v");
     assert_eq!(site.snapshots().unwrap(), [good.as_str()]);
 
+    let plan = format!("plan -f {}", cluster.dir().join("shop.yaml").display());
+    let list = cluster.until_remedy(&plan, "may have snapshots", "volume snapshots");
     site.compose("up -d --wait");
-    let remedies = site.remedies("is new");
+    let restore = site.remedy("is new", "volume restore");
+    assert_eq!(cluster.until_remedy("events", "is new", "volume restore"), restore);
+    assert!(cluster.run_line(&list).ok().contains(&good[..8]));
     let refused = cluster.gantry(&["volume", "backup", "shop_data"]);
     assert!(
         refused.code != 0 && refused.err.contains("volume restore"),
         "{refused:?}"
     );
-    let _ = site.run_remedy(&remedies[0]).ok();
+    let _ = cluster.run_line(&restore).ok();
     assert_eq!(site.run("cat /data/version"), "one\n");
-    site.until_without_findings();
+    cluster.until_volumes_are_healthy();
 
     site.compose("down -v");
     site.compose("up -d --wait");
-    let _ = site.run_remedy(&site.remedies("is new")[1]).ok();
+    let accept = site.remedy("is new", "--new-volume");
+    assert_eq!(cluster.until_remedy("events", "is new", "--new-volume"), accept);
+    let _ = cluster.run_line(&accept).ok();
     let kept = [good, site.back_up(), site.back_up()];
     assert_eq!(site.snapshots().unwrap(), kept);
-    site.until_without_findings();
+    cluster.until_volumes_are_healthy();
 }
 
 #[test]
@@ -339,21 +347,26 @@ fn a_missing_repository_is_replaced_only_on_request() {
     fs::rename(&site.repository, &share).unwrap();
     fails_with("no longer has a repository");
     site.snapshots().unwrap_err();
-    let remedies = site.remedies("is not backed up: its repository is missing");
-    assert!(remedies.iter().all(|remedy| site.run_remedy(remedy).code != 0));
+    let retry = site.remedy("is not backed up: its repository is missing", "volume backup");
+    assert_ne!(cluster.run_line(&retry).code, 0);
     assert!(!site.repository.exists());
     fs::rename(&share, &site.repository).unwrap();
-    let _ = site.run_remedy(&remedies[0]).ok();
-    site.until_without_findings();
+    let _ = cluster.run_line(&retry).ok();
+    cluster.until_volumes_are_healthy();
 
     fs::rename(&site.repository, &share).unwrap();
-    let _ = cluster
-        .gantry(&["volume", "backup", "shop_data", "--new-repository"])
-        .ok();
-    site.back_up();
+    let replace = cluster.until_remedy("events", "no longer has a repository", "--new-repository");
+    let _ = cluster.run_line(&replace).ok();
+    let snapshot = site.back_up();
     fs::rename(&site.repository, cluster.dir().join("second")).unwrap();
     fs::rename(&share, &site.repository).unwrap();
     fails_with("another repository");
+    let retry = site.remedy("is not backed up: its repository was replaced", "volume backup");
+    fs::rename(&site.repository, &share).unwrap();
+    fs::rename(cluster.dir().join("second"), &site.repository).unwrap();
+    let _ = cluster.run_line(&retry).ok();
+    cluster.until_volumes_are_healthy();
+    assert!(site.snapshots().unwrap().contains(&snapshot));
 }
 
 #[test]
@@ -394,7 +407,7 @@ fn a_policy_is_added_without_a_restart_and_its_backups_are_verified_cancelled_an
     );
     site.run("test ! -e /data/in-backup");
     assert_eq!(site.snapshots().unwrap().len(), 1);
-    site.until_without_findings();
+    cluster.until_volumes_are_healthy();
 
     full_disks::fill(cluster, "h2");
     site.check_with_restic(&site.back_up());

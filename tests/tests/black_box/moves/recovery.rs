@@ -1,6 +1,6 @@
 //! Deleted volumes can be recovered, and a restore of the cluster continues with the newest copy of each volume.
 
-use gantry_tests::{Cluster, ClusterSpec, until};
+use gantry_tests::{Cluster, ClusterSpec, find_remedy, until};
 
 use super::{SHAPE, volumes_dir};
 
@@ -106,6 +106,27 @@ fn assert_rows(cluster: &Cluster, host: &str, path: &str, rows: &str) {
     assert_eq!(found.split_whitespace().collect::<Vec<_>>().join(" "), rows);
 }
 
+/// Runs a command that lists copies, and then the one that it recommends, for the copy on `host` whose name starts with `name`.
+fn choose_copy(cluster: &Cluster, list: &str, host: &str, name: &str) {
+    let (copy, command) = until("the copy is listed, with a command", || {
+        let output = cluster.run_line(list);
+        let is_chosen = |line: &&str| line.starts_with(name) && line.split_whitespace().nth(1) == Some(host);
+        let row = output.out.lines().find(is_chosen);
+        let copy = row.and_then(|line| line.split(' ').next()).map(String::from);
+        let command = find_remedy(&output.err, "nothing was changed", "volume adopt");
+        copy.zip(command).ok_or_else(|| format!("{output:?}"))
+    });
+    let option = if copy == "shop_data" {
+        String::new()
+    } else {
+        format!(" --copy {copy}")
+    };
+    run(
+        cluster,
+        &command.replace("NODE", host).replace(" [--copy COPY]", &option),
+    );
+}
+
 fn until_standby_has(cluster: &Cluster, row: &str) {
     until("the standby copy has the row", || {
         let moves = std::fs::read_dir(volumes_dir(cluster, "h3").join(".moves"));
@@ -127,8 +148,12 @@ fn fail_over_after_a_backup() -> Cluster {
     until_standby_has(&cluster, "first");
     back_up(&cluster, "old");
     switch_off(&cluster, "h2");
-    until_done(&cluster, "volume promote shop_data --force");
+    until_done(
+        &cluster,
+        &cluster.until_remedy("explain db", "which is down", "volume promote"),
+    );
     assert_rows(&cluster, "h3", "/data/rows", "first");
+    cluster.until_explain_lacks("db", "which is down");
     write(&cluster, "/data/rows", "promoted");
     cluster
 }
@@ -158,8 +183,10 @@ fn a_deleted_volume_is_recovered_also_after_its_service_has_started_empty() {
     write(&cluster, "/data/rows", "second");
     run(&cluster, "node activate h2");
     let refusal = cluster.gantry(&["volume", "undelete", "shop_data"]).err;
-    let remedy = refusal.split('`').find_map(|part| part.strip_prefix("gantry "));
-    run(&cluster, remedy.expect("the refusal has a remedy"));
+    run(
+        &cluster,
+        &find_remedy(&refusal, "", "volume adopt").expect("the refusal has a remedy"),
+    );
     assert_rows(&cluster, "h2", "/data/rows", "first");
 
     until_output(&cluster, "volume ls --deleted", "old copy");
@@ -196,6 +223,80 @@ fn a_copy_that_is_adopted_on_an_excluded_node_moves_to_the_service() {
     run(&cluster, "node activate h3");
     until_output(&cluster, &adopt, "the volume then moves to a node that can");
     assert_rows(&cluster, "h3", "/data/rows", "first");
+}
+
+#[test]
+fn the_printed_remedies_resolve_duplicate_lost_deleted_pinned_and_unowned_volumes() {
+    let cluster = start();
+    let path = cluster.dir().join("shop.yaml").display().to_string();
+    let until_resolved_on = |host: &str| {
+        assert_rows(&cluster, host, "/data/rows", "first");
+        cluster.until_volumes_are_healthy();
+    };
+    back_up(&cluster, "empty");
+    apply(&cluster, NAMED, "{}");
+    write(&cluster, "/data/rows", "first");
+    run(&cluster, "node activate h3");
+
+    run(&cluster, "volume create shop_data --node h3");
+    run(
+        &cluster,
+        &cluster.until_remedy("doctor", "has a duplicate", "volume rm"),
+    );
+    until_resolved_on("h2");
+    run(&cluster, "volume create shop_data --node h3");
+    until_done(
+        &cluster,
+        &cluster.until_remedy("doctor", "has a duplicate", "volume adopt"),
+    );
+    assert_rows(&cluster, "h3", "/data/rows", "");
+    cluster.until_volumes_are_healthy();
+    let old = until_output(&cluster, "volume ls --deleted -q --node h2", "moved.");
+    until_done(&cluster, &format!("volume adopt shop_data --copy {}", old.trim()));
+    until_resolved_on("h2");
+
+    run(&cluster, "service scale db=0");
+    until_done(&cluster, "volume rm shop_data --node h2");
+    let list = cluster.until_remedy("doctor", "is lost", "volume adopt");
+    choose_copy(&cluster, &list, "h2", "deleted.");
+    run(&cluster, "service scale db=1");
+    until_resolved_on("h2");
+
+    run(&cluster, "delete shop/db --volumes");
+    let recover = cluster.until_remedy(
+        &format!("plan -f {path}"),
+        "node h2 still has its deleted data",
+        "volume adopt",
+    );
+    run(&cluster, "node pause h3");
+    apply(&cluster, NAMED, "{}");
+    assert_rows(&cluster, "h2", "/data/rows", "");
+    until_done(&cluster, &recover);
+    until_resolved_on("h2");
+
+    run(&cluster, "node drain h2 --keep-volumes");
+    run(
+        &cluster,
+        &cluster.until_remedy("explain db", "which is drained", "node activate"),
+    );
+    cluster.until_explain_lacks("db", "which is drained");
+
+    run(&cluster, "node activate h3");
+    let constraint = "deploy: { placement: { constraints: [node.hostname == h3] },";
+    let constrained = std::fs::read_to_string(&path).unwrap().replace("deploy: {", constraint);
+    let _ = cluster.manifest("shop.yaml", &constrained);
+    let relocate = cluster.until_remedy(&format!("plan -f {path}"), "is pinned by", "volume move");
+    until_done(&cluster, &relocate.replace("NODE", "h3"));
+    run(&cluster, &format!("apply -f {path} --wait"));
+    until_resolved_on("h3");
+
+    restore(&cluster, "empty");
+    until_done(&cluster, "cluster resume");
+    let inspect = cluster.until_remedy("doctor", "belongs to no service", "volume inspect");
+    assert!(run(&cluster, &inspect).contains("shop_data/_data"));
+    run(&cluster, "node activate h3");
+    until_done(&cluster, &format!("apply -f {path}"));
+    until_resolved_on("h3");
 }
 
 #[test]
@@ -288,11 +389,12 @@ fn copies_that_have_diverged_wait_for_a_choice() {
     write(&cluster, "/data/rows", "resumed");
 
     cluster.start_agent("h3");
-    let report = until_output(&cluster, "doctor", "no replica starts on it");
+    let list = cluster.until_remedy("doctor", "no replica starts on it", "volume adopt");
+    for line in ["explain db", "events"] {
+        assert_eq!(cluster.until_remedy(line, "no replica starts on", "volume adopt"), list);
+    }
     assert_rows(&cluster, "h2", "/data/rows", "first resumed");
-    let mut remedies = report.split('`').filter_map(|part| part.strip_prefix("gantry "));
-    let remedy = remedies.find(|command| command.starts_with("volume adopt"));
-    let copies = run(&cluster, remedy.expect("doctor has a remedy"));
+    let copies = run(&cluster, &list);
     assert!(copies.contains("h2") && copies.contains("unbound"), "{copies}");
     until_output(&cluster, "volume ls --node h3 -f dangling=true", "shop_data");
     let pruned = cluster.gantry(&["volume", "prune", "-a", "-f", "--now", "--node", "h3"]);
@@ -303,8 +405,9 @@ fn copies_that_have_diverged_wait_for_a_choice() {
     let refusal = cluster.gantry(&["volume", "move", "shop_data", "h3"]);
     assert!(refusal.err.contains("disputed"), "{refusal:?}");
 
-    run(&cluster, "volume adopt shop_data --node h3");
+    choose_copy(&cluster, &list, "h3", "shop_data");
     assert_rows(&cluster, "h3", "/data/rows", "first promoted");
+    cluster.until_explain_lacks("db", "no replica starts on");
     until_output(&cluster, "volume ls --deleted --node h2", "old copy");
 }
 
@@ -314,8 +417,13 @@ fn a_standby_copy_that_is_newer_than_the_backup_is_kept_and_promoted() {
     back_up(&cluster, "empty");
     apply(&cluster, NAMED, STANDBY);
     write(&cluster, "/data/rows", "first");
+    run(
+        &cluster,
+        &cluster.until_remedy("doctor", "has no standby copy", "events"),
+    );
     run(&cluster, "node activate h3");
     until_standby_has(&cluster, "first");
+    cluster.until_volumes_are_healthy();
     switch_off(&cluster, "h2");
     restore(&cluster, "empty");
     run(&cluster, "node activate h3");
@@ -365,9 +473,14 @@ fn a_volume_that_the_backup_lacks_is_announced_while_its_node_is_off_and_adopted
     until_done(&cluster, &format!("apply -f {path}"));
     assert!(run(&cluster, "events").contains(warning));
     assert_rows(&cluster, "h3", "/data/rows", "");
+    until("h3 has reported its copy, which is the rival of that on h2", || {
+        let copies = cluster.json(&["volume", "adopt", "shop_data"])?;
+        (copies[0]["node"] == "h3").then_some(()).ok_or(copies.to_string())
+    });
 
     cluster.start_agent("h2");
-    until_output(&cluster, "doctor", "no replica starts on it");
-    run(&cluster, "volume adopt shop_data --node h2");
+    let list = cluster.until_remedy("doctor", "no replica starts on it", "volume adopt");
+    choose_copy(&cluster, &list, "h2", "shop_data");
     assert_rows(&cluster, "h2", "/data/rows", "first");
+    cluster.until_explain_lacks("db", "no replica starts on");
 }

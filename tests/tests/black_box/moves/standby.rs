@@ -118,7 +118,9 @@ fn the_copy_of_a_killed_node_is_promoted_with_force() {
             output => Err(output.err),
         }
     });
-    let promoted = cluster.gantry(&["volume", "promote", "shop_data", "--force"]).ok();
+    let promoted = cluster
+        .gantry(&["volume", "promote", "-n", "shop", "data", "--force"])
+        .ok();
     assert!(promoted.contains("taken ") && promoted.contains(" ago"), "{promoted}");
     until_promoted(&cluster);
 
@@ -150,16 +152,11 @@ fn an_empty_volume_on_a_replaced_disk_does_not_overwrite_the_copy() {
     let replace = || fs::remove_dir_all(volumes_dir(&cluster, "h2")).map_err(|error| error.to_string());
     until("the disk is empty", replace);
     cluster.start_agent("h2");
-    until("the replica waits for the promotion", || {
-        let explanation = cluster.gantry(&["explain", "db"]).out;
-        explanation
-            .contains("the original is lost")
-            .then_some(())
-            .ok_or(explanation)
-    });
+    let promote = cluster.until_remedy("explain db", "the original is lost", "volume promote");
     assert_ne!(cluster.gantry(&["volume", "move", "shop_data", "h3"]).code, 0);
-    let _ = cluster.gantry(&["volume", "promote", "-n", "shop", "data"]).ok();
+    let _ = cluster.run_line(&promote).ok();
     until_promoted(&cluster);
+    cluster.until_explain_lacks("db", "the original is lost");
     assert_eq!(numbers(&data(&cluster, "h3").join("a")).first(), Some(&first));
 }
 

@@ -3,6 +3,7 @@
 //! **Invariant:** a task without a call has no exemption, so a handler that moves a write to another task cannot weaken admission.
 
 use std::cell::LazyCell;
+use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -11,12 +12,21 @@ use gantry_leader::admission::{Decision, pulls};
 use gantry_leader::image_access;
 use gantry_model::audit::AuditRecord;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, Timestamp};
 use gantry_rpc::limiter::Share;
 use gantry_state::{Op, State, Transaction};
 
 tokio::task_local! {
     static CURRENT: Arc<Call>;
+}
+
+/// The decision that admitted a call.
+pub trait Authorization: Debug + Send + Sync {
+    /// Repeats the decision on another view of the state.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Denied`] if the caller has been revoked or has lost a permission.
+    fn repeat(&self, state: &State, now: Timestamp) -> Result<(), ApiError>;
 }
 
 /// An authorized call.
@@ -28,6 +38,8 @@ pub struct Call {
     pub authenticated: String,
     /// The id of the identity or token that was presented.
     pub credential: String,
+    /// The decision that admitted the call.
+    pub authorization: Arc<dyn Authorization>,
     /// Whether the caller may `use hostaccess`.
     pub has_host_access: bool,
     /// Whether only a binding in a namespace grants the shared objects that the call needs, so that they must be redacted.
@@ -84,6 +96,18 @@ impl Call {
     pub fn may(&self, state: &State, verb: &str, resource: &str, scope: Scope) -> bool {
         let permission = Attributes::new(verb, resource, scope);
         self.principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&self.principal, &permission)
+    }
+
+    /// Checks that `state` would still admit the call. A call that has written is exempt, because it may have removed its own rights,
+    /// and must not be half-applied.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Denied`] if the caller has been revoked or has lost a permission.
+    pub fn check_admitted(&self, state: &State, now: Timestamp) -> Result<(), ApiError> {
+        if self.is_recorded.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.authorization.repeat(state, now)
     }
 
     /// Limits a decision to the images that `call` may use and the tags that it may change.

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_raft::Topic;
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, to_error};
 use gantry_state::{State, Table};
 use tonic::Status;
 
-use super::identity::Credential;
+use super::denied;
+use super::identity::{Credential, Identity};
 use super::requests::Requirement;
+use crate::call::Authorization;
 use crate::context::Context;
 
 /// The objects that authentication and authorization read.
@@ -60,13 +62,40 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
     })
 }
 
+/// What a call was admitted with.
+#[derive(Debug)]
+pub struct Admission {
+    pub credential: Credential,
+    pub requirement: Requirement,
+    pub grant: Grant,
+}
+
+impl Admission {
+    /// Returns the caller, if `state` would admit the call with the same privileges.
+    fn confirm(&self, state: &State, now: Timestamp) -> Result<Identity, Status> {
+        let identity = self.credential.authenticate(state, now)?;
+        let current = authorize(state, &identity.principal, &self.requirement)?;
+        if (self.grant.has_host_access && !current.has_host_access)
+            || (!self.grant.is_shared_only && current.is_shared_only)
+        {
+            return Err(denied(&identity, "the user's roles have changed"));
+        }
+        Ok(identity)
+    }
+}
+
+impl Authorization for Admission {
+    fn repeat(&self, state: &State, now: Timestamp) -> Result<(), ApiError> {
+        let confirmed = self.confirm(state, now);
+        confirmed.map(drop).map_err(|status| to_error(&status, "request"))
+    }
+}
+
 /// A call that stays open.
 #[derive(Clone)]
 pub struct OpenCall {
     pub context: Arc<Context>,
-    pub credential: Credential,
-    pub requirement: Requirement,
-    pub grant: Grant,
+    pub admission: Arc<Admission>,
 }
 
 impl OpenCall {
@@ -78,7 +107,7 @@ impl OpenCall {
             let recorded = history.revision();
             drop(applied.wait_for(|revision| *revision >= recorded).await);
             let valid_for = match self.check(&self.context.raft.state()) {
-                Ok(valid_for) if matches!(self.credential, Credential::Account(_)) => {
+                Ok(valid_for) if matches!(self.admission.credential, Credential::Account(_)) => {
                     valid_for.min(ACCOUNT_CHECK_INTERVAL)
                 }
                 Ok(valid_for) => valid_for,
@@ -93,18 +122,10 @@ impl OpenCall {
     /// Returns how long the credential remains valid.
     fn check(&self, state: &State) -> Result<Duration, Status> {
         let now = self.context.env.now();
-        let identity = self.credential.authenticate(state, now)?;
-        let current = authorize(state, &identity.principal, &self.requirement)?;
-        let reason = if now >= identity.expires_at {
-            "permission denied: the credential has expired"
-        } else if (self.grant.has_host_access && !current.has_host_access)
-            || (!self.grant.is_shared_only && current.is_shared_only)
-        {
-            "permission denied: the user's roles have changed"
-        } else {
-            return Ok(identity.expires_at.since(now).to_std());
-        };
-        let object = format!("user {}", identity.principal.name);
-        Err(from_error(&ApiError::new(ErrorCode::Denied, object, reason)))
+        let identity = self.admission.confirm(state, now)?;
+        if now >= identity.expires_at {
+            return Err(denied(&identity, "the credential has expired"));
+        }
+        Ok(identity.expires_at.since(now).to_std())
     }
 }

@@ -101,7 +101,7 @@ impl Layer {
 impl HttpCall {
     /// Returns the caller's credential, with which the tokens that it requests end; `None` if it may request none.
     pub fn creator(&self) -> Option<Creator> {
-        self.open.credential.creator()
+        self.open.admission.credential.creator()
     }
 
     /// Returns a future that completes when the caller loses access or the server stops. A handler that stays open must end then.

@@ -43,7 +43,7 @@ use tracing::{Instrument, Span, field};
 use crate::call::Call;
 use crate::context::{Context, Instruments};
 use crate::find;
-use grant::{Grant, OpenCall};
+use grant::{Admission, Grant, OpenCall};
 use identity::Identity;
 use table::{Method, Rule};
 
@@ -203,7 +203,7 @@ impl Layer {
         credential.authenticate(&state, self.context.env.now())
     }
 
-    /// Only a user's read may be allowed by the local state, which can lag behind a revocation.
+    /// Only a read without secrets may be allowed by the local state, which can lag behind a revocation.
     async fn authorize(
         &self,
         credential: &Credential,
@@ -215,12 +215,18 @@ impl Layer {
             let grant = grant::authorize(state, &identity.principal, requirement)?;
             Ok((identity, grant))
         };
-        if !credential.is_user() {
-            return decide(&self.context.raft.state());
-        }
         if matches!(audit, Audit::Read | Audit::Secret)
             && !requirement.reveals_secrets
             && let Ok(allowed) = decide(&self.context.raft.state())
+        {
+            return Ok(allowed);
+        }
+        // The leader's lease saves an admin's write the read-index round. The commit checks the caller again.
+        if !credential.is_user()
+            && audit == Audit::Write
+            && !requirement.reveals_secrets
+            && let Some((state, _)) = self.context.raft.as_leader().await
+            && let Ok(allowed) = decide(&state)
         {
             return Ok(allowed);
         }
@@ -258,26 +264,30 @@ impl Layer {
         if auditor.audit == Audit::Before {
             auditor.record_now(principal).await?;
         }
+        let admission = Arc::new(Admission {
+            credential: admitted.credential,
+            requirement: admitted.requirement,
+            grant,
+        });
         let call = Arc::new(Call {
-            principal: admitted.requirement.acting(principal).clone(),
+            principal: admission.requirement.acting(principal).clone(),
             authenticated: principal.name.clone(),
-            credential: admitted.credential.id(),
+            credential: admission.credential.id(),
+            authorization: admission.clone(),
             has_host_access: grant.has_host_access,
             is_shared_only: grant.is_shared_only,
             audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
             audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
             target_name: Mutex::default(),
-            replica: admitted.requirement.replica.clone(),
-            is_synchronized: admitted.credential.is_user() && auditor.audit != Audit::Read,
+            replica: admission.requirement.replica.clone(),
+            is_synchronized: admission.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),
             share: admitted.share,
         });
         auditor.call = Some(call.clone());
         let open = OpenCall {
             context: self.context.clone(),
-            credential: admitted.credential,
-            requirement: admitted.requirement,
-            grant,
+            admission,
         };
         Ok((call, open))
     }
@@ -291,7 +301,7 @@ impl Layer {
         auditor: &mut Auditor,
     ) -> Result<Response, Status> {
         let (call, open) = self.begin(admitted, auditor).await?;
-        if !method.is_stream || !open.credential.is_user() {
+        if !method.is_stream || !open.admission.credential.is_user() {
             return Ok(call.scope(next.run(request)).await);
         }
         let lost = open.until_denied().boxed().shared();

@@ -29,7 +29,7 @@ pub struct Committed {
 
 impl Context {
     /// Commits the decision returned by `decide`, retrying on conflicts. The decision must pass Pod Security and
-    /// quotas, and the audit record of the current [`Call`] is committed with it.
+    /// quotas. The current [`Call`] must be allowed by the same view, and its audit record is committed with the decision.
     ///
     /// # Errors
     /// Returns errors from `decide`, the policy or the write, and [`ErrorCode::Conflict`] if every attempt conflicts with another
@@ -44,6 +44,9 @@ impl Context {
     async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let call = Call::current();
         let mut admit = |state: &State| -> Result<Decision, ApiError> {
+            if let Some(call) = &call {
+                call.check_admitted(state, self.env.now())?;
+            }
             let mut decision = decide(state)?;
             self.check_policy(state, &mut decision)?;
             if let Some(call) = &call {

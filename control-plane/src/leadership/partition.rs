@@ -1,4 +1,5 @@
-//! Tests that a leader partitioned from the quorum commits nothing and steps down in time.
+//! Tests that a leader partitioned from the quorum commits nothing and steps down in time, and that a partitioned server
+//! misses no revocation.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,20 +8,23 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use gantry_env::{Env, FreshIds, System};
-use gantry_model::object::{ClusterConfig, ClusterRecord, Node, NodeFacts, NodeStatus, Role};
-use gantry_model::{DurationMs, NodeId, ServerId, Timestamp};
+use gantry_leader::admission::Decision;
+use gantry_model::object::{ClusterConfig, ClusterRecord, IdentityRecord, Node, NodeFacts, NodeStatus, Role};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ServerId, Timestamp};
 use gantry_pki::{CertificateAuthority, Subject, Validity};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{Options, Peer, Replicated, Transport, TransportError};
 use gantry_rpc::task;
-use gantry_rpc::{Channels, Credentials};
-use gantry_state::{NewEvent, Object, Op, Outcome, Precondition, Transaction};
+use gantry_rpc::{Caller, Channels, Credentials};
+use gantry_state::{NewEvent, Object, Op, Outcome, Precondition, State, Transaction};
+use hyper::HeaderMap;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{GRACE_MAX, follow, grace};
+use crate::access::{Audit, HttpCall, Layer, Refusal, Requirement};
 use crate::context::{Components, Context};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -263,6 +267,98 @@ async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
     assert!(!matches!(outcome, Ok(Outcome::Committed { .. })), "{outcome:?}");
     let read = isolated.raft.linearizable().await.expect("quorum is restored");
     assert!(read.events().all(|event| event.kind != "decided"));
+    for server in servers {
+        server.shutdown().await;
+    }
+}
+
+/// Repeats an operation while the cluster has no leader, and returns its result.
+async fn with_leader<T>(operation: impl AsyncFn() -> Result<T, ApiError>) -> Result<T, ApiError> {
+    let retrying = async {
+        loop {
+            match operation().await {
+                Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                result => return result,
+            }
+        }
+    };
+    tokio::time::timeout(TIMEOUT, retrying)
+        .await
+        .expect("a leader is elected")
+}
+
+/// Commits one operation.
+async fn commit(context: &Context, op: &Op) -> Result<(), ApiError> {
+    let decide = |_: &State| -> Result<Decision, ApiError> {
+        Ok(Decision {
+            transaction: Transaction::new(System.now(), vec![op.clone()]),
+            changes: Vec::new(),
+        })
+    };
+    with_leader(async || context.commit(decide).await.map(drop)).await
+}
+
+/// Admits a request with the certificate of an admin.
+async fn admit(context: &Arc<Context>, admin: &IdentityRecord, audit: Audit) -> Result<HttpCall, ApiError> {
+    let caller = Caller {
+        peer: Some(gantry_pki::Peer {
+            role: admin.role,
+            id: admin.id.clone(),
+            not_before: admin.issued_at,
+            not_after: admin.expires_at,
+        }),
+        remote: ([192, 0, 2, 9], 1024).into(),
+        closed: CancellationToken::new(),
+        share: Default::default(),
+    };
+    let layer = Layer::new(context);
+    let headers = HeaderMap::new();
+    let admitted = layer
+        .admit((&caller, &headers), "test", Requirement::default(), audit)
+        .await;
+    admitted.map_err(|refusal| match refusal {
+        Refusal::Other(error) | Refusal::Unauthenticated(error) => error,
+        Refusal::Forbidden(user, permission) => panic!("{user} lacks {permission:?}"),
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_missed_a_revocation_lets_the_admin_neither_write_nor_read_keys() {
+    let net = Arc::<Net>::default();
+    let servers = cluster(&net).await;
+    let connected = &servers[0].context;
+    let isolated = &servers[2].context;
+    let admin = IdentityRecord::new(Role::Admin, "laptop", "laptop", Timestamp(1), Timestamp(u64::MAX));
+    let write = Op::Record(NewEvent::new("cluster", "updated", "by the admin"));
+    let admit_write = async || admit(isolated, &admin, Audit::Write).await;
+    let completed = with_leader(&admit_write).await.expect("the admin is valid");
+    let committed = completed.call.clone().scope(commit(isolated, &write)).await;
+    committed.expect("the admin is valid");
+    let delayed = with_leader(&admit_write).await.expect("the admin is valid");
+
+    net.isolate(Some(isolated.server));
+    let revoked = IdentityRecord {
+        revoked_at: Some(System.now()),
+        ..admin.clone()
+    };
+    commit(connected, &Op::put(revoked))
+        .await
+        .expect("two servers are a quorum");
+    let read = admit(isolated, &admin, Audit::Read).await;
+    assert!(read.is_ok(), "a read needs no quorum");
+    let refusals = tokio::join!(admit_write(), admit(isolated, &admin, Audit::Before));
+    for refusal in [refusals.0, refusals.1] {
+        assert_eq!(refusal.err().map(|error| error.code), Some(ErrorCode::Unavailable));
+    }
+
+    net.isolate(None);
+    let committed = delayed.call.clone().scope(commit(isolated, &write)).await;
+    for refusal in [committed.err(), with_leader(&admit_write).await.err()] {
+        let refusal = refusal.expect("the admin is revoked");
+        assert_eq!(refusal.reason, "this identity is revoked");
+    }
     for server in servers {
         server.shutdown().await;
     }

@@ -61,6 +61,7 @@ impl<'a> Holder<'a> {
 /// agent has none, because it fetches from other nodes, with a grant.
 pub(super) fn certified(state: &State, extensions: &Extensions) -> Option<Access> {
     let peer = extensions.get::<Caller>()?.peer.as_ref()?;
+    access::certified(state, peer.role, &peer.id)?;
     match peer.role {
         Role::Admin | Role::Server => Some(Access::full(peer.object())),
         Role::Agent => Some(Access::of(peer.object(), [])),

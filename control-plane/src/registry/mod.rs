@@ -20,6 +20,7 @@
 
 mod audit;
 mod auth;
+mod catch_up;
 mod contents;
 mod grants;
 mod manifests;
@@ -60,7 +61,9 @@ const LINEARIZABLE_READ_TIMEOUT: std::time::Duration = std::time::Duration::from
 /// Returns the routes of the registry, which authorizes and audits its own requests.
 pub(crate) fn router(context: &Arc<Context>) -> Router {
     let router = gantry_registry_server::router(Registry::new(context.clone()));
-    router.route_layer(from_fn_with_state(context.clone(), audit::audit))
+    router
+        .route_layer(from_fn_with_state(context.clone(), catch_up::catch_up))
+        .route_layer(from_fn_with_state(context.clone(), audit::audit))
 }
 
 /// The registry backend.

@@ -1,25 +1,32 @@
 //! The agent's identity: loaded from disk, or issued by the cluster in exchange for a join token.
 
 use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
 
-use gantry_env::{Env, System};
+use gantry_env::{Backoff, Env, System};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::EnrollReply;
-use gantry_proto::internal::LocateImageRequest;
 use gantry_proto::internal::session_client::SessionClient;
+use gantry_proto::internal::{LocateImageRequest, PingRequest};
 use gantry_rpc::renewal::Authority;
-use gantry_rpc::status::Rejection;
+use gantry_rpc::status::{Rejection, is_lost_identity};
 use gantry_rpc::{
-    CONNECT_TIMEOUT, Credentials, RetryPolicy, ServerPool, WithLimits, enroll_again, enroll_with_secret, renewal,
+    CONNECT_TIMEOUT, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, enroll_again, enroll_with_secret,
+    renewal,
 };
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
 
 use crate::config::AgentConfig;
 use crate::disk::Disk;
 use crate::drivers::blocking;
 use crate::membership;
+
+/// Range of the delay between attempts to ask the servers whether they know this node.
+const PROBE_DELAY_MIN: Duration = Duration::from_millis(500);
+const PROBE_DELAY_MAX: Duration = Duration::from_secs(15);
 
 /// A member of the cluster.
 #[derive(Debug)]
@@ -103,7 +110,8 @@ fn member(identity: Identity, servers: Vec<String>) -> Result<Member, ApiError> 
     Ok(Member { id, identity, servers })
 }
 
-/// Renews the certificate, and follows CA rotations, until shutdown. The join token, which may be empty, replaces one that is no longer valid.
+/// Renews the certificate, and follows CA rotations, until shutdown. The join token, which may be empty, replaces one that is no longer valid
+/// or that a recovered cluster does not know.
 pub(crate) async fn renew_certificate(
     credentials: Credentials,
     disk: &Disk,
@@ -122,10 +130,53 @@ pub(crate) async fn renew_certificate(
         }
     };
     let dir = disk.identity();
+    let rejoin_and_follow_ca = async {
+        if membership::is_new_token(disk, &token)
+            && let Err(error) = Box::pin(rejoin_if_lost(&credentials, disk, &servers, &token, env)).await
+        {
+            tracing::error!(%error, "failed to join the recovered cluster; restart the agent with a new token");
+        }
+        renewal::follow_ca(&credentials, &dir, &servers, env).await;
+    };
     tokio::select! {
         () = renewal::run(credentials.clone(), &dir, renew, env, shutdown) => {}
-        () = renewal::follow_ca(&credentials, &dir, &servers, env) => {}
+        () = rejoin_and_follow_ca => {}
     }
+}
+
+/// Waits for a server, and enrolls under the same ID if the cluster was recovered from a state that lacks this node.
+async fn rejoin_if_lost(
+    credentials: &Credentials,
+    disk: &Disk,
+    servers: &ServerPool,
+    token: &str,
+    env: &dyn Env,
+) -> Result<(), ApiError> {
+    let ping = |channel: Channel| async move { SessionClient::new(channel).with_limits().ping(PingRequest {}).await };
+    let mut backoff = Backoff::new(PROBE_DELAY_MIN, PROBE_DELAY_MAX);
+    loop {
+        match servers.call(Idempotency::Idempotent, ping).await {
+            Err(error) if is_lost_identity(&error) => break,
+            Err(error)
+                if matches!(
+                    error.code,
+                    ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Exhausted
+                ) =>
+            {
+                tokio::time::sleep(backoff.next_delay(env)).await;
+            }
+            // The session reports any other refusal.
+            Ok(_) | Err(_) => return Ok(()),
+        }
+    }
+    let enroll = |csr_der: Vec<u8>| async move {
+        let addresses = servers.addresses();
+        let identity = credentials.identity();
+        enroll_again(&addresses, token, &identity, csr_der).await
+    };
+    renewal::renew_once(credentials, &disk.identity(), &enroll).await?;
+    tracing::info!("joined the recovered cluster");
+    Ok(())
 }
 
 /// Obtains a certificate for the same node with a join token, since the servers do not accept the current one.

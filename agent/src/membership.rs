@@ -65,13 +65,22 @@ pub(crate) fn save_instance(disk: &Disk, instance: &str) {
 
 /// Returns the id of the configured join token.
 pub(crate) fn token_id(config: &AgentConfig) -> Option<String> {
-    let token: gantry_pki::Token = config.join.as_ref()?.token.parse().ok()?;
+    id_of(&config.join.as_ref()?.token)
+}
+
+fn id_of(token: &str) -> Option<String> {
+    let token: gantry_pki::Token = token.parse().ok()?;
     Some(token.id.to_string())
 }
 
 /// Returns whether a join token is configured that the agent did not have as a member.
 pub(crate) fn has_new_token(config: &AgentConfig, disk: &Disk) -> bool {
-    config.join.as_ref().is_some_and(|join| !join.token.is_empty()) && token_id(config) != load(disk, TOKEN_FILE)
+    config.join.as_ref().is_some_and(|join| is_new_token(disk, &join.token))
+}
+
+/// Returns whether a join token is not empty, and not the one that the agent had as a member.
+pub(crate) fn is_new_token(disk: &Disk, token: &str) -> bool {
+    !token.is_empty() && id_of(token) != load(disk, TOKEN_FILE)
 }
 
 /// Records the token that the agent has as a member.

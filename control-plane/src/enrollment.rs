@@ -111,14 +111,9 @@ impl EnrollmentService {
         };
         if !request.previous_certificate_pem.is_empty() {
             let subject = returning_agent(cluster, record, request)?;
-            // The revocation of a removed node expires with its certificate.
-            if subject
-                .id
-                .parse::<NodeId>()
-                .ok()
-                .and_then(|id| state.node(id))
-                .is_none()
-            {
+            let node = subject.id.parse::<NodeId>().ok().and_then(|id| state.node(id));
+            // The revocation of a removed node expires with its certificate. A recovered state also lacks the nodes that joined later.
+            if node.is_none() && state.recovery().is_none() {
                 return Err(revoked(subject.role, &subject.id));
             }
             let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;

@@ -94,7 +94,7 @@ impl Credential {
     pub fn authenticate(&self, state: &State, now: Timestamp) -> Result<Identity, Status> {
         match self {
             Self::Certificate(peer) => Ok(Identity {
-                principal: certified(state, peer.role, &peer.id).ok_or_else(|| revoked(state, peer))?,
+                principal: certified(state, peer.role, &peer.id).ok_or_else(|| invalid_certificate(state, peer))?,
                 role: Some(peer.role),
                 expires_at: peer.not_after,
             }),
@@ -129,9 +129,9 @@ impl Credential {
     }
 }
 
-/// Returns the principal of a certificate's subject, or `None` if it is revoked or its user does not exist.
+/// Returns the principal of a certificate's subject, or `None` if it is revoked, a recovery has lost it, or its user does not exist.
 pub fn certified(state: &State, role: Role, id: &str) -> Option<Principal> {
-    if state.is_revoked(id) {
+    if state.is_revoked(id) || state.is_lost_identity(id) {
         return None;
     }
     match role {
@@ -162,6 +162,13 @@ fn admin_name<'a>(state: &'a State, id: &'a str) -> &'a str {
 
 fn user(state: &State, owner: &UserRef) -> Option<Principal> {
     state.user(owner).map(|spec| Principal::user(&owner.name, spec))
+}
+
+fn invalid_certificate(state: &State, peer: &Peer) -> Status {
+    if state.is_lost_identity(&peer.id) {
+        return status::from_error(&status::lost_identity(peer.role, &peer.id));
+    }
+    revoked(state, peer)
 }
 
 /// Returns the status for a revoked certificate, which names its user if it has one.

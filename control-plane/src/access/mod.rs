@@ -16,6 +16,7 @@ mod summaries;
 mod table;
 mod volumes;
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,9 +31,10 @@ use gantry_auth::{GROUP_MASTERS, Principal, verb};
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, ErrorCode};
+use gantry_pki::Peer;
 use gantry_rpc::Caller;
 use gantry_rpc::limiter::{Repeatable, Share};
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, is_lost_identity, to_error};
 use gantry_state::State;
 use gantry_telemetry::{SPAN_TARGET, continue_trace};
 use hyper::HeaderMap;
@@ -43,6 +45,7 @@ use tracing::{Instrument, Span, field};
 use crate::call::Call;
 use crate::context::{Context, Instruments};
 use crate::find;
+use crate::recovery::lost_nodes;
 use grant::{Admission, Grant, OpenCall};
 use identity::Identity;
 use table::{Method, Rule};
@@ -89,6 +92,13 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
         && peer.role == *role
         && !layer.context.channels.revocations().contains(&peer.id)
     {
+        // A server is exempt, because a follower that does not know its leader yet could never catch up.
+        if peer.role == Role::Agent && layer.context.raft.shared_state().is_lost_identity(&peer.id) {
+            let confirmed = Box::pin(layer.confirm_agent(peer.clone(), caller.remote)).await;
+            if let Err(status) = confirmed {
+                return status.into_http();
+            }
+        }
         return next.run(request).await;
     }
     let caller = caller.clone();
@@ -192,10 +202,22 @@ impl Layer {
         Ok((credential, identity))
     }
 
-    /// Authenticates on the local state, and again on a linearizable view before it rejects a user.
+    /// Authenticates an agent that the local state lacks, and reports it to the admin if a recovery has lost it.
+    async fn confirm_agent(&self, peer: Peer, source: SocketAddr) -> Result<(), Status> {
+        let credential = Credential::Certificate(peer);
+        let authenticated = self.authenticate(&credential).await;
+        if let Err(status) = &authenticated
+            && is_lost_identity(&to_error(status, "agent"))
+        {
+            lost_nodes::report(&self.context, &credential.id(), source.ip().to_canonical()).await;
+        }
+        authenticated.map(drop)
+    }
+
+    /// Authenticates on the local state, and again on a linearizable view before it rejects the credential.
     async fn authenticate(&self, credential: &Credential) -> Result<Identity, Status> {
         let local = credential.authenticate(&self.context.raft.state(), self.context.env.now());
-        if local.is_ok() || !credential.is_user() {
+        if local.is_ok() {
             return local;
         }
         let _permit = self.unknown_credential_reads.acquire().await;

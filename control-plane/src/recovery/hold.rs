@@ -17,7 +17,7 @@ use gantry_model::{ApiError, DurationMs, NodeId, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
-use super::{announce, liveness};
+use super::{announce, liveness, lost_nodes};
 use crate::context::Context;
 use crate::term_state::TermHandle;
 
@@ -39,7 +39,12 @@ const NAME_BYTES_MAX: usize = 200;
 /// Maximum number of operations in one write.
 const OPS_MAX: usize = 2_000;
 
-/// Completes when the cluster is not, or no longer, on hold. No server joins before that. Returns the nodes that were compared.
+/// The remedy for nodes that the state lacks. It is always shown, because those that do not know the server's address cannot be named.
+const REJOIN_HINT: &str = "restart the agent of each node that joined after the recovered state with `--join HOST:PORT --token-file FILE` and \
+                           a token from `gantry cluster token create agent`; it keeps its ID and volumes";
+
+/// Completes when the cluster is not, or no longer, on hold. No server joins before that. Returns the nodes that were compared or
+/// have joined again.
 pub(crate) async fn hold(context: &Context) -> Vec<NodeId> {
     let mut since = context.env.monotonic();
     while context.raft.state().recovery_hold().is_some() {
@@ -119,7 +124,8 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec
         context.raft.propose(transaction).await?;
     }
     update(context, |_| None).await?;
-    Ok(Some(replies.iter().map(|(node, _)| *node).collect()))
+    let compared = replies.iter().map(|(node, _)| *node);
+    Ok(Some(compared.chain(findings.rejoined).collect()))
 }
 
 /// Replaces the hold, if there is one, and records the change as an event.
@@ -161,6 +167,10 @@ struct Findings {
     is_unknown_running: bool,
     /// Nodes that are awaited and did not respond.
     silent: BTreeSet<String>,
+    /// Nodes that the state lacks, and that are refused.
+    refused: BTreeSet<String>,
+    /// Nodes that the state lacks, and that have since presented a token. They register when the hold ends.
+    rejoined: Vec<NodeId>,
     /// Whether a service has local data or an exclusive replica without a lease, of which a silent node may hold a newer version.
     has_data: bool,
     /// The writes that make the state agree with the nodes that responded.
@@ -181,6 +191,13 @@ impl Findings {
             has_data,
             ..Self::default()
         };
+        for node in lost_nodes::find(state) {
+            if state.identity(&node.to_string()).is_some() {
+                findings.rejoined.push(node);
+            } else {
+                findings.refused.insert(node.to_string());
+            }
+        }
         for (id, reply) in replies {
             let Some(node) = state.node(*id) else { continue };
             findings.silent.remove(&node.name);
@@ -262,6 +279,41 @@ impl Findings {
         described.collect()
     }
 
+    /// Returns what needs the agreement of an admin.
+    fn question(&self, state: &State) -> Option<String> {
+        if !self.refused.is_empty() {
+            return Some(format!(
+                "the recovered state lacks the nodes {}, which are refused and may hold newer replicas and data; `gantry events` has \
+                 their addresses; apply your current manifests, then run `gantry cluster resume`{}",
+                list(&self.refused),
+                self.older_volumes(state)
+            ));
+        }
+        if !self.unknown.is_empty() {
+            return Some(format!(
+                "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them{}",
+                plural(self.unknown.len(), "replica"),
+                list(&self.unknown),
+                self.older_volumes(state)
+            ));
+        }
+        if self.has_data && !self.silent.is_empty() {
+            return Some(format!(
+                "the nodes {} do not respond, and may hold newer replicas and data; start them, or make sure that they are off, apply \
+                 your current manifests and run `gantry cluster resume`{}",
+                list(&self.silent),
+                self.older_volumes(state)
+            ));
+        }
+        (!self.rejoined.is_empty()).then(|| {
+            format!(
+                "the recovered state lacks the replicas of {} that joined again; apply your current manifests, then run `gantry cluster \
+                 resume` to replace them",
+                plural(self.rejoined.len(), "node")
+            )
+        })
+    }
+
     /// Returns why the hold must continue, `waited` after the last lease may have been renewed.
     fn blocker(&self, state: &State, is_confirmed: bool, waited: DurationMs) -> Option<String> {
         if !self.attached.is_empty() {
@@ -270,21 +322,8 @@ impl Findings {
                 "a former server still leads the nodes {nodes}; stop the former servers"
             ));
         }
-        if !self.unknown.is_empty() && !is_confirmed {
-            return Some(format!(
-                "the recovered state lacks {}: {}; apply your current manifests, then run `gantry cluster resume` to replace them{}",
-                plural(self.unknown.len(), "replica"),
-                list(&self.unknown),
-                self.older_volumes(state)
-            ));
-        }
-        if self.has_data && !self.silent.is_empty() && !is_confirmed {
-            return Some(format!(
-                "the nodes {} do not respond, and may hold newer replicas and data; start them, or make sure that they are off, apply \
-                 your current manifests and run `gantry cluster resume`{}",
-                list(&self.silent),
-                self.older_volumes(state)
-            ));
+        if !is_confirmed && let Some(question) = self.question(state) {
+            return Some(format!("{question}; before you resume, {REJOIN_HINT}"));
         }
         if self.is_unknown_running {
             return Some(format!("stopping {}", list(&self.unknown)));
@@ -315,6 +354,7 @@ fn list(names: &BTreeSet<String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::object::{IdentityRecord, Role};
     use gantry_model::{ReplicaId, ServiceId, Timestamp};
     use gantry_proto::internal::LocalReplica;
     use gantry_state::Object;
@@ -377,6 +417,29 @@ mod tests {
         let stopped = findings(8, false);
         assert_eq!(stopped.blocker(&state(), true, LONG), None);
         assert_eq!(stopped.corrections, [Op::Delete(Key::Replica(ReplicaId(7)))]);
+    }
+
+    #[test]
+    fn a_node_that_the_state_lacks_needs_a_confirmation_and_is_awaited_once_it_has_joined_again() {
+        let newer = NodeId(2);
+        let id = newer.to_string();
+        let mut state = state();
+        let refusal = Op::Record(lost_nodes::refusal(&id, [192, 0, 2, 2].into()));
+        state.apply(2, 1, &Transaction::new(Timestamp(2), vec![refusal]));
+        let refused = Findings::of(&state, &[]);
+        let reason = refused.blocker(&state, false, LONG).expect("on hold");
+        assert!(
+            reason.contains(&id) && reason.contains("token create agent"),
+            "{reason}"
+        );
+        assert_eq!(refused.blocker(&state, true, LONG), None);
+
+        let identity = IdentityRecord::new(Role::Agent, &id, "", Timestamp(3), Timestamp(9));
+        state.apply(3, 1, &Transaction::new(Timestamp(3), vec![Op::put(identity)]));
+        let rejoined = Findings::of(&state, &[]);
+        let reason = rejoined.blocker(&state, false, LONG).expect("on hold");
+        assert!(reason.contains("1 node that joined again"), "{reason}");
+        assert_eq!(rejoined.rejoined, [newer]);
     }
 
     #[test]

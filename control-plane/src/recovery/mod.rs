@@ -1,12 +1,14 @@
 //! The leader's work after a restore or a forced new cluster. See `docs/operations/backup.md`.
 //!
 //! It contacts the nodes and the former servers (`announce`), and schedules nothing until it has compared the nodes with its state
-//! (`hold`). Meanwhile it shows only what the nodes confirm (`liveness`). A former server stops for good (`fence`).
+//! (`hold`). Meanwhile it shows only what the nodes confirm (`liveness`). A former server stops for good (`fence`),
+//! and a node that the state lacks is refused (`lost_nodes`).
 
 mod announce;
 mod fence;
 mod hold;
 pub(crate) mod liveness;
+pub(crate) mod lost_nodes;
 
 pub(crate) use self::announce::{announce_to_absent, is_recent};
 pub(crate) use self::fence::Fence;

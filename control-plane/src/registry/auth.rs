@@ -97,7 +97,7 @@ fn narrow(state: &State, granted: Access, now: Timestamp) -> Option<Access> {
     let principal = granted.principal.clone();
     match Holder::parse(&principal)? {
         Holder::Token(id) => state.registry_token(id)?.is_valid(now).then_some(granted),
-        Holder::Identity(_, id) if state.is_revoked(id) => None,
+        Holder::Identity(role, id) if access::certified(state, role, id).is_none() => None,
         Holder::Identity(Role::User, id) => narrow_to_user(state, granted, id),
         Holder::Identity(Role::Admin | Role::Server | Role::Agent, _) => Some(granted),
     }

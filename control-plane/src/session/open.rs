@@ -10,7 +10,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
 use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
-use gantry_rpc::status::{Rejection, from_error, not_leader, revoked};
+use gantry_rpc::status::{Rejection, from_error, lost_identity, not_leader, revoked};
 use hyper::Response;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -129,6 +129,9 @@ impl SessionOpener {
         // The revocation list of a relaying follower may lag.
         if context.channels.revocations().contains(&node.to_string()) {
             return Err(Rejection::Revoked.status(&revoked(Role::Agent, &node.to_string())));
+        }
+        if context.raft.shared_state().is_lost_identity(&node.to_string()) {
+            return Err(from_error(&lost_identity(Role::Agent, &node.to_string())));
         }
         term.session_lag.watch(&context.env);
         let node_info = node_info.map_err(|problem| {

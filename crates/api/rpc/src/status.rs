@@ -38,6 +38,9 @@ const TOO_OLD: &str = "is too old";
 /// The reason of [`overloaded`].
 const OVERLOADED: &str = "has too many requests or too much data in flight";
 
+/// The reason of [`lost_identity`].
+const LOST_IDENTITY: &str = "joined after the state that the cluster was recovered from";
+
 /// The trailer that carries a [`Rejection`].
 const REJECTION_TRAILER: &str = "gantry-rejection";
 
@@ -197,6 +200,28 @@ pub fn revoked(role: Role, id: &str) -> ApiError {
         token_command(role)
     );
     ApiError::new(ErrorCode::Denied, format!("{kind} {id}"), reason).hint(hint)
+}
+
+/// Returns the error for an identity that a recovered cluster does not know, with instructions for joining again.
+#[must_use]
+pub fn lost_identity(role: Role, id: &str) -> ApiError {
+    let mut error = revoked(role, id);
+    error.reason = LOST_IDENTITY.to_string();
+    match role {
+        Role::Agent => error.hint.push_str("; the node keeps its ID and volumes"),
+        Role::Admin => error.hint.push_str(
+            "; without another admin, create the token as root on a server, with `--context /var/lib/gantry/server/identity \
+             --server 127.0.0.1:7600`",
+        ),
+        Role::Server | Role::User => {}
+    }
+    error
+}
+
+/// Returns whether an error was made by [`lost_identity`].
+#[must_use]
+pub fn is_lost_identity(error: &ApiError) -> bool {
+    error.code == ErrorCode::Denied && error.reason == LOST_IDENTITY
 }
 
 /// Returns the command that creates a join token for a role.

@@ -157,6 +157,13 @@ impl State {
         self.identity(id).is_some_and(|record| record.revoked_at.is_some())
     }
 
+    /// Returns whether a recovery may have lost the identity, and with it a revocation. Its certificates are then not valid. A state that
+    /// predates an enrolment gives the same answer, so only a linearizable view is conclusive.
+    #[must_use]
+    pub fn is_lost_identity(&self, id: &str) -> bool {
+        self.recovery().is_some() && self.identity(id).is_none()
+    }
+
     lister! {
         /// All issued identities in order of id, including revoked ones.
         identities, Identity, IdentityRecord

@@ -182,7 +182,7 @@ fn creator_end(state: &State, creator: &Value) -> Option<Timestamp> {
     // The record has the renewals, but a restored state may lack the certificate itself.
     let certified_until = Timestamp(creator["not_after"].as_u64()?);
     let renewed_until = state.identity(id).map_or(certified_until, |record| record.expires_at);
-    (!state.is_revoked(id)).then_some(certified_until.max(renewed_until))
+    (!state.is_revoked(id) && !state.is_lost_identity(id)).then_some(certified_until.max(renewed_until))
 }
 
 fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {

@@ -1,6 +1,6 @@
 //! Deleted volumes can be recovered, and a restore of the cluster continues with the newest copy of each volume.
 
-use gantry_tests::{Cluster, ClusterSpec, find_remedy, until};
+use gantry_tests::{Cluster, ClusterSpec, Lab, find_remedy, until};
 
 use super::{SHAPE, volumes_dir};
 
@@ -483,4 +483,54 @@ fn a_volume_that_the_backup_lacks_is_announced_while_its_node_is_off_and_adopted
     choose_copy(&cluster, &list, "h2", "shop_data");
     assert_rows(&cluster, "h2", "/data/rows", "first");
     cluster.until_explain_lacks("db", "no replica starts on");
+}
+
+#[test]
+fn a_restore_refuses_newer_identities_and_old_tokens_and_a_newer_node_returns_with_its_data() {
+    let shape = ClusterSpec {
+        agents: 1,
+        lease_s: 5,
+        ..SHAPE
+    };
+    let cluster = Cluster::start_on(Lab::up(3), shape);
+    cluster.import_busybox(&["busybox:v1"]);
+    apply(&cluster, NAMED, "{}");
+    write(&cluster, "/data/rows", "first");
+    let new_token = || cluster.token_file(&run(&cluster, "cluster token create admin"));
+    let context = format!("--context {}", cluster.dir().join("laptop").display());
+    let join = |token: &str| format!("{context} cluster join --token-file {token} 10.77.0.1:7600");
+    let old_token = new_token();
+    back_up(&cluster, "old");
+
+    run(&cluster, &join(&old_token));
+    run(&cluster, &format!("{context} node ls"));
+    cluster.start_agent("h3");
+    cluster.until_nodes_ready(2);
+    until_done(&cluster, "volume move shop_data h3");
+    assert_rows(&cluster, "h3", "/data/rows", "first");
+    write(&cluster, "/data/rows", "moved");
+    let node = cluster.json(&["node", "inspect", "h3"]).expect("the node exists");
+    let id = node["id"].as_str().expect("an ID");
+    // The pause waits for this node, however late the other one connects.
+    switch_off(&cluster, "h2");
+    restore(&cluster, "old");
+
+    let refusal = "joined after the state that the cluster was recovered from";
+    until_output(&cluster, &format!("{context} node ls"), refusal);
+    until_output(&cluster, &format!("{context} cluster token create admin"), refusal);
+    let status = until_output(&cluster, "cluster status", &format!("lacks the nodes {id}"));
+    assert!(status.contains("gantry cluster token create agent"), "{status}");
+    std::fs::remove_dir_all(cluster.dir().join("laptop")).expect("the context exists");
+    run(&cluster, &join(&new_token()));
+    run(&cluster, &format!("{context} node ls"));
+
+    cluster.process("agent", "h3").kill();
+    cluster.renew_token("agent");
+    cluster.start_agent("h3");
+    cluster.start_agent("h2");
+    until_output(&cluster, "cluster status", "1 node that joined again");
+    run(&cluster, "cluster resume");
+    assert_rows(&cluster, "h3", "/data/rows", "first moved");
+    let node = cluster.json(&["node", "inspect", "h3"]).expect("the node exists");
+    assert_eq!(node["id"], id);
 }

@@ -14,7 +14,7 @@ use gantry_model::{ApiError, ErrorCode, KeyEpoch, ServerId, Timestamp, plural};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Validity};
 use gantry_raft::{Keyring, Options};
 use gantry_rpc::{Channels, Credentials, Remote};
-use gantry_state::{EVENT_WARNING, NewEvent, Op, Outcome, State, Transaction};
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Outcome, State, Transaction};
 
 use crate::backup::Backup;
 use crate::config::{ServerConfig, host_of};
@@ -205,7 +205,7 @@ async fn check_stopped(channels: &Channels, servers: &[(ServerId, String)]) -> R
     ))
 }
 
-/// Returns the transaction that revokes all servers but `own` and starts the hold.
+/// Returns the transaction that revokes all servers but `own` and all join tokens, and starts the hold.
 fn takeover(
     state: &State,
     mut cluster: ClusterRecord,
@@ -221,6 +221,9 @@ fn takeover(
     for id in &revoked {
         add_revocation(&mut transaction, state, Role::Server, id);
     }
+    // The lost history may have used or revoked any of them.
+    let tokens = state.tokens().map(|token| Op::Delete(Key::Token(token.id)));
+    transaction.ops.extend(tokens);
     transaction.ops.extend(gantry_leader::suspend_volumes(state, now));
     // Nodes may be sending on either link, so none may be rekeyed until all have acknowledged this epoch.
     cluster.tunnels.epoch = KeyEpoch {

@@ -247,7 +247,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     (json["advertise"], json["context"]) = (json!(advertise), json!(dir));
     output::object(global.output, &name, &json, || {
         format!(
-            "{description}Changes after it are lost, including revocations, and its servers are revoked. Your identity is in {}.\n\n\
+            "{description}Changes after it are lost, including revocations, and its servers and join tokens are revoked. Your identity is in {}.\n\n\
              Start the server here; it contacts the nodes:\n    gantry server --data-dir {} --advertise {advertise}\n\n\
              Then check whether the cluster waits for you:\n    gantry cluster status\n",
             dir.display(),

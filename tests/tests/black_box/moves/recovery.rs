@@ -521,6 +521,7 @@ fn a_restore_refuses_newer_identities_and_old_tokens_and_a_newer_node_returns_wi
     let status = until_output(&cluster, "cluster status", &format!("lacks the nodes {id}"));
     assert!(status.contains("gantry cluster token create agent"), "{status}");
     std::fs::remove_dir_all(cluster.dir().join("laptop")).expect("the context exists");
+    until_output(&cluster, &join(&old_token), "is unknown to this cluster or was revoked");
     run(&cluster, &join(&new_token()));
     run(&cluster, &format!("{context} node ls"));
 

@@ -201,6 +201,7 @@ fn restore_all_servers(cluster: &Cluster) {
     cluster.until_servers(1);
     let _ = cluster.gantry(&["cluster", "resume"]).ok();
     cluster.renew_token("server");
+    cluster.renew_token("agent");
     for (count, host) in (2..).zip(&cluster.servers()[1..]) {
         cluster.start_server(host);
         cluster.until_servers(count);

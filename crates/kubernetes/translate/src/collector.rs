@@ -123,7 +123,9 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         (namespaces::FINALIZER, Spec::Namespace(_)) => {
             // Some resources cannot be deleted while replicas use them.
             let services: Vec<Key> = state.services_in(name).map(|one| Key::Service(one.id)).collect();
-            let kinds = namespaces::CONTENTS.into_iter().filter(|_| services.is_empty());
+            // Grants do not wait, because an editor can keep a service with a finalizer.
+            let is_due = |kind: &Kind| services.is_empty() || matches!(kind, Kind::RoleBinding | Kind::Role);
+            let kinds = namespaces::CONTENTS.into_iter().filter(is_due);
             let contents = kinds.flat_map(|kind| state.resources_in(kind, name.as_str()));
             Some(contents.map(key).chain(services.iter().cloned()).collect())
         }

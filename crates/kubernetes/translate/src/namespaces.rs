@@ -231,8 +231,7 @@ pub(crate) fn check_active(write: &mut Write<'_>, resource: &ResourceType, objec
     if !exists(write.state(), name) {
         return Err(Status::not_found(ResourceType::named("Namespace"), name));
     }
-    let stored = write.state().resource(&key(name));
-    if stored.is_some_and(|stored| stored.metadata.deleted_at.is_some()) {
+    if policy::is_terminating(write.state(), name) {
         let why = format!("unable to create new content in namespace {name} because it is being terminated");
         let mut status = Status::forbidden(resource, &object.name, why);
         let message = format!("namespace {name} is being terminated");

@@ -1,7 +1,13 @@
 //! What a user without host access cannot do, and inputs that must not affect other users.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
+use gantry_env::Seeded;
 use gantry_kube_objects::Json;
+use gantry_kube_translate::accounts::{self, AccountToken, Creator};
+use gantry_leader::admission::{policy, resources};
+use gantry_model::object::Role;
+use gantry_model::resource::{Resource, RoleBindingSpec, RoleRef, Spec, Subject};
+use gantry_model::{ApiError, Name, Timestamp};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, assert_refused};
@@ -102,6 +108,52 @@ fn a_backup_hook_needs_the_permission_to_exec_wherever_it_can_run() {
         403,
         "cannot create pods/exec",
     );
+}
+
+#[test]
+fn a_finalizer_keeps_no_access_to_a_deleted_namespace() {
+    const KEEP: &str = "metadata: {finalizers: [example.com/keep]}";
+    let mut cluster = Cluster::new();
+    let env = Seeded::new(2, cluster.now());
+    let bind_natively = |cluster: &Cluster| -> Result<(), ApiError> {
+        let name = |text: &str| Name::new(text).expect("a valid name");
+        let grant = RoleBindingSpec {
+            role: RoleRef::ClusterRole(name("edit")),
+            subjects: vec![Subject::User("editor".to_string())],
+        };
+        let binding = Resource::new(Some(name("shop")), name("again"), Spec::RoleBinding(grant));
+        let mut admitted = resources::create(cluster.state(), &env, &binding)?;
+        policy::check_write(cluster.state(), &mut admitted.transaction, false)
+    };
+    cluster.apply("Namespace/shop", "{}");
+    cluster.apply("Deployment/shop/web", KEEP);
+    cluster.apply("ServiceAccount/shop/robot", KEEP);
+    let binding = "{roleRef: {kind: ClusterRole, name: edit}, subjects: [{kind: User, name: editor}]}";
+    cluster.apply("RoleBinding/shop/editors", binding);
+    let account = cluster.get("ServiceAccount/shop/robot");
+    let creator = Creator::Certificate {
+        role: Role::Admin,
+        id: "laptop".to_string(),
+        not_after: Timestamp(u64::MAX),
+    };
+    let mut request = json!({});
+    accounts::issue(cluster.state(), &env, &account, &creator, &mut request).expect("a token is issued");
+    let token = AccountToken::parse(request.text("status.token")).expect("a token");
+    let is_valid = |cluster: &Cluster| accounts::authenticate(cluster.state(), &token, cluster.now()).is_some();
+    assert!(is_valid(&cluster));
+    assert_eq!(bind_natively(&cluster), Ok(()));
+
+    cluster.delete("Namespace/shop");
+    assert!(cluster.find("Deployment/shop/web").is_some());
+    assert_eq!(cluster.find("RoleBinding/shop/editors"), None);
+    assert!(!is_valid(&cluster));
+    let refusal = bind_natively(&cluster).expect_err("the namespace is being deleted");
+    assert!(refusal.reason.contains("accepts no new objects"), "{refusal}");
+
+    for object in ["Deployment/shop/web", "ServiceAccount/shop/robot"] {
+        cluster.apply(object, "metadata: {finalizers: null}");
+    }
+    assert_eq!(cluster.find("Namespace/shop"), None);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod ownership;
 mod pod_security;
 mod quota;
 mod reserved;
+mod termination;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +25,7 @@ use level::{configured_level, namespace_key};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
 use pod_security::violations;
 pub use quota::{RESERVATION_FIELDS, quota_usage, reservation_usage};
+pub use termination::is_terminating;
 
 /// Maximum number of items that a message lists.
 const LISTED_MAX: usize = 8;
@@ -58,8 +60,10 @@ impl Writes<'_> {
 /// settings.
 ///
 /// # Errors
-/// [`ErrorCode::Denied`] for a Pod Security violation or a reserved setting, and [`ErrorCode::Exhausted`] for a quota.
+/// [`ErrorCode::Denied`] for a Pod Security violation, a reserved setting or a new object in a namespace that is being deleted, and
+/// [`ErrorCode::Exhausted`] for a quota.
 pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access: bool) -> Result<(), ApiError> {
+    termination::check(state, &transaction.ops)?;
     let written_levels = level::written_levels(&transaction.ops);
     for (namespace, written) in &written_levels {
         level::check_change(state, namespace, *written)?;

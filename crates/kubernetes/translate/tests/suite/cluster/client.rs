@@ -1,4 +1,5 @@
-//! Reads and writes objects in the namespace `default`, as the HTTP server does. An object is addressed as `Kind/name`.
+//! Reads and writes objects in the namespace `default`, as the HTTP server does. An object is addressed as `Kind/name`, or in another
+//! namespace as `Kind/namespace/name`.
 
 use std::collections::BTreeMap;
 
@@ -199,10 +200,11 @@ fn describe(pod: &Value) -> String {
 
 fn locate(object: &str) -> (&'static ResourceType, ObjectKey) {
     let (kind, name) = object.split_once('/').expect("Kind/name");
+    let (namespace, name) = name.split_once('/').unwrap_or(("default", name));
     let resource = ResourceType::named(kind);
     (
         resource,
-        ObjectKey::new(if resource.is_namespaced { "default" } else { "" }, name),
+        ObjectKey::new(if resource.is_namespaced { namespace } else { "" }, name),
     )
 }
 

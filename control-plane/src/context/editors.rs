@@ -2,26 +2,40 @@
 //!
 //! **Invariant:** a namespace that became privileged by itself has no editors. For one that a user made privileged, each write that
 //! adds an editor has a warning and an event.
+//! **Invariant:** a namespace whose service account may use host access gets editors only while a user has made it privileged.
 
 use std::collections::BTreeSet;
 
 use gantry_auth::Authorizer;
-use gantry_leader::admission::{Decision, policy};
+use gantry_leader::admission::{Decision, policy, unchanged};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::resource::{Kind, Resource};
+use gantry_model::resource::{Kind, Resource, ResourceKey};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, Precondition, State};
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, Precondition, State};
 
 /// The users and groups whom a write makes root on every node.
 struct NewEditors {
     namespace: Name,
-    /// Why the namespace is privileged, unless a user has set the level.
+    /// What gives the namespace host access, unless a user has set the level.
     cause: Option<String>,
     editors: Vec<String>,
 }
 
-/// Checks a decision that makes a namespace privileged or writes a role or binding, and makes it conflict with a concurrent one of
-/// the other sort.
+/// What a decision changes about who is root.
+struct Change<'a> {
+    state: &'a State,
+    before: Authorizer<'a>,
+    after: Authorizer<'a>,
+    /// The namespaces that become privileged.
+    raised: Vec<&'a Resource>,
+    /// The namespaces that cease to be privileged.
+    lowered: Vec<&'a Name>,
+    /// Whether it writes a role or binding.
+    has_grants: bool,
+}
+
+/// Checks a decision that makes a namespace privileged, ends that, or writes a role or binding, and makes it conflict with a concurrent
+/// one of another sort.
 ///
 /// # Errors
 /// [`ErrorCode::Denied`], naming the editors, if a namespace that no user has made privileged would have any.
@@ -33,8 +47,9 @@ pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiErr
     let is_grant = |resource: &&Resource| matches!(resource.kind(), Kind::Role | Kind::RoleBinding);
     let raised: Vec<&Resource> = written.iter().copied().filter(is_raised).collect();
     let grants: Vec<&Resource> = written.iter().copied().filter(is_grant).collect();
+    let lowered = lowered_namespaces(state, &decision.transaction.ops);
     let mut read_kinds = Vec::new();
-    if !raised.is_empty() {
+    if !raised.is_empty() || !lowered.is_empty() {
         read_kinds.extend([Kind::Role, Kind::RoleBinding]);
     }
     if !grants.is_empty() {
@@ -43,10 +58,38 @@ pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiErr
     if read_kinds.is_empty() {
         return Ok(());
     }
-    let additions = new_editors(state, &raised, &grants);
-    check_accepted(&additions, !grants.is_empty())?;
+    let replaced: BTreeSet<_> = grants.iter().map(|grant| grant.metadata.uid).collect();
+    let kept = state.rbac().filter(|stored| !replaced.contains(&stored.metadata.uid));
+    let change = Change {
+        state,
+        before: Authorizer::new(state.rbac()),
+        after: Authorizer::new(kept.chain(grants.iter().copied())),
+        raised,
+        lowered,
+        has_grants: !grants.is_empty(),
+    };
+    let additions = change.new_editors();
+    let alternative = if change.has_grants {
+        "grant the role only in other namespaces, with `-n NAMESPACE`"
+    } else {
+        "deploy it to a namespace without editors"
+    };
+    check_accepted(&additions, alternative)?;
+    let alternative = "give host access only to the service accounts of namespaces without editors";
+    check_accepted(&change.new_editors_of_accounts(), alternative)?;
+    let has_grants = change.has_grants;
+    let accounts_before = change.before.namespaces_with_host_access();
+    let has_new_accounts = change.after.namespaces_with_host_access() != accounts_before;
     for addition in additions {
         addition.report(decision);
+    }
+    // Grants must not all conflict with each other. The rare one that gives an account host access does, by rewriting the cluster.
+    if has_grants {
+        decision.transaction.require.push(unchanged(state, Key::Cluster));
+    }
+    if has_new_accounts {
+        read_kinds.extend([Kind::Role, Kind::RoleBinding]);
+        decision.transaction.ops.extend(state.cluster().cloned().map(Op::put));
     }
     let since = state.revision();
     let preconditions = read_kinds
@@ -68,43 +111,81 @@ fn written_resources(ops: &[Op]) -> Vec<&Resource> {
     written
 }
 
-/// Returns the editors of the `raised` namespaces, and those whom `grants` add to the other privileged ones.
-fn new_editors(state: &State, raised: &[&Resource], grants: &[&Resource]) -> Vec<NewEditors> {
-    let replaced: BTreeSet<_> = grants.iter().map(|grant| grant.metadata.uid).collect();
-    let kept = state.rbac().filter(|stored| !replaced.contains(&stored.metadata.uid));
-    let before = Authorizer::new(state.rbac());
-    let after = Authorizer::new(kept.chain(grants.iter().copied()));
-    let mut additions = Vec::new();
-    let mut compare = |namespace: &Resource, was_privileged: bool| {
-        let name = &namespace.metadata.name;
-        let mut editors = after.editors(name);
-        if was_privileged && !editors.is_empty() {
-            editors = &editors - &before.editors(name);
+/// Returns the privileged namespaces that the operations give another level or delete.
+fn lowered_namespaces<'a>(state: &'a State, ops: &[Op]) -> Vec<&'a Name> {
+    let mut keys = Vec::new();
+    for written in written_resources(ops) {
+        if written.kind() == Kind::Namespace && !policy::is_privileged(written) {
+            keys.push(written.key());
         }
-        if !editors.is_empty() {
-            additions.push(NewEditors {
-                namespace: name.clone(),
-                cause: policy::raised_for(namespace).map(str::to_string),
-                editors: editors.into_iter().collect(),
-            });
-        }
-    };
-    for namespace in raised {
-        compare(namespace, false);
     }
-    if !grants.is_empty() {
-        for namespace in state
-            .resources(Kind::Namespace)
-            .filter(|stored| policy::is_privileged(stored))
+    for op in ops {
+        if let Op::Delete(Key::Resource(key)) = op
+            && key.kind == Kind::Namespace
         {
-            compare(namespace, true);
+            keys.push(key.clone());
         }
     }
-    additions
+    keys.iter()
+        .filter_map(|key| state.resource(key))
+        .filter(|stored| policy::is_privileged(stored) && stored.metadata.deleted_at.is_none())
+        .map(|stored| &stored.metadata.name)
+        .collect()
+}
+
+impl Change<'_> {
+    /// Returns the editors of the raised namespaces, and those whom the grants add to the other privileged ones.
+    fn new_editors(&self) -> Vec<NewEditors> {
+        let mut additions = Vec::new();
+        let mut compare = |namespace: &Resource, was_root: bool| {
+            let cause = policy::raised_for(namespace).map(str::to_string);
+            additions.extend(self.compare(&namespace.metadata.name, cause, was_root));
+        };
+        for namespace in &self.raised {
+            compare(namespace, false);
+        }
+        if self.has_grants {
+            let namespaces = self.state.resources(Kind::Namespace);
+            for namespace in namespaces.filter(|stored| policy::is_privileged(stored)) {
+                compare(namespace, true);
+            }
+        }
+        additions
+    }
+
+    /// Returns the editors who become root through a service account of a namespace that is not privileged.
+    fn new_editors_of_accounts(&self) -> Vec<NewEditors> {
+        let known = self.before.namespaces_with_host_access();
+        let mut additions = Vec::new();
+        for (namespace, account) in self.after.namespaces_with_host_access() {
+            let key = ResourceKey::new(Kind::Namespace, "", namespace.as_str());
+            let was_privileged = self.state.resource(&key).is_some_and(policy::is_privileged);
+            let is_raised = self.raised.iter().any(|raised| raised.metadata.name == namespace);
+            let is_lowered = self.lowered.contains(&&namespace);
+            if is_lowered || !(was_privileged || is_raised) {
+                let was_root = known.contains_key(&namespace) && !is_lowered;
+                additions.extend(self.compare(&namespace, Some(account), was_root));
+            }
+        }
+        additions
+    }
+
+    /// Returns the editors of a namespace, if it has any; with `was_root`, only the new ones.
+    fn compare(&self, namespace: &Name, cause: Option<String>, was_root: bool) -> Option<NewEditors> {
+        let mut editors = self.after.editors(namespace);
+        if was_root && !editors.is_empty() {
+            editors = &editors - &self.before.editors(namespace);
+        }
+        (!editors.is_empty()).then(|| NewEditors {
+            namespace: namespace.clone(),
+            cause,
+            editors: editors.into_iter().collect(),
+        })
+    }
 }
 
 /// Fails if a namespace that no user has made privileged gets editors. The error names all such namespaces.
-fn check_accepted(additions: &[NewEditors], is_grant: bool) -> Result<(), ApiError> {
+fn check_accepted(additions: &[NewEditors], alternative: &str) -> Result<(), ApiError> {
     let mut namespaces = Vec::new();
     let mut causes = Vec::new();
     let mut editors = BTreeSet::new();
@@ -123,11 +204,6 @@ fn check_accepted(additions: &[NewEditors], is_grant: bool) -> Result<(), ApiErr
     let causes = policy::list(&causes);
     let editors = policy::list(&Vec::from_iter(editors));
     let reason = format!("the host access of {causes} would make these editors root on every node: {editors}");
-    let alternative = if is_grant {
-        "grant the role only in other namespaces, with `-n NAMESPACE`"
-    } else {
-        "deploy it to a namespace without editors"
-    };
     Err(ApiError::new(ErrorCode::Denied, object, reason).hint(format!(
         "{alternative}; only if they may be root, run `gantry namespace update {name} --pod-security privileged`"
     )))
@@ -190,6 +266,52 @@ mod tests {
             assert!(matches!(state.apply(2, 1, &late).0, Outcome::Rejected(_)));
             let denial = checked(&state, second).expect_err("the retry sees the other write");
             assert!(denial.reason.ends_with("user alice"), "{denial}");
+        }
+    }
+
+    #[test]
+    fn a_service_account_with_host_access_makes_no_editor_root_unless_the_namespace_is_privileged() {
+        let name = |text: &str| Name::new(text).expect("a valid name");
+        let bind = |uid: u64, namespace: Option<&str>, role: &str, user: &str| {
+            let grant = RoleBindingSpec {
+                role: RoleRef::ClusterRole(name(role)),
+                subjects: vec![Subject::User(user.to_string())],
+            };
+            let mut binding = Resource::new(namespace.map(name), name(role), Spec::RoleBinding(grant));
+            binding.metadata.uid = Uid(uid);
+            binding
+        };
+        let tools = |level: PodSecurityLevel| {
+            let settings = NamespaceSpec {
+                pod_security: Some(level),
+                ..NamespaceSpec::default()
+            };
+            Resource::new(None, name("tools"), Spec::Namespace(settings))
+        };
+        let store = |state: &mut State, resource: &Resource| {
+            let transaction = checked(state, resource).expect("it is allowed");
+            let (outcome, _) = state.apply(state.revision() + 1, 1, &transaction);
+            assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
+        };
+        let assert_denied = |state: &State, resource: &Resource| {
+            let denial = checked(state, resource).expect_err("alice would be root");
+            assert_eq!(denial.object, "namespace tools");
+            assert!(
+                denial.reason.contains("tools:operator") && denial.reason.ends_with("user alice"),
+                "{denial}"
+            );
+        };
+        let operator = bind(1, None, "cluster-admin", "system:serviceaccount:tools:operator");
+        let editor = bind(2, Some("tools"), "edit", "alice");
+
+        for [first, second] in [[&operator, &editor], [&editor, &operator]] {
+            let mut state = State::default();
+            store(&mut state, &bind(3, Some("shop"), "edit", "bob"));
+            store(&mut state, first);
+            assert_denied(&state, second);
+            store(&mut state, &tools(PodSecurityLevel::Privileged));
+            store(&mut state, second);
+            assert_denied(&state, &tools(PodSecurityLevel::Baseline));
         }
     }
 }

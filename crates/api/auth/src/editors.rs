@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** each binding is judged by itself, so neither a revocation nor a change of a user's groups yields a new editor.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use gantry_model::Name;
@@ -70,6 +70,24 @@ impl Authorizer<'_> {
             }
         }
         editors
+    }
+
+    /// Returns the namespaces with a service account that may use host access, each with one such subject. Their editors can act as
+    /// that account, and are therefore root like those of a privileged namespace.
+    #[must_use]
+    pub fn namespaces_with_host_access(&self) -> BTreeMap<Name, String> {
+        let mut namespaces = BTreeMap::new();
+        for (_, binding) in self.bindings.iter().filter(|(bound_in, _)| bound_in.is_none()) {
+            if !grants_host_access(&self.role_rules(None, &binding.role).unwrap_or_default()) {
+                continue;
+            }
+            for subject in &binding.subjects {
+                let namespace = account_namespace(subject).and_then(|namespace| Name::new(namespace).ok());
+                let (Subject::User(name) | Subject::Group(name)) = subject;
+                namespaces.extend(namespace.map(|namespace| (namespace, name.clone())));
+            }
+        }
+        namespaces
     }
 }
 

@@ -18,6 +18,7 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
+use crate::revisions::runnable_revisions;
 use crate::{copies, depends, exclusive, pod_claims, strategy, volumes};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
@@ -58,6 +59,8 @@ pub(crate) struct PlanBuilder<'a> {
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
     rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>>,
     retired: BTreeSet<ReplicaId>,
+    /// See [`runnable_revisions`].
+    runnable: BTreeSet<u32>,
     /// The volume moves whose users must not run.
     holding_moves: Vec<&'a VolumeMove>,
     /// The current revision's spec, cached because nearly every replica needs it.
@@ -95,6 +98,7 @@ impl<'a> PlanBuilder<'a> {
             disrupted: 0,
             rejected,
             retired: BTreeSet::new(),
+            runnable: runnable_revisions(service, by_slot.all().iter().copied()),
             holding_moves: view
                 .state
                 .volume_moves()
@@ -132,9 +136,9 @@ impl<'a> PlanBuilder<'a> {
         stored_spec(self.view, self.service, revision)
     }
 
-    /// Whether the revision is retained.
-    pub(crate) fn has_revision(&self, revision: u32) -> bool {
-        self.view.state.revision_of(self.service.id, revision).is_some()
+    /// Whether new replicas may have the revision.
+    pub(crate) fn is_runnable(&self, revision: u32) -> bool {
+        self.runnable.contains(&revision) && self.view.state.revision_of(self.service.id, revision).is_some()
     }
 
     /// Returns what blocks a new replica of `revision`, if anything.
@@ -156,8 +160,12 @@ impl<'a> PlanBuilder<'a> {
 
     /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
-        if self.slot(slot).iter().any(|one| !one.observed.phase.is_terminal()) {
-            // The two replicas may overlap, which is not allowed if the service concurrently becomes exclusive.
+        // Two replicas must not overlap if the service concurrently becomes exclusive, and a concurrent update may retire a revision.
+        let may_overlap = self
+            .slot(slot)
+            .iter()
+            .any(|replica| !replica.observed.phase.is_terminal());
+        if may_overlap || revision != self.service.revision {
             self.require_unchanged_service();
         }
         let created_at = self.next_created_at(slot);

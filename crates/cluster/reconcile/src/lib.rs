@@ -7,7 +7,7 @@
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
-//!    `depends`, `released`.
+//!    `depends`, `released`, `revisions`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -65,6 +65,7 @@ mod relocate;
 mod replicated;
 mod resource_quotas;
 mod retry;
+mod revisions;
 mod rollback;
 mod rollout;
 mod service;
@@ -104,6 +105,7 @@ pub use names::replica_name;
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View};
 pub use resource_quotas::resource_quotas;
 pub use retry::{Retry, completed, retry};
+pub use revisions::runnable_revisions;
 pub use rollback::{rollback_to, rollback_warning};
 pub use service::{reconcile, request_for};
 pub use status::{Assessment, assess};

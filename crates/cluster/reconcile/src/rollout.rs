@@ -81,7 +81,7 @@ fn record_gate(builder: &mut PlanBuilder<'_>, stored: &Rollout) {
 
 /// Keeps every slot at its current revision.
 fn paused_goals(builder: &PlanBuilder<'_>, slots: &[Slot], rollout: &Rollout) -> Vec<(Slot, Goal)> {
-    let fresh = if builder.has_revision(rollout.from) && !builder.gates_all {
+    let fresh = if builder.is_runnable(rollout.from) && !builder.gates_all {
         rollout.from
     } else {
         rollout.to
@@ -94,7 +94,7 @@ fn paused_goals(builder: &PlanBuilder<'_>, slots: &[Slot], rollout: &Rollout) ->
     let goal = |slot: &Slot| Goal {
         revision: slot_revision(builder, *slot)
             .filter(|revision| !is_outdated(*slot, *revision))
-            .unwrap_or(fresh),
+            .map_or(fresh, |revision| runnable_instead_of(builder, revision, rollout)),
         replacing: None,
     };
     slots.iter().map(|slot| (*slot, goal(slot))).collect()
@@ -130,7 +130,8 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
         .iter()
         .find(waiting)
         .and_then(|slot| slot_revision(builder, *slot));
-    if let Some(from) = leftover {
+    if let Some(leftover) = leftover {
+        let from = runnable_instead_of(builder, leftover, &pseudo);
         let now = builder.view.now;
         // The revision has already passed all stages.
         builder.edit_service().rollout = Some(Box::new(Rollout {
@@ -140,13 +141,13 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
         }));
         builder.record(
             "rollout_started",
-            format!("replicas of revision {from} remain, rolling out {to}"),
+            format!("replicas of revision {leftover} remain, rolling out {to}"),
         );
         builder.requeue_at(now);
     }
     let order = Some(budget::order(builder.budget, builder.service.spec.update.order));
     let goal = |slot: &Slot| match progress(builder, *slot, &pseudo) {
-        SlotProgress::Waiting { .. } => keep(builder, *slot, to),
+        SlotProgress::Waiting { .. } => keep(builder, *slot, &pseudo),
         SlotProgress::Fresh | SlotProgress::InFlight | SlotProgress::Held | SlotProgress::Settled => Goal {
             revision: to,
             replacing: order,
@@ -182,7 +183,7 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
     let surplus = surplus(builder, &progress, rollout.to, batch_size(&progress, &config));
     let order = overlap::order(builder, &config, slots.len());
     let (from, to) = (rollout.from, rollout.to);
-    let beyond = match builder.has_revision(from) {
+    let beyond = match builder.is_runnable(from) {
         true => stage::over_quota(builder, &rollout, &config, &progress),
         false => Vec::new(),
     };
@@ -190,8 +191,8 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
         builder.edit_service().rollout = Some(Box::new(rollout));
     }
     let goal = |slot: Slot, progress: SlotProgress| match progress {
-        SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, to),
-        SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, to),
+        SlotProgress::Waiting { .. } if !selected.contains(&slot) => keep(builder, slot, stored),
+        SlotProgress::InFlight if surplus.contains(&slot) => keep(builder, slot, stored),
         SlotProgress::Fresh | SlotProgress::InFlight if beyond.contains(&slot) => Goal {
             revision: from,
             replacing: None,
@@ -398,7 +399,7 @@ fn has_begun(builder: &PlanBuilder<'_>, rollout: &Rollout) -> bool {
         .any(|one| one.revision == rollout.to && one.created_at >= rollout.started_at)
 }
 
-/// Returns the revision that the slot runs or last ran, if it is retained.
+/// Returns the revision that the slot runs or last ran.
 fn slot_revision(builder: &PlanBuilder<'_>, slot: Slot) -> Option<u32> {
     let replicas = builder.slot(slot);
     let active = replicas.iter().rev().find(|one| one.is_active());
@@ -407,12 +408,28 @@ fn slot_revision(builder: &PlanBuilder<'_>, slot: Slot) -> Option<u32> {
     let was_withdrawn = |one: &Replica| one.desired > Desired::Run && failed.contains(&one.id);
     let last_owner = || replicas.iter().rev().find(|one| !was_withdrawn(one));
     let last = active.or_else(last_owner).or(replicas.last())?;
-    builder.has_revision(last.revision).then_some(last.revision)
+    Some(last.revision)
 }
 
-pub(crate) fn keep(builder: &PlanBuilder<'_>, slot: Slot, otherwise: u32) -> Goal {
+/// Returns the revision that a slot keeps. A retired one gives way to the rollout's source, unless that is older and the service has
+/// state, which may have been migrated.
+fn runnable_instead_of(builder: &PlanBuilder<'_>, revision: u32, rollout: &Rollout) -> u32 {
+    if builder.is_runnable(revision) {
+        return revision;
+    }
+    let is_downgrade = rollout.from < revision && !overlap::is_service_stateless(builder);
+    if builder.is_runnable(rollout.from) && !is_downgrade {
+        rollout.from
+    } else {
+        rollout.to
+    }
+}
+
+/// Returns the goal of a slot that the rollout does not replace yet.
+pub(crate) fn keep(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Goal {
     Goal {
-        revision: slot_revision(builder, slot).unwrap_or(otherwise),
+        revision: slot_revision(builder, slot)
+            .map_or(rollout.to, |revision| runnable_instead_of(builder, revision, rollout)),
         replacing: None,
     }
 }

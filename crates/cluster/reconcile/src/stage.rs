@@ -79,7 +79,7 @@ pub(crate) fn hold(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config:
 pub(crate) fn blue_revision(builder: &PlanBuilder<'_>, green: u32) -> Option<u32> {
     let rollout = builder.service.rollout.as_deref()?;
     let is_idle = rollout.stage_reached_at.is_some() || !rollout.is_running();
-    (holds(builder.service, green) && is_idle && builder.has_revision(rollout.from)).then_some(rollout.from)
+    (holds(builder.service, green) && is_idle && builder.is_runnable(rollout.from)).then_some(rollout.from)
 }
 
 /// Whether this is a blue replica created after its slot's green one, which has since taken over. If its record were

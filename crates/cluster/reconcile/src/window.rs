@@ -67,12 +67,12 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
         let is_held = is_held(&limits, state.slot);
         let is_empty = || !builder.slot(state.slot).iter().any(|one| one.is_active());
         match state.stage {
-            Stage::Fresh if (is_held || is_unproven) && builder.has_revision(stored.from) => Goal {
+            Stage::Fresh if (is_held || is_unproven) && builder.is_runnable(stored.from) => Goal {
                 revision: stored.from,
                 replacing: None,
             },
             Stage::Waiting if is_held || limits.replacement == Replacement::Rolling || !is_empty() => {
-                rollout::keep(builder, state.slot, stored.to)
+                rollout::keep(builder, state.slot, stored)
             }
             Stage::Fresh | Stage::Waiting | Stage::Started | Stage::Updated => Goal {
                 revision: stored.to,

@@ -57,6 +57,13 @@ impl Cluster {
         });
     }
 
+    fn pause_rollback(&mut self, service: &str) {
+        let decision = admission::rollback(&self.state, &self.env, &self.service(service), 0);
+        self.commit(&decision.expect("it has an earlier revision").transaction);
+        self.control_rollout(service, RolloutAction::Pause)
+            .expect("the rollback is running");
+    }
+
     fn write(&mut self, service: &str, spec: ServiceSpec, has_host_access: bool) -> Result<(), ApiError> {
         let transaction = self.checked(&application(&[(service, spec)]), has_host_access)?;
         self.commit(&transaction);
@@ -231,6 +238,13 @@ fn a_namespace_stays_privileged_until_no_revision_with_host_access_can_run() {
     assert_privileged(&cluster);
     cluster.write("agent", spec(), ADMIN).expect("it is valid");
     // A failed update would roll back to the first revision.
+    assert_privileged(&cluster);
+    cluster.complete_rollout("agent");
+
+    // A paused rollback fills new slots with the revision that it leaves.
+    cluster.write("agent", privileged(), ADMIN).expect("it is privileged");
+    cluster.complete_rollout("agent");
+    cluster.pause_rollback("agent");
     assert_privileged(&cluster);
 
     cluster.complete_rollout("agent");
@@ -706,6 +720,19 @@ fn quota_covers_the_revision_that_an_update_replaces() {
     cluster
         .write("db", sized(1, 64), EDITOR)
         .expect("the earlier revision is unused");
+
+    cluster.write("web", sized(1, 64), EDITOR).expect("it fits");
+    cluster.complete_rollout("web");
+    cluster.pause_rollback("web");
+    assert_fails(
+        cluster.write("web", sized(4, 16), EDITOR),
+        ErrorCode::Exhausted,
+        "quota for memory",
+    );
+    cluster.complete_rollout("web");
+    cluster
+        .write("web", sized(4, 16), EDITOR)
+        .expect("the rollback has completed");
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod availability;
 mod budget;
 mod exclusive;
 mod placement;
+mod revision;
 mod single_writer;
 mod surge;
 
@@ -29,7 +30,8 @@ pub struct InvariantViolation {
 
 type Check = fn(&Step<'_>) -> Option<String>;
 
-const INVARIANTS: [(&str, Check); 6] = [
+const INVARIANTS: [(&str, Check); 7] = [
+    ("revision", revision::check),
     ("placement", placement::check),
     ("surge", surge::check),
     ("exclusive", exclusive::check),

@@ -1,6 +1,6 @@
 //! Rollouts: bounds, order, delay, monitor period and failure actions.
 
-use gantry_model::object::{Rollout, RolloutKind, RolloutState};
+use gantry_model::object::{Rollout, RolloutKind, RolloutState, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{FailureAction, Mode, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ServiceId, Timestamp};
@@ -351,6 +351,33 @@ fn replica_lost_in_paused_rollout_keeps_its_revision() {
         "{:#?}",
         world.describe()
     );
+}
+
+#[test]
+fn a_stopped_slot_does_not_return_to_a_retired_revision() {
+    let (mut world, _) = World::with_nodes(1);
+    let mut spec = replicated(1);
+    let id = world.apply_spec("web", spec.clone());
+    world.rounds(10);
+    world.edit_service(id, |service| service.suspension = Some(Suspension::Stopped));
+    world.rounds(20);
+    assert!(
+        world
+            .state
+            .replicas_of(id)
+            .all(|replica| replica.observed.phase.is_terminal())
+    );
+    for _ in 0..2 {
+        spec.restart_generation += 1;
+        world.apply_spec("web", spec.clone());
+    }
+    world.edit_service(id, |service| {
+        service.suspension = None;
+        service.rollout.as_mut().expect("a rollout from 2 to 3").state = RolloutState::Paused;
+    });
+    world.rounds(20);
+    let revisions: Vec<u32> = world.endpoints(id).iter().map(|replica| replica.revision).collect();
+    assert_eq!(revisions, [2], "{:#?}", world.describe());
 }
 
 #[test]

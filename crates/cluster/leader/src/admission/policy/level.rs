@@ -172,7 +172,7 @@ pub(super) fn host_access_of(state: &State, namespace: &Name, spec: &ServiceSpec
         .next()
 }
 
-/// Returns a service that has host access, if only in a revision that still runs or that it can roll back to by itself.
+/// Returns a service that has host access, if only in a revision that still runs or that a rollout can start.
 fn host_access_in<'a>(state: &'a State, namespace: &'a Name) -> Option<(&'a Service, String)> {
     state.services_in(namespace).find_map(|service| {
         let mut specs = live_specs(state, service).into_iter();

@@ -11,13 +11,14 @@ mod quota;
 mod reserved;
 mod termination;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use gantry_model::limits::DURATION_MAX;
-use gantry_model::object::{Replica, RolloutKind, RolloutState, Service};
+use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{PodSecurityLevel, Resource, image_namespace};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
+use gantry_reconcile::runnable_revisions;
 use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
 
 use super::unchanged;
@@ -162,16 +163,9 @@ pub fn check_exec(
     Ok(())
 }
 
-/// Returns the specs that the service runs or that an automatic rollback can return to.
+/// Returns the specs that the service runs or can return to without another write.
 pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
-    let live = state
-        .replicas_of(service.id)
-        .filter(|replica| replica.is_active() || replica.holds_resources());
-    let update = service.rollout.as_deref().filter(|rollout| {
-        rollout.kind == RolloutKind::Update && matches!(rollout.state, RolloutState::Running | RolloutState::Paused)
-    });
-    let mut numbers: BTreeSet<u32> = live.map(|replica| replica.revision).collect();
-    numbers.extend(update.map(|rollout| rollout.from));
+    let mut numbers = runnable_revisions(service, state.replicas_of(service.id));
     numbers.remove(&service.revision);
     let earlier = numbers
         .into_iter()

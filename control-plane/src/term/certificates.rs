@@ -8,7 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_leader::admission::certificate::{self, DueCertificate};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use gantry_leader::admission::certificate::{self, DueCertificate, OrderQueue};
 use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Validity;
@@ -32,22 +34,37 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Issues and renews certificates until the term ends.
 pub async fn renew_certificates(context: Arc<Context>, term: Arc<TermHandle>) {
-    let ended = term.ended.clone();
-    let work = async {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let due = certificate::due(&context.raft.state(), context.env.now());
-            for due in due {
-                let acme_order = AcmeOrder {
-                    context: &context,
-                    term: &term,
-                    due: &due,
-                };
-                acme_order.renew().await;
+    term.ended.run_until_cancelled(run(&context, &term)).await;
+}
+
+async fn run(context: &Context, term: &TermHandle) {
+    // Nodes first need sessions with this leader to serve a challenge.
+    tokio::time::sleep(POLL_INTERVAL).await;
+    let mut queue = OrderQueue::default();
+    let mut orders = FuturesUnordered::new();
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            Some(due) = orders.next() => queue.finish(&due),
+            _ = poll.tick() => {
+                let started = queue.start(&context.raft.state(), context.env.now());
+                orders.extend(started.into_iter().map(|due| place_order(context, term, due)));
             }
         }
-    };
-    ended.run_until_cancelled(work).await;
+    }
+}
+
+/// Orders a certificate and stores the result. Returns `due`.
+async fn place_order(context: &Context, term: &TermHandle, due: DueCertificate) -> DueCertificate {
+    AcmeOrder {
+        context,
+        term,
+        due: &due,
+    }
+    .renew()
+    .await;
+    due
 }
 
 /// One ACME order.
@@ -82,11 +99,13 @@ impl AcmeOrder<'_> {
     }
 
     async fn obtain(&self) -> Result<(), ApiError> {
+        let env = self.context.env.as_ref();
+        certificate::check_room(&self.context.raft.state(), env, self.due)?;
         let account = self.account().await?;
         let hosts = [Identifier::Dns(self.due.host.clone())];
         let order = account.new_order(&NewOrder::new(&hosts)).await;
         let mut order = order.map_err(|error| self.failed("create an order", &error))?;
-        self.solve_challenges(&mut order).await?;
+        self.solve_challenge(&mut order).await?;
         let retry_policy = RetryPolicy::default();
         let status = order.poll_ready(&retry_policy).await;
         match status.map_err(|error| self.failed("validate the host", &error))? {
@@ -100,7 +119,6 @@ impl AcmeOrder<'_> {
         let chain = order.poll_certificate(&retry_policy).await;
         let chain = chain.map_err(|error| self.failed("fetch the certificate", &error))?;
         let validity = Validity::from_pem(&chain)?;
-        let env = self.context.env.as_ref();
         let renew_at = gantry_pki::renew_at(validity.not_before, validity.not_after, env.random_u64());
         let pem = (chain + &key).into_bytes();
         let store_issued = |state: &_| certificate::store_issued(state, env, self.due, pem.clone(), renew_at);
@@ -111,9 +129,9 @@ impl AcmeOrder<'_> {
     async fn account(&self) -> Result<Account, ApiError> {
         let client = AcmeClient::new(self.context.dialer()).map_err(|error| self.failed("create a client", &error))?;
         let builder = Account::builder_with_http(Box::new(client));
-        let state = self.context.raft.state();
-        if let Some(stored) = certificate::account(&state, self.due) {
-            let credentials = serde_json::from_slice(stored).map_err(|error| self.problem(&error.to_string()))?;
+        let stored = certificate::account(&self.context.raft.state(), self.due).map(<[u8]>::to_vec);
+        if let Some(stored) = stored {
+            let credentials = serde_json::from_slice(&stored).map_err(|error| self.problem(&error.to_string()))?;
             let account = builder.from_credentials(credentials).await;
             return account.map_err(|error| self.failed("fetch the directory", &error));
         }
@@ -136,24 +154,26 @@ impl AcmeOrder<'_> {
     }
 
     /// Publishes the challenge response on all nodes and marks the challenge ready.
-    async fn solve_challenges(&self, order: &mut Order) -> Result<(), ApiError> {
+    async fn solve_challenge(&self, order: &mut Order) -> Result<(), ApiError> {
         let env = self.context.env.as_ref();
         let mut authorizations = order.authorizations();
-        while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.map_err(|error| self.failed("fetch the authorization", &error))?;
-            if authorization.status == AuthorizationStatus::Valid {
-                continue;
-            }
-            let challenge = authorization.challenge(ChallengeType::Http01);
-            let mut challenge = challenge.ok_or_else(|| self.problem("the CA does not offer the HTTP-01 challenge"))?;
-            let key_authorization = challenge.key_authorization();
-            let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
-            let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
-            let committed = self.context.commit_unchecked(known).await?;
-            self.wait_for_propagation(committed.revision).await;
-            let started = challenge.set_ready().await;
-            started.map_err(|error| self.failed("start the challenge", &error))?;
+        // An order for one host has one authorization. Further ones would let the CA cause any number of writes.
+        let Some(authorization) = authorizations.next().await else {
+            return Ok(());
+        };
+        let mut authorization = authorization.map_err(|error| self.failed("fetch the authorization", &error))?;
+        if authorization.status == AuthorizationStatus::Valid {
+            return Ok(());
         }
+        let challenge = authorization.challenge(ChallengeType::Http01);
+        let mut challenge = challenge.ok_or_else(|| self.problem("the CA does not offer the HTTP-01 challenge"))?;
+        let key_authorization = challenge.key_authorization();
+        let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
+        let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
+        let committed = self.context.commit_unchecked(known).await?;
+        self.wait_for_propagation(committed.revision).await;
+        let started = challenge.set_ready().await;
+        started.map_err(|error| self.failed("start the challenge", &error))?;
         Ok(())
     }
 

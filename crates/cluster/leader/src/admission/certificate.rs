@@ -3,20 +3,22 @@
 //!
 //! **Invariant:** a certificate is renewed in place: services refer to the new version of their secret, and no replica
 //! is replaced.
+//! **Invariant:** an editor chooses the CA, so what the CA sends is bounded and stored within an editor's limits.
 //! Out of scope: communicating with the CA (`control-plane`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{CertificateStatus, Service};
 use gantry_model::resource::{DEFAULT_DATA_KEY, Spec, single_entry};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
-use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, ByteSize, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
 use gantry_state::{Claimant, Key, Op, Source, State};
 
 use super::apply::update_service;
 use super::update_cause::UpdateCause;
-use super::{Decision, TransactionBuilder, data, unchanged};
+use super::{Decision, TransactionBuilder, data, policy, unchanged};
 
 /// Label on a certificate's secret: its renewal time in Unix milliseconds.
 const RENEW_AT: &str = "gantry.renew-at";
@@ -30,6 +32,52 @@ const ACCOUNT: &str = "acme-account";
 const RETRY_FIRST: DurationMs = DurationMs::secs(60);
 /// Maximum retry delay, so that an operator who fixes the host's DNS does not wait a day.
 const RETRY_MAX: DurationMs = DurationMs::secs(3600);
+
+/// Minimum time between two certificates for one secret, whatever their validity. A superseded version is retained as long.
+const RENEWAL_INTERVAL_MIN: DurationMs = DurationMs::secs(3600);
+
+/// Maximum size of a chain with its key. That of Let's Encrypt has about 4 KiB.
+const PEM_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum length of a challenge's token. RFC 8555 requires 128 bits, and CAs use 43 characters.
+const TOKEN_BYTES_MAX: usize = 256;
+
+/// Maximum number of orders in progress, each for another namespace.
+const ORDERS_MAX: usize = 8;
+
+/// Decides which orders start. Namespaces take turns, so that a slow CA delays only the namespaces that use it.
+#[derive(Debug, Default)]
+pub struct OrderQueue {
+    running: BTreeSet<Name>,
+    /// The namespace whose order started last.
+    last: Option<Name>,
+}
+
+impl OrderQueue {
+    /// Returns the orders to start now. Within a namespace, the rule with the fewest failures goes first.
+    pub fn start(&mut self, state: &State, now: Timestamp) -> Vec<DueCertificate> {
+        let mut waiting = due(state, now);
+        waiting.sort_by_cached_key(|order| {
+            let has_had_turn = Some(&order.namespace) <= self.last.as_ref();
+            let status = state.claimant(order.claimant).and_then(Claimant::certificates);
+            (
+                has_had_turn,
+                order.namespace.clone(),
+                status.map_or(0, |status| status.failures),
+            )
+        });
+        waiting.retain(|order| self.running.len() < ORDERS_MAX && self.running.insert(order.namespace.clone()));
+        if let Some(order) = waiting.last() {
+            self.last = Some(order.namespace.clone());
+        }
+        waiting
+    }
+
+    /// Notes that an order has ended.
+    pub fn finish(&mut self, order: &DueCertificate) {
+        self.running.remove(&order.namespace);
+    }
+}
 
 /// A certificate that is missing or due for renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,7 +148,7 @@ pub fn account<'a>(state: &'a State, due: &DueCertificate) -> Option<&'a [u8]> {
 /// Stores a new account.
 ///
 /// # Errors
-/// Fails only if the account's secret name is invalid.
+/// Fails if the namespace has no room for it.
 pub fn store_account(
     state: &State,
     env: &dyn Env,
@@ -111,19 +159,20 @@ pub fn store_account(
     let name = Name::new(ACCOUNT).map_err(|error| ApiError::new(ErrorCode::Internal, ACCOUNT, error.to_string()))?;
     let label = (DIRECTORY.to_string(), due.acme.directory.clone());
     let _ = store(&mut builder, &due.namespace, name, credentials, label);
-    Ok(builder.finish())
+    finish_as_editor(builder)
 }
 
 /// Publishes a challenge response on every ingress.
 ///
 /// # Errors
-/// Fails if the service or route was deleted.
+/// Fails if the service or route was deleted, or the token is too long.
 pub fn publish_challenge(
     state: &State,
     env: &dyn Env,
     due: &DueCertificate,
     (token, response): (&str, &str),
 ) -> Result<Decision, ApiError> {
+    check_size(due, "challenge token", token.len(), TOKEN_BYTES_MAX)?;
     let mut builder = TransactionBuilder::new(state, env);
     let claimant = claimant(state, due)?;
     let mut status = claimant.certificates().cloned().unwrap_or_default();
@@ -133,10 +182,18 @@ pub fn publish_challenge(
     Ok(builder.finish())
 }
 
-/// Stores an issued certificate: chain and key in PEM.
+/// Checks that a certificate could be stored. CAs limit how many they issue, so none should be ordered in vain.
 ///
 /// # Errors
-/// Fails if the service or route was deleted.
+/// See [`store_issued`].
+pub fn check_room(state: &State, env: &dyn Env, due: &DueCertificate) -> Result<(), ApiError> {
+    store_issued(state, env, due, vec![0; PEM_BYTES_MAX], env.now()).map(drop)
+}
+
+/// Stores an issued certificate: chain and key in PEM. It is renewed at `renew_at`, but not within an hour.
+///
+/// # Errors
+/// Fails if the service or route was deleted, the certificate is too large, or the namespace has no room for it.
 pub fn store_issued(
     state: &State,
     env: &dyn Env,
@@ -144,6 +201,8 @@ pub fn store_issued(
     pem: Vec<u8>,
     renew_at: Timestamp,
 ) -> Result<Decision, ApiError> {
+    check_size(due, "certificate chain", pem.len(), PEM_BYTES_MAX)?;
+    let renew_at = renew_at.max(env.now().after(RENEWAL_INTERVAL_MIN));
     let mut builder = TransactionBuilder::new(state, env);
     let requester = claimant(state, due)?;
     if matches!(requester.source, Source::Route(_)) {
@@ -170,7 +229,22 @@ pub fn store_issued(
     }
     let message = format!("for {}, issued by {}", due.host, due.acme.directory);
     builder.record(requester.object(), "certificate_given", message);
-    Ok(builder.finish())
+    finish_as_editor(builder)
+}
+
+fn finish_as_editor(builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
+    let state = builder.state;
+    let mut decision = builder.finish();
+    policy::check_write(state, &mut decision.transaction, false)?;
+    Ok(decision)
+}
+
+fn check_size(due: &DueCertificate, what: &str, bytes: usize, bytes_max: usize) -> Result<(), ApiError> {
+    if bytes <= bytes_max {
+        return Ok(());
+    }
+    let reason = format!("the CA's {what} exceeds {}", ByteSize(bytes_max as u64));
+    Err(ApiError::new(ErrorCode::Invalid, format!("certificate for {}", due.host), reason).hint("use another CA"))
 }
 
 /// Records a failed order and schedules a retry.
@@ -184,6 +258,7 @@ pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason
     let factor = 4_u64.saturating_pow(failures);
     let wait = DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX);
     let reason = format!("no certificate for {}: {reason}", due.host);
+    let reason = truncate(&reason, MESSAGE_BYTES_MAX).to_string();
     builder.record(claimant.object(), "certificate_refused", reason.clone());
     let status = CertificateStatus {
         challenges: Default::default(),

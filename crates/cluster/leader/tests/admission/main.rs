@@ -1,5 +1,6 @@
 //! Admission tests for rollouts, cron jobs, configs and secrets.
 
+mod certificates;
 mod claims;
 mod empty_volumes;
 mod frontends;
@@ -675,17 +676,12 @@ fn new_secret_version_rolls_out_to_unlisted_users() {
     );
 }
 
-#[test]
-fn certificate_is_renewed_in_place_when_due() {
-    let mut cluster = Cluster::new();
-    let mut rule = IngressRule::new(
-        HostPattern::Exact("shop.test".to_string()),
-        PathPattern::all(),
-        Some(80),
-    );
+/// Returns a service whose certificate for `host` comes from an ACME CA.
+fn with_acme(host: &str) -> ServiceSpec {
+    let mut rule = IngressRule::new(HostPattern::Exact(host.to_string()), PathPattern::all(), Some(80));
     rule.tls = Some(IngressTls {
         secret: SecretRef {
-            source: name("certificate"),
+            source: name(&host.replace('.', "-")),
             id: None,
         },
         key: None,
@@ -696,16 +692,35 @@ fn certificate_is_renewed_in_place_when_due() {
     });
     let mut web = spec();
     web.ingress = vec![rule];
-    cluster.apply(&application(&[("web", web)]));
+    web
+}
+
+#[test]
+fn certificate_is_renewed_in_place_when_due() {
+    let mut cluster = Cluster::new();
+    cluster.apply(&application(&[("web", with_acme("shop.test"))]));
+    let in_days = |days: u64| cluster.service("web").created_at.0 + days * 86_400_000;
+    let renewals = [(1, in_days(1)), (2, in_days(2))];
     let due = |cluster: &Cluster, at: u64| certificate::due(&cluster.state, Timestamp(at));
     let [first] = due(&cluster, 0).try_into().expect("one host has none yet");
+
+    let refused = certificate::record_failure(&cluster.state, &cluster.env, &first, "it is busy");
+    cluster.commit(&refused.expect("the service exists").transaction);
+    let retry_at = cluster
+        .service("web")
+        .certificates
+        .retry_at
+        .expect("a retry is scheduled");
+    assert_eq!(due(&cluster, retry_at.0 - 1), [], "the retry is delayed");
+    assert_eq!(due(&cluster, retry_at.0), std::slice::from_ref(&first));
+
     let version = |cluster: &Cluster| {
         let tls = cluster.service("web").spec.ingress[0].tls.clone();
         let secret = tls.and_then(|tls| tls.secret.id).expect("it has one");
         let record = cluster.state.data(secret).expect("it is stored");
         (record.version, record.bundle())
     };
-    for (round, renew_at) in [(1, 1_000), (2, 2_000)] {
+    for (round, renew_at) in renewals {
         let pem = format!("certificate {round}").into_bytes();
         let issued = certificate::store_issued(&cluster.state, &cluster.env, &first, pem.clone(), Timestamp(renew_at));
         cluster.commit(&issued.expect("the service exists").transaction);
@@ -732,16 +747,6 @@ fn certificate_is_renewed_in_place_when_due() {
         (1, 3),
         "a rollback keeps the newest certificate"
     );
-
-    let refused = certificate::record_failure(&cluster.state, &cluster.env, &first, "it is busy");
-    cluster.commit(&refused.expect("the service exists").transaction);
-    let retry_at = cluster
-        .service("web")
-        .certificates
-        .retry_at
-        .expect("a retry is scheduled");
-    assert_eq!(due(&cluster, retry_at.0 - 1), [], "the retry is delayed");
-    assert_eq!(due(&cluster, retry_at.0), [first]);
 }
 
 /// Otherwise the leader would rely on the node to fence a replica that the node does not know to be exclusive.

@@ -9,6 +9,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use gantry_leader::admission::Decision;
+use gantry_leader::admission::policy::check_repository;
 use gantry_leader::backups::{self, Outcome};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, Node, VolumeRecord};
@@ -25,6 +26,7 @@ use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
 use tonic::{Response, Status};
 
 use crate::agent_client::agent;
+use crate::call::Call;
 use crate::context::Context;
 use crate::node_volumes;
 
@@ -93,6 +95,8 @@ fn series(state: &State, record: &VolumeRecord) -> Result<BackupSeries, ApiError
 
 /// Returns where a series is, with the credentials.
 pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepository, ApiError> {
+    let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
+    check_repository(state, &series.namespace, &series.location, has_host_access)?;
     let problem = |code, reason: String| {
         ApiError::new(code, format!("secret {}/{}", series.namespace, series.secret), reason).hint(
             "backups need RESTIC_PASSWORD and, for S3, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as its keys or as KEY='value' lines",

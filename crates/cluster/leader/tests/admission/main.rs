@@ -293,7 +293,14 @@ fn external_volume_must_exist() {
     cluster.apply(&shop);
     let after = cluster.service("db");
     assert!(after.spec.external_volumes.is_empty());
-    assert_eq!(after.revision, before.revision, "the replicas stay");
+    assert_eq!(
+        after.revision,
+        before.revision + 1,
+        "the replicas may have mounted a device of the node"
+    );
+
+    shop.volumes.get_mut(&name("data")).expect("declared").external = true;
+    assert!(cluster.apply(&shop).is_empty(), "the replicas stay");
 }
 
 #[test]

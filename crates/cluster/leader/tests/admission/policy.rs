@@ -1,7 +1,7 @@
 //! Pod Security levels, reserved settings and quotas.
 
-use gantry_leader::admission::policy::{check_write, raise_levels, reset_level};
-use gantry_model::object::{Replica, Slot};
+use gantry_leader::admission::policy::{check_repository, check_write, raise_levels, reset_level};
+use gantry_model::object::{BackupStatus, Replica, Slot, VolumeRecord};
 use gantry_model::resource::{Kind, NamespaceSpec, PodSecurityLevel, Quota, Resource, ResourceKey, Spec};
 use gantry_model::spec::{
     Container, Delivery, ExecHook, Hook, Join, JoinKind, JoinSource, NamespaceMode, ProjectMount, Ulimit, User,
@@ -786,6 +786,57 @@ fn a_backup_to_a_directory_needs_host_access() {
         .expect("the namespace becomes privileged");
     let remote = backed_up(&[("db", "s3:https://s3.test/bucket")]);
     cluster.checked(&remote, EDITOR).expect("no host access");
+}
+
+/// Returns the record of a volume that a service of `namespace` has used.
+fn volume_record(volume: &str, namespace: &str) -> VolumeRecord {
+    let user = gantry_model::QualifiedName {
+        namespace: name(namespace),
+        name: name("db"),
+    };
+    let record = serde_json::json!({
+        "key": volume, "kind": gantry_model::spec::LocalKind::Named, "name": volume, "node": NodeId(1), "user": user,
+        "pinned": true, "used": true,
+    });
+    serde_json::from_value(record).expect("a valid record")
+}
+
+fn storing(record: VolumeRecord) -> Transaction {
+    Transaction::new(Timestamp(1), vec![Op::put(Object::Volume(Box::new(record)))])
+}
+
+#[test]
+fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
+    let mut cluster = Cluster::new();
+    let shop = name("shop");
+    let policy = serde_json::from_value(serde_json::json!({"to": "/backups", "secret": "restic"}));
+    let status = BackupStatus::new(shop.clone(), policy.expect("a policy"), Timestamp(1));
+    let mut decision = Decision {
+        transaction: storing(VolumeRecord {
+            backup: Some(Box::new(status)),
+            ..volume_record("shop_data", "shop")
+        }),
+        changes: Vec::new(),
+    };
+    let denied = check_write(&cluster.state, &mut decision.transaction, EDITOR);
+    assert_fails(denied, ErrorCode::Denied, "backup to host path /backups");
+    raise_levels(&cluster.state, &cluster.env, &mut decision).expect("no level is set");
+    check_write(&cluster.state, &mut decision.transaction, ADMIN).expect("it is privileged");
+    cluster.commit(&decision.transaction);
+
+    let key = ResourceKey::new(Kind::Namespace, "", "shop");
+    let reset = |cluster: &Cluster| reset_level(&cluster.state, &cluster.env, cluster.state.resource(&key)?);
+    assert_eq!(reset(&cluster), None);
+    let demoted = cluster.level_change(Some(PodSecurityLevel::Baseline)).map(drop);
+    assert_fails(demoted, ErrorCode::Denied, "while volume shop_data");
+    check_repository(&cluster.state, &shop, "/backups", EDITOR).expect("it is privileged");
+
+    cluster.commit(&storing(volume_record("shop_data", "shop")));
+    cluster.commit(&reset(&cluster).expect("the policy is gone"));
+    let opened = check_repository(&cluster.state, &shop, "/backups", EDITOR);
+    assert_fails(opened, ErrorCode::Denied, "backup to host path /backups");
+    check_repository(&cluster.state, &shop, "/backups", ADMIN).expect("an admin lists former snapshots");
+    check_repository(&cluster.state, &shop, "s3:s3.test/bucket", EDITOR).expect("it is remote");
 }
 
 #[test]

@@ -182,6 +182,8 @@ impl ServiceSpec {
             || std::mem::discriminant(&self.mode) != std::mem::discriminant(&other.mode)
             || attached(self) != attached(other)
             || self.host_network != other.host_network
+            // The replicas may have mounted the device that the node stores for an external volume.
+            || self.external_volumes.iter().any(|volume| !other.external_volumes.contains(volume))
             || (!other.mode.is_job() && other.placement.is_stricter_than(&self.placement))
             || host_ports(self) != host_ports(other)
             || self.ports.iter().any(|port| port.changed_target_in(&other.ports).is_some())

@@ -1,13 +1,13 @@
 //! The Pod Security level of a namespace, and its changes.
 //!
-//! **Invariant:** only a privileged namespace has services with host access. It stays privileged for as long as it has one.
+//! **Invariant:** only a privileged namespace has services or backup policies with host access. It stays privileged for as long as it has one.
 //! Out of scope: who its editors are (`gantry-auth`).
 
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
 use gantry_model::limits::truncate;
-use gantry_model::object::Service;
+use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec,
 };
@@ -22,7 +22,7 @@ use crate::admission::{Decision, resources};
 /// Maximum length of the value of [`ANNOTATION_PRIVILEGED_FOR`], which can contain a path.
 const CAUSE_BYTES_MAX: usize = 256;
 
-/// Makes each namespace without a level privileged if the decision gives one of its services host access, and adds a warning. Call it
+/// Makes each namespace without a level privileged if the decision gives one of its services or volumes host access, and adds a warning. Call it
 /// before [`super::check_write`], and only for a caller who may use host access.
 ///
 /// # Errors
@@ -34,20 +34,30 @@ pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Re
         if configured_level(state, namespace).is_some() || written.contains_key(namespace.as_str()) {
             continue;
         }
-        raised.extend(writes.active_services().find_map(|service| {
+        let of_service = writes.active_services().find_map(|service| {
             let found = new_violations(state, service, PodSecurityLevel::Baseline, true);
-            Some((namespace.clone(), service.name.clone(), found.into_iter().next()?))
-        }));
+            Some((service.object(), Some(service.name.clone()), found.into_iter().next()?))
+        });
+        let of_volume = writes
+            .backups
+            .into_iter()
+            .next()
+            .map(|(volume, setting)| (volume, None, setting));
+        raised.extend(of_service.or(of_volume).map(|cause| (namespace.clone(), cause)));
     }
-    for (namespace, service, setting) in raised {
-        let cause = format!("service {namespace}/{service} ({setting})");
+    for (namespace, (object, service, setting)) in raised {
+        let cause = format!("{object} ({setting})");
         let step = raise(state, env, &namespace, truncate(&cause, CAUSE_BYTES_MAX))?;
         decision.transaction.require.extend(step.require);
         decision.transaction.ops.extend(step.ops);
+        let kind = if service.is_some() { "service" } else { "volume" };
         let warning = format!(
-            "namespace {namespace} has the Pod Security level privileged for as long as a service has host access ({setting})"
+            "namespace {namespace} has the Pod Security level privileged for as long as a {kind} has host access ({setting})"
         );
-        decision.warn(&service, &warning);
+        match service {
+            Some(service) => decision.warn(&service, &warning),
+            None => decision.warn_of_namespace(&namespace, &warning),
+        }
     }
     Ok(())
 }
@@ -67,7 +77,7 @@ fn raise(state: &State, env: &dyn Env, namespace: &Name, cause: &str) -> Result<
     Ok(with_event(admitted.transaction, namespace, message))
 }
 
-/// Returns the transaction that undoes [`raise_levels`] for a namespace; `None` unless its last service with host access is gone.
+/// Returns the transaction that undoes [`raise_levels`] for a namespace; `None` while it has host access.
 #[must_use]
 pub fn reset_level(state: &State, env: &dyn Env, stored: &Resource) -> Option<Transaction> {
     let namespace = &stored.metadata.name;
@@ -119,16 +129,14 @@ pub(super) fn check_change(state: &State, namespace: &str, level: PodSecurityLev
     {
         return Ok(());
     }
-    let Some((service, setting)) = host_access_in(state, &namespace) else {
+    let Some((object, setting)) = host_access_in(state, &namespace) else {
         return Ok(());
     };
-    let reason = format!(
-        "must remain privileged while {} has host access ({setting})",
-        service.object()
-    );
+    let reason = format!("must remain privileged while {object} has host access ({setting})");
     Err(
-        ApiError::new(ErrorCode::Denied, format!("namespace {namespace}"), reason)
-            .hint("delete such services or remove their host access, and wait until their replicas have stopped"),
+        ApiError::new(ErrorCode::Denied, format!("namespace {namespace}"), reason).hint(
+            "delete such services and volumes or remove their host access, and wait until their replicas have stopped",
+        ),
     )
 }
 
@@ -172,11 +180,26 @@ pub(super) fn host_access_of(state: &State, namespace: &Name, spec: &ServiceSpec
         .next()
 }
 
-/// Returns a service that has host access, if only in a revision that still runs or that a rollout can start.
-fn host_access_in<'a>(state: &'a State, namespace: &'a Name) -> Option<(&'a Service, String)> {
-    state.services_in(namespace).find_map(|service| {
+/// Returns the namespace of a volume's stored backup policy and a description, if the node writes the backups to a directory.
+pub(super) fn directory_backup(record: &VolumeRecord) -> Option<(&Name, String)> {
+    let status = record.backup.as_deref()?;
+    let directory = status.policy.directory()?;
+    Some((&status.namespace, format!("backup to host path {directory}")))
+}
+
+/// Describes an object that has host access, and the setting. That is a service, if only in a revision that still runs or that a rollout
+/// can start, or a volume, whose backup policy outlives its services.
+fn host_access_in(state: &State, namespace: &Name) -> Option<(String, String)> {
+    let of_service = state.services_in(namespace).find_map(|service| {
         let mut specs = live_specs(state, service).into_iter();
-        Some((service, specs.find_map(|spec| host_access_of(state, namespace, spec))?))
+        let setting = specs.find_map(|spec| host_access_of(state, namespace, spec))?;
+        Some((service.object(), setting))
+    });
+    of_service.or_else(|| {
+        state.volumes("").find_map(|record| {
+            let (owner, setting) = directory_backup(record)?;
+            (owner == namespace).then(|| (record.describe(), setting))
+        })
     })
 }
 

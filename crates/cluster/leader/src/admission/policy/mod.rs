@@ -48,6 +48,8 @@ struct Writes<'a> {
     data: Vec<&'a Resource>,
     /// Stored frontends and routes whose spec is new.
     exposed: Vec<Claimant<'a>>,
+    /// Describes the volumes that get a backup policy with host access, and each policy.
+    backups: Vec<(String, String)>,
 }
 
 impl Writes<'_> {
@@ -81,6 +83,9 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
         for service in writes.active_services() {
             check_service(state, service, level, has_host_access)?;
         }
+        if let Some((volume, setting)) = writes.backups.first().filter(|_| level != PodSecurityLevel::Privileged) {
+            return Err(denied(volume.clone(), level, std::slice::from_ref(setting)));
+        }
         if !has_host_access && level != PodSecurityLevel::Privileged {
             check_reserved(state, &writes)?;
         }
@@ -89,9 +94,10 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
         }
         // A rewrite of the settings makes a concurrent quota check or change of the level start again.
         let mut rewrites_settings = level == PodSecurityLevel::Privileged
-            && writes
-                .active_services()
-                .any(|service| level::gains_host_access(state, service));
+            && (!writes.backups.is_empty()
+                || writes
+                    .active_services()
+                    .any(|service| level::gains_host_access(state, service)));
         if let Some(settings) = settings {
             for claimant in &writes.exposed {
                 quota::check_frontends(state, *claimant, &settings.quota)?;
@@ -175,6 +181,27 @@ pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a 
         .collect()
 }
 
+/// Checks that a node may open the backup repository at `location` for a namespace. Its record outlives the policy that was checked.
+///
+/// # Errors
+/// [`ErrorCode::Denied`] for a directory, unless the namespace is privileged or the caller may use host access.
+pub fn check_repository(
+    state: &State,
+    namespace: &Name,
+    location: &str,
+    has_host_access: bool,
+) -> Result<(), ApiError> {
+    let level = configured_level(state, namespace).unwrap_or(PodSecurityLevel::Baseline);
+    if has_host_access || level == PodSecurityLevel::Privileged || !location.starts_with('/') {
+        return Ok(());
+    }
+    Err(denied(
+        format!("namespace {namespace}"),
+        level,
+        &[format!("backup to host path {location}")],
+    ))
+}
+
 /// Returns whether a service has settings that give access to its nodes.
 pub(crate) fn has_host_access(state: &State, service: &Service) -> bool {
     level::host_access_of(state, &service.namespace, &service.spec).is_some()
@@ -194,6 +221,17 @@ fn writes_by_namespace<'a>(state: &State, ops: &'a [Op]) -> BTreeMap<&'a Name, W
             && state.claimant(claimant.id) != Some(claimant)
         {
             all.entry(claimant.namespace).or_default().exposed.push(claimant);
+        } else if let Object::Volume(record) = object.as_ref()
+            && let Some((namespace, setting)) = level::directory_backup(record)
+            && !state
+                .volumes(&record.name)
+                .filter_map(level::directory_backup)
+                .any(|(owner, stored)| owner == namespace && stored == setting)
+        {
+            all.entry(namespace)
+                .or_default()
+                .backups
+                .push((record.describe(), setting));
         }
     }
     all

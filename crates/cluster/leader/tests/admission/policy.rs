@@ -806,6 +806,43 @@ fn storing(record: VolumeRecord) -> Transaction {
 }
 
 #[test]
+fn only_an_admin_gives_a_namespace_a_volume_that_others_have_created() {
+    let mut cluster = Cluster::new();
+    let reported = ["shop_manual", "shop_slots.1", "shop_lent", "shop_own"];
+    cluster.add_node(NodeFacts {
+        volumes: reported.map(|volume| (volume.to_string(), Timestamp(1))).into(),
+        ..NodeFacts::default()
+    });
+    cluster.commit(&storing(volume_record("shop_lent", "infra")));
+    cluster.commit(&storing(volume_record("shop_own", "shop")));
+    cluster.apply(&Application {
+        namespace: name("infra"),
+        ..application(&[("db", mounting("shop_declared"))])
+    });
+    for (service, volume) in [
+        ("manual", "shop_manual"),
+        ("slots", "shop_slots.{{.Task.Slot}}"),
+        ("lent", "shop_lent"),
+        ("declared", "shop_declared"),
+    ] {
+        let denied = cluster.write(service, mounting(volume), EDITOR);
+        assert_fails(denied, ErrorCode::Denied, "last used outside the namespace");
+        cluster
+            .write(service, mounting(volume), ADMIN)
+            .expect("an admin assigns it");
+        let second = cluster.write(&format!("{service}-tool"), mounting(volume), EDITOR);
+        second.expect("the namespace has it");
+    }
+    assert_eq!(cluster.level(), None);
+    cluster
+        .write("own", mounting("shop_own"), EDITOR)
+        .expect("a deleted service has left it");
+    cluster
+        .write("new", mounting("shop_new"), EDITOR)
+        .expect("it does not exist");
+}
+
+#[test]
 fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
     let mut cluster = Cluster::new();
     let shop = name("shop");

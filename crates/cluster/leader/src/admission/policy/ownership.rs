@@ -1,7 +1,7 @@
 //! Decides which namespace a cluster-wide volume name, network name or ingress host belongs to.
 
 use gantry_model::Name;
-use gantry_model::object::Service;
+use gantry_model::object::{Node, Service, VolumeRecord};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_state::{Claimant, Source, State};
@@ -66,6 +66,31 @@ pub(super) fn occupied_volume(state: &State, service: &Service) -> Option<(Strin
         })?;
         Some((volume, other))
     })
+}
+
+/// Returns whether a volume, or one that its template stands for, has other users and none in the namespace: an operator has created it,
+/// or a standalone container or another namespace was the last to use it.
+pub(super) fn is_foreign_volume(state: &State, namespace: &Name, volume: &str) -> bool {
+    if state.volume_users(volume).any(|user| user.namespace == *namespace) {
+        return false;
+    }
+    let is_own = |node: &Node, name: &str| {
+        let has_name = |record: &&VolumeRecord| record.name == name || record.name_on_node() == name;
+        let records: Vec<&VolumeRecord> = state.volumes(name).filter(has_name).collect();
+        if records.is_empty() {
+            // A recovery may have lost the record.
+            let user = node.facts.copies.get(name).and_then(|copy| copy.user.split_once('/'));
+            return user.is_some_and(|(owner, _)| owner == namespace.as_str());
+        }
+        records.iter().any(|record| record.user.namespace == *namespace)
+    };
+    let stem = volume.split_once("{{").map_or(volume, |(stem, _)| stem);
+    let has_foreign_data = |node: &Node| {
+        let following = node.facts.volumes.range(stem.to_string()..).map(|(name, _)| name);
+        let mut candidates = following.take_while(|name| name.starts_with(stem));
+        candidates.any(|name| may_be_same_volume(volume, name) && !is_own(node, name))
+    };
+    state.volume_users(volume).next().is_some() || state.nodes().any(has_foreign_data)
 }
 
 fn uses_volume(state: &State, namespace: &Name, volume: &str) -> bool {

@@ -1,4 +1,5 @@
-//! Finds the ports, networks, ingress hosts, file shares, priorities and process limits that affect other namespaces, which only an administrator assigns.
+//! Finds the ports, networks, ingress hosts, file shares, existing volumes, priorities and process limits that affect other namespaces, which
+//! only an administrator assigns.
 //!
 //! They give no access to a node, so as in Kubernetes no Pod Security level forbids them, and an editor keeps what an object has.
 //!
@@ -72,6 +73,13 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
             let name = &container.name;
             finder.found.push(format!(
                 "more than {PIDS_UNPRIVILEGED_MAX} processes ({limit}) in container {name}"
+            ));
+        }
+    }
+    for volume in ownership::volumes(namespace, spec) {
+        if ownership::is_foreign_volume(state, namespace, &volume) {
+            finder.found.push(format!(
+                "volume '{volume}', which was created or last used outside the namespace"
             ));
         }
     }

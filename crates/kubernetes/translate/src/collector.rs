@@ -8,7 +8,7 @@
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::{ResourceType, Status};
-use gantry_leader::admission::{self, DeleteScope, owners, policy, resources};
+use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, resources};
 use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
@@ -59,7 +59,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             let Some(awaited) = awaited(state, deleted, finalizer) else {
                 continue;
             };
-            if awaited.is_empty() {
+            if awaited.is_empty() && remove_leftovers(state, &mut batch, deleted, finalizer) {
                 batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
@@ -143,6 +143,22 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         }
         _ => None,
     }
+}
+
+/// Removes the [`leftovers`] of an emptied namespace. Returns whether the finalizer has none to wait for.
+fn remove_leftovers(state: &State, batch: &mut Batch<'_>, deleted: &Resource, finalizer: &str) -> bool {
+    if deleted.kind() != Kind::Namespace || finalizer != namespaces::FINALIZER {
+        return true;
+    }
+    let namespace = &deleted.metadata.name;
+    let keys = leftovers::of(state, namespace);
+    for key in &keys {
+        batch.add(|write| {
+            let step = leftovers::remove(write.state(), write.env.now(), namespace, key)?;
+            write.add(step).ok()
+        });
+    }
+    keys.is_empty()
 }
 
 /// Removes a finalizer, and with the last one the resource.

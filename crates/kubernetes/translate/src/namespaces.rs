@@ -8,7 +8,8 @@ use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::admission::{self, DeleteScope, policy};
+use gantry_leader::admission::{self, DeleteScope, leftovers, policy};
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, ObjectMeta, PodSecurityLevel, Resource, ResourceKey, Spec,
 };
@@ -160,8 +161,24 @@ impl Handler for Namespaces {
         let decision = admission::delete(write.state(), write.env, &namespace, &services);
         write.add_decision(decision.map_err(|error| status_of(resource, name, &error))?)?;
         crate::storage::warn_of_namespace(write, name);
+        warn_of_volumes(write, &namespace);
         document::add_finalizer(write, &key(name), FINALIZER)?;
         document::delete(write, resource, old, &DeleteOptions::default())
+    }
+}
+
+/// Reports that the volumes of Compose services outlive their namespace.
+fn warn_of_volumes(write: &mut Write<'_>, namespace: &Name) {
+    let records = write.state().volumes("").filter(|record| {
+        let has_data = record.lost.is_none() && record.deleted_at.is_none();
+        has_data && leftovers::is_left_by(record, namespace) && claim_of(&record.name).is_none()
+    });
+    let names: BTreeSet<String> = records.map(|record| record.name.clone()).collect();
+    if !names.is_empty() {
+        let names = policy::list(&Vec::from_iter(names));
+        write.warn(format!(
+            "these volumes are kept without further backups, until an administrator mounts them again or runs `gantry volume rm`: {names}"
+        ));
     }
 }
 

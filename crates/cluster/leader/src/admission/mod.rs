@@ -12,6 +12,7 @@ pub mod empty_volumes;
 mod external;
 pub mod frontends;
 mod images;
+pub mod leftovers;
 mod network_policies;
 pub mod networks;
 mod operate;

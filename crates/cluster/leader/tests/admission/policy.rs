@@ -808,13 +808,17 @@ fn storing(record: VolumeRecord) -> Transaction {
 #[test]
 fn only_an_admin_gives_a_namespace_a_volume_that_others_have_created() {
     let mut cluster = Cluster::new();
-    let reported = ["shop_manual", "shop_slots.1", "shop_lent", "shop_own"];
+    let reported = ["shop_manual", "shop_slots.1", "shop_lent", "shop_left", "shop_own"];
     cluster.add_node(NodeFacts {
         volumes: reported.map(|volume| (volume.to_string(), Timestamp(1))).into(),
         ..NodeFacts::default()
     });
     cluster.commit(&storing(volume_record("shop_lent", "infra")));
     cluster.commit(&storing(volume_record("shop_own", "shop")));
+    cluster.commit(&storing(volume_record("shop_left", "shop")));
+    let left = Key::Volume("shop_left".to_string());
+    let removal = admission::leftovers::remove(&cluster.state, Timestamp(1), &name("shop"), &left);
+    cluster.commit(&removal.expect("it exists"));
     cluster.apply(&Application {
         namespace: name("infra"),
         ..application(&[("db", mounting("shop_declared"))])
@@ -823,6 +827,7 @@ fn only_an_admin_gives_a_namespace_a_volume_that_others_have_created() {
         ("manual", "shop_manual"),
         ("slots", "shop_slots.{{.Task.Slot}}"),
         ("lent", "shop_lent"),
+        ("left", "shop_left"),
         ("declared", "shop_declared"),
     ] {
         let denied = cluster.write(service, mounting(volume), EDITOR);

@@ -12,6 +12,7 @@ mod cron_jobs;
 mod deployments;
 mod events;
 mod jobs;
+mod namespaces;
 mod node_failures;
 mod placement;
 mod quotas;

@@ -7,6 +7,7 @@ use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_S
 use gantry_state::{Claimant, Source, State};
 
 use super::live_specs;
+use crate::admission::leftovers;
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {
@@ -69,7 +70,7 @@ pub(super) fn occupied_volume(state: &State, service: &Service) -> Option<(Strin
 }
 
 /// Returns whether a volume, or one that its template stands for, has other users and none in the namespace: an operator has created it,
-/// or a standalone container or another namespace was the last to use it.
+/// or a standalone container, another namespace or a deleted one of this name was the last to use it.
 pub(super) fn is_foreign_volume(state: &State, namespace: &Name, volume: &str) -> bool {
     if state.volume_users(volume).any(|user| user.namespace == *namespace) {
         return false;
@@ -82,7 +83,7 @@ pub(super) fn is_foreign_volume(state: &State, namespace: &Name, volume: &str) -
             let user = node.facts.copies.get(name).and_then(|copy| copy.user.split_once('/'));
             return user.is_some_and(|(owner, _)| owner == namespace.as_str());
         }
-        records.iter().any(|record| record.user.namespace == *namespace)
+        records.iter().any(|record| leftovers::is_owned_by(record, namespace))
     };
     let stem = volume.split_once("{{").map_or(volume, |(stem, _)| stem);
     let has_foreign_data = |node: &Node| {

@@ -123,6 +123,12 @@ impl Cluster {
         }
     }
 
+    /// Stores objects that no Kubernetes request creates.
+    pub fn store(&mut self, objects: impl IntoIterator<Item = Object>) {
+        let ops = objects.into_iter().map(Op::put).collect();
+        self.commit(&Transaction::new(self.env.now(), ops));
+    }
+
     /// Lets time pass, one second at a time.
     pub fn wait(&mut self, seconds: u64) {
         (0..seconds).for_each(|_| self.skip(1));

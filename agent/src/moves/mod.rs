@@ -73,6 +73,8 @@ pub(crate) struct Moves {
     backing_up: watch::Sender<BTreeMap<String, CancellationToken>>,
     backup_slots: Arc<Turns>,
     readers: readers::Readers,
+    /// Restores do not wait for the listings that any editor can request.
+    restore_readers: readers::Readers,
     /// Held while the copies are listed, so that an earlier list does not replace a later one.
     listing: Arc<tokio::sync::Mutex<()>>,
     shutdown: CancellationToken,
@@ -123,6 +125,7 @@ impl Moves {
             backing_up: watch::Sender::default(),
             backup_slots: Arc::new(Turns::new(NODE_BACKUPS_MAX, NAMESPACE_BACKUPS_MAX)),
             readers: readers::Readers::default(),
+            restore_readers: readers::Readers::default(),
             shutdown,
         }
     }

@@ -55,7 +55,7 @@ impl Moves {
                 let series = source.volume;
                 Ok((repository, Snapshot { series, ..snapshot }))
             };
-            snapshots.push(self.readers.run(&namespace, &name, read).await?);
+            snapshots.push(self.restore_readers.run(&namespace, &name, read).await?);
         }
         let found = snapshots.iter().map(|(_, snapshot)| to_proto(snapshot)).collect();
         let (prepared_at, mut restores) = (self.shared.clock.now(), self.restores());

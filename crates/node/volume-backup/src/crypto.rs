@@ -18,8 +18,14 @@ const SCRYPT_MEMORY_BYTES_MAX: u128 = 128 << 20;
 const SCRYPT_WORK_BYTES_MAX: u128 = 4 << 30;
 const SCRYPT_FACTOR_MAX: u32 = 128;
 
+/// About a second of work, which is more than the key files of restic and of Gantry take.
+const SCRYPT_USUAL_WORK_BYTES_MAX: u128 = 512 << 20;
+
 /// Held while a key is derived, so that a process needs that memory only once.
 static DERIVING: Mutex<()> = Mutex::new(());
+
+/// The same for key files that take more work than [`SCRYPT_USUAL_WORK_BYTES_MAX`], so that they delay only each other.
+static DERIVING_COSTLY: Mutex<()> = Mutex::new(());
 
 /// A master key, or the key that a password yields.
 pub struct Key {
@@ -150,7 +156,8 @@ impl KeyFile {
         let log_n = valid.then(|| self.n.ilog2())?.try_into().ok()?;
         let parameters = scrypt::Params::new(log_n, self.r, self.p, 64).ok()?;
         let (salt, mut key) = (BASE64.decode(self.salt.as_bytes()).ok()?, [0; 64]);
-        let _deriving = DERIVING.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = deriving_lock(memory_bytes * u128::from(self.p));
+        let _deriving = lock.lock().unwrap_or_else(PoisonError::into_inner);
         scrypt::scrypt(password.as_bytes(), &salt, &parameters, &mut key).ok()?;
         Key::from_parts(&key[..32], &key[32..48], &key[48..])
     }
@@ -164,9 +171,23 @@ impl KeyFile {
     }
 }
 
+fn deriving_lock(work_bytes: u128) -> &'static Mutex<()> {
+    match work_bytes <= SCRYPT_USUAL_WORK_BYTES_MAX {
+        true => &DERIVING,
+        false => &DERIVING_COSTLY,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_costly_derivation_does_not_block_a_usual_one() {
+        let _costly = deriving_lock(SCRYPT_WORK_BYTES_MAX).lock().unwrap();
+        let file = KeyFile::new(&Key::generate(), "password", String::new());
+        assert!(file.derive("password").is_some());
+    }
 
     #[test]
     fn any_change_or_truncation_is_detected() {

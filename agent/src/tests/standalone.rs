@@ -259,7 +259,9 @@ fn a_container_serves_a_port_and_the_next_agent_adopts_it() {
             "it serves without an agent"
         );
         let agent = host.start();
-        until("the socket exists", || host.dir.path().join("run/agent.sock").exists()).await;
+        let socket = host.dir.path().join("run/agent.sock");
+        let connect = || std::os::unix::net::UnixStream::connect(&socket);
+        until("the agent listens", || connect().is_ok()).await;
         let mut client = engine(&host);
         let adopted = inspect(&mut client, "web").await;
         assert_eq!(

@@ -384,6 +384,17 @@ impl Cluster {
         }
     }
 
+    /// Imports `busybox:v1` and waits for its second copy, so that the test may lose any one node.
+    pub fn import_replicated_busybox(&self) {
+        self.import_busybox(&["busybox:v1"]);
+        until("the image has its copies", || {
+            let images = self.json(&["image", "ls"])?;
+            let holders = images[0]["nodes"].as_array().map_or(0, Vec::len);
+            let is_replicated = holders >= self.shape.agents.min(2);
+            is_replicated.then_some(()).ok_or_else(|| images.to_string())
+        });
+    }
+
     /// Writes a manifest and returns its path.
     #[must_use]
     pub fn manifest(&self, name: &str, text: &str) -> String {

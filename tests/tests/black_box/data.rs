@@ -10,7 +10,7 @@ const SHAPE: ClusterSpec = ClusterSpec {
 
 fn start(shape: ClusterSpec) -> Cluster {
     let cluster = Cluster::start(shape);
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     cluster
 }
 

@@ -30,7 +30,7 @@ services:
 #[test]
 fn lost_nodes_replicas_are_rescheduled_and_stop_when_it_returns() {
     let cluster = Cluster::start(SHAPE);
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     let manifest = cluster.manifest("compose.yaml", MANIFEST);
     let _ = cluster.gantry(&["apply", "-f", &manifest, "--wait"]).ok();
     let _ = cluster.until_ready("web", REPLICAS);

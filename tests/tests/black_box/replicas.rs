@@ -14,7 +14,7 @@ fn start(agents: usize, lease_s: u32) -> Cluster {
         agents,
         lease_s,
     });
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     cluster
 }
 

@@ -47,7 +47,7 @@ impl Site {
     }
 
     fn start_in(cluster: Cluster, manifest: &str) -> Self {
-        cluster.import_busybox(&["busybox:v1"]);
+        cluster.import_replicated_busybox();
         let repository = cluster.dir().join("repository");
         let secret = cluster.manifest(
             "backup.env",

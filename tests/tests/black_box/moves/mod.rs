@@ -47,7 +47,7 @@ struct Shop {
 
 impl Shop {
     fn start(cluster: Cluster) -> Self {
-        cluster.import_busybox(&["busybox:v1"]);
+        cluster.import_replicated_busybox();
         let set_others = |availability: &str| {
             for host in &cluster.agents()[1..] {
                 let _ = cluster

@@ -71,7 +71,7 @@ pub(super) fn until_done(cluster: &Cluster, command: &str) {
 /// Starts a cluster whose first volume goes to `h2`.
 fn start() -> Cluster {
     let cluster = Cluster::start(ClusterSpec { lease_s: 5, ..SHAPE });
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     run(&cluster, "node pause h3");
     cluster
 }
@@ -493,7 +493,7 @@ fn a_restore_refuses_newer_identities_and_old_tokens_and_a_newer_node_returns_wi
         ..SHAPE
     };
     let cluster = Cluster::start_on(Lab::up(3), shape);
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     apply(&cluster, NAMED, "{}");
     write(&cluster, "/data/rows", "first");
     let new_token = || cluster.token_file(&run(&cluster, "cluster token create admin"));

@@ -30,7 +30,7 @@ volumes: { data: { x-gantry: { standby: POLICY } } }
 /// Starts the writer on `h2`, and waits until `h3` has a copy with some of its writes.
 fn start(policy: &str) -> Cluster {
     let cluster = Cluster::start(ClusterSpec { lease_s: 5, ..SHAPE });
-    cluster.import_busybox(&["busybox:v1"]);
+    cluster.import_replicated_busybox();
     let _ = cluster
         .gantry(&["node", "update", "h3", "--availability", "pause"])
         .ok();

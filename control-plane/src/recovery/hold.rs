@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_leader::refused_nodes;
 use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
 use gantry_model::object::RecoveryHold;
@@ -17,7 +18,7 @@ use gantry_model::{ApiError, DurationMs, NodeId, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
-use super::{announce, liveness, lost_nodes};
+use super::{announce, liveness};
 use crate::context::Context;
 use crate::term_state::TermHandle;
 
@@ -191,7 +192,7 @@ impl Findings {
             has_data,
             ..Self::default()
         };
-        for node in lost_nodes::find(state) {
+        for node in refused_nodes::find(state) {
             if state.identity(&node.to_string()).is_some() {
                 findings.rejoined.push(node);
             } else {
@@ -225,10 +226,11 @@ impl Findings {
                 });
             }
         }
-        if !findings.silent.is_empty() {
+        let unheard = findings.unheard();
+        if !unheard.is_empty() {
             let message = format!(
                 "not compared with the recovered state: {}{}",
-                list(&findings.silent),
+                list(&unheard),
                 findings.older_volumes(state)
             );
             let message = truncate(&message, gantry_model::limits::MESSAGE_BYTES_MAX);
@@ -238,9 +240,15 @@ impl Findings {
         findings
     }
 
-    /// Warns of the volumes that resuming would create or continue with, although a silent node may have newer copies.
+    /// Returns the nodes that were not compared.
+    fn unheard(&self) -> BTreeSet<String> {
+        self.silent.union(&self.refused).cloned().collect()
+    }
+
+    /// Warns of the volumes that resuming would create or continue with, although a silent or refused node may have newer copies.
     fn older_volumes(&self, state: &State) -> String {
-        if self.silent.is_empty() {
+        let unheard = self.unheard();
+        if unheard.is_empty() {
             return String::new();
         }
         let pinned = state.services().filter(|service| service.spec.is_pinned());
@@ -269,13 +277,8 @@ impl Findings {
             ("may continue on older data", older.collect()),
         ];
         let applying = consequences.iter().filter(|(_, volumes)| !volumes.is_empty());
-        let described = applying.map(|(what, volumes)| {
-            format!(
-                "; without {}, these volumes {what}: {}",
-                list(&self.silent),
-                list(volumes)
-            )
-        });
+        let described = applying
+            .map(|(what, volumes)| format!("; without {}, these volumes {what}: {}", list(&unheard), list(volumes)));
         described.collect()
     }
 
@@ -361,6 +364,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+    use crate::recovery::lost_nodes;
 
     const NODE: NodeId = NodeId(1);
     const LONG: DurationMs = DurationMs::secs(60);
@@ -433,6 +437,12 @@ mod tests {
             "{reason}"
         );
         assert_eq!(refused.blocker(&state, true, LONG), None);
+        let answered = Findings::of(&state, &[(NODE, AnnounceRecoveryReply::default())]);
+        let warning = format!("{:?}", answered.corrections);
+        assert!(
+            warning.contains(&format!("not compared with the recovered state: {id}")),
+            "{warning}"
+        );
 
         let identity = IdentityRecord::new(Role::Agent, &id, "", Timestamp(3), Timestamp(9));
         state.apply(3, 1, &Transaction::new(Timestamp(3), vec![Op::put(identity)]));

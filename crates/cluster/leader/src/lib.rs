@@ -33,6 +33,7 @@ mod lease;
 mod moves;
 mod operations;
 mod rebalance;
+pub mod refused_nodes;
 mod register;
 mod report;
 pub mod retention;

@@ -13,6 +13,8 @@ use gantry_model::{NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
 use gantry_state::State;
 
+use crate::refused_nodes;
+
 /// A copy that its node must remove.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expendable {
@@ -116,7 +118,7 @@ pub struct Finding {
     pub is_blocking: bool,
 }
 
-/// Returns the disputed, lost, separated, duplicate and unowned volumes.
+/// Returns the disputed, lost, separated, duplicate and unowned volumes, and the refused nodes that may have others.
 #[must_use]
 pub fn findings(state: &State) -> Vec<Finding> {
     let successors = Successors::new(state);
@@ -152,7 +154,16 @@ pub fn findings(state: &State) -> Vec<Finding> {
         .replicas()
         .filter(|replica| replica.node.is_none() && replica.is_active());
     let of_replicas = pending.filter_map(|replica| check_together(state, replica));
-    of_records.chain(of_replicas).chain(of_copies).collect()
+    let of_nodes = refused_nodes::find_if_recovered(state).into_iter().map(|id| Finding {
+        object: format!("node {id}"),
+        reason: "joined after the state that the cluster was recovered from, and may have newer replicas and volumes"
+            .to_string(),
+        remedy:
+            "restart its agent with a token from `gantry cluster token create agent`; `gantry events` has its address"
+                .to_string(),
+        is_blocking: false,
+    });
+    of_records.chain(of_replicas).chain(of_copies).chain(of_nodes).collect()
 }
 
 /// Volumes are adopted one at a time, which may leave those of a replica on different nodes.

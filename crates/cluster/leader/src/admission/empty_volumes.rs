@@ -3,6 +3,7 @@
 //! **Invariant:** an apply that makes a service leave a named volume records a `warning` event.
 //! Out of scope: a placement that leaves data behind, of which `state` warns.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -20,6 +21,7 @@ use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State};
 
 use super::Decision;
 use super::volume_deletion::matches_pattern;
+use crate::refused_nodes;
 
 /// The number of volumes that a warning lists for each kind of alternative. A per-slot volume may have hundreds.
 const LISTED_MAX: usize = 3;
@@ -96,6 +98,8 @@ struct Applied<'a> {
     /// The services that the decision writes.
     written: &'a BTreeMap<&'a Name, &'a Service>,
     visibility: Visibility,
+    /// The result of [`unreported_nodes`].
+    unreported: &'a OnceCell<Vec<String>>,
     /// For a one-off command, the name of its service.
     name: &'a Name,
     spec: &'a ServiceSpec,
@@ -114,12 +118,14 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
     let written: BTreeMap<&Name, &Service> = written.collect();
     let mut warnings = Vec::new();
     let mut events = Vec::new();
+    let unreported = OnceCell::new();
     for (name, requested) in &application.services {
         let applied = Applied {
             state,
             application,
             written: &written,
             visibility,
+            unreported: &unreported,
             name: requested.one_off_of().unwrap_or(name),
             spec: written.get(name).map_or(requested, |service| &service.spec),
         };
@@ -281,12 +287,14 @@ impl<'a> Applied<'a> {
                     node: latest.node.name.clone(),
                 }),
         );
-        let unreported = state.nodes().filter(|node| node.facts.is_outdated).take(LISTED_MAX);
-        found.extend(unreported.map(|node| Alternative::Unreported {
-            node: node.name.clone(),
-        }));
+        let unreported = self.unreported.get_or_init(|| unreported_nodes(state));
+        found.extend(
+            unreported
+                .iter()
+                .map(|node| Alternative::Unreported { node: node.clone() }),
+        );
         // Restoring a snapshot would replace what such a node has.
-        let is_known = !state.nodes().any(|node| node.facts.is_outdated);
+        let is_known = unreported.is_empty();
         let policy = self.spec.volume_policy(namespace, &first);
         if is_known && policy.is_some_and(|policy| policy.backup.is_some()) {
             found.push(Alternative::Snapshots { volume: first });
@@ -425,6 +433,14 @@ pub fn left_by_drain<'a>(
         Some((record, format!("{users} will start on {instead}")))
     };
     users.into_iter().filter_map(explain).collect()
+}
+
+/// Names the first nodes that have not reported their volumes since a recovery. Those that the state lacks have only an ID.
+fn unreported_nodes(state: &State) -> Vec<String> {
+    let outdated = state.nodes().filter(|node| node.facts.is_outdated);
+    let refused = refused_nodes::find_if_recovered(state).into_iter();
+    let names = outdated.map(|node| node.name.clone());
+    names.chain(refused.map(|id| id.to_string())).take(LISTED_MAX).collect()
 }
 
 /// Returns the records of a volume name, per-slot template or host path.

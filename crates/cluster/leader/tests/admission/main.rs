@@ -11,6 +11,7 @@ mod objects;
 mod pod_network;
 mod policy;
 mod pulls;
+mod recovery;
 mod suspend;
 mod undelete;
 mod updates;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use gantry_model::claim_volumes::claim_of;
+use gantry_model::claim_volumes::{claim_of, original_name};
 use gantry_model::explain::Explanation;
 use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
@@ -92,11 +92,13 @@ impl<'a> Located<'a> {
         }
     }
 
-    /// The record's volume that it is a copy of. The anonymous volumes of a service that was created again have another prefix.
+    /// The record's volume that it is a copy of. The anonymous volumes of a service that was created again have another prefix,
+    /// and the renamed volume of a claim has a suffix.
     #[must_use]
     pub fn volume_in(&self, record: &VolumeRecord) -> String {
         match self.copy.volume.rsplit_once('.') {
             Some((_, hash)) if record.kind == LocalKind::Anonymous => format!("{}{hash}", record.key),
+            _ if original_name(&self.copy.volume) == record.name => record.name.clone(),
             _ => self.copy.volume.clone(),
         }
     }
@@ -160,7 +162,10 @@ fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bo
     if record.kind != LocalKind::Anonymous {
         // A global service, or one that ignores volumes, has a volume of the same name on each node.
         let is_own = |other: &VolumeRecord| other.key != record.key && located.is_owned_by(other);
-        return record.covers(volume) && (located.is_bound(record) || !state.volumes(volume).any(is_own));
+        return match record.covers(volume) {
+            true => located.is_bound(record) || !state.volumes(volume).any(is_own),
+            false => is_renamed_unnoticed(state, located.copy, record),
+        };
     }
     let is_of_predecessor = || {
         is_anonymous_volume(volume)
@@ -168,6 +173,14 @@ fn belongs_to(state: &State, located: &Located<'_>, record: &VolumeRecord) -> bo
             && located.copy.user == record.user.to_string()
     };
     record.covers(volume) || is_of_predecessor()
+}
+
+/// Returns whether a lost history has released and renamed the record's volume.
+fn is_renamed_unnoticed(state: &State, copy: &VolumeCopy, record: &VolumeRecord) -> bool {
+    original_name(&copy.volume) == record.name
+        && record.renamed_from.is_none()
+        && state.volume(&copy.volume).is_none()
+        && record.lineages.values().any(|known| known.uid == copy.lineage.uid)
 }
 
 /// What the copies of a record prove.

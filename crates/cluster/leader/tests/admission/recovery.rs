@@ -2,11 +2,18 @@
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
 use gantry_leader::{refused_nodes, retention};
-use gantry_model::object::Recovery;
+use gantry_model::Uid;
+use gantry_model::object::{Recovery, VolumeRecord};
+use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_reconcile::copies::{self, Verdict};
 use gantry_state::NewEvent;
+use serde_json::{from_value, json};
 
 use super::objects::with_volumes;
 use super::*;
+
+const CLAIM: &str = "shop_PVC.data";
+const RELEASED: &str = "shop_PVC.data@released-1";
 
 /// Returns a cluster with one node that has resumed after a recovery.
 fn recovered() -> Cluster {
@@ -21,6 +28,41 @@ fn recovered() -> Cluster {
     });
     cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(record)]));
     cluster
+}
+
+/// Returns the record of a volume on the first node, with the uid 1.
+fn record_of(volume: &str) -> VolumeRecord {
+    let record = json!({
+        "key": volume, "kind": "named", "name": volume, "node": NodeId(1), "pinned": true, "used": true,
+        "user": gantry_model::QualifiedName { namespace: name("shop"), name: name("db") },
+    });
+    let mut record: VolumeRecord = from_value(record).expect("a record");
+    record.lineages.insert(volume.to_string(), Lineage::new(Uid(1)));
+    record
+}
+
+/// Has a node report unverified volumes with these names and uids.
+fn report(cluster: &mut Cluster, id: NodeId, volumes: &[(&str, u64)]) {
+    let mut node = cluster.state.node(NodeId(1)).expect("the node exists").clone();
+    if id != node.id {
+        node.id = id;
+        node.name = "beta".to_string();
+        node.subnet = "10.128.2.0/24".parse().expect("a valid network");
+    }
+    node.facts = NodeFacts::default();
+    for (volume, uid) in volumes {
+        let copy = VolumeCopy {
+            volume: volume.to_string(),
+            kind: CopyKind::Current,
+            lineage: Lineage::new(Uid(*uid)),
+            at: Timestamp(1),
+            user: "shop/db".to_string(),
+        };
+        node.facts.volumes.insert(volume.to_string(), Timestamp(1));
+        node.facts.copies.insert(volume.to_string(), copy);
+        node.facts.unverified_copies.insert(volume.to_string());
+    }
+    cluster.commit(&Transaction::new(Timestamp(2), vec![Op::put(node)]));
 }
 
 #[test]
@@ -45,4 +87,31 @@ fn a_refused_node_is_named_when_a_volume_starts_empty_and_by_doctor() {
         "{found}"
     );
     assert_eq!(retention::findings(&cluster.state)[0].object, node);
+}
+
+#[test]
+fn a_volume_that_the_lost_history_has_renamed_remains_a_copy_of_its_record() {
+    let mut cluster = recovered();
+    let record = record_of(CLAIM);
+    report(
+        &mut cluster,
+        NodeId(1),
+        &[(RELEASED, 1), ("shop_PVC.data@released-2", 3)],
+    );
+    let Verdict::Newest(winners) = copies::verdict(&cluster.state, &record) else {
+        panic!("the renamed volume is the only candidate");
+    };
+    assert_eq!(winners[0].name, RELEASED);
+    assert_eq!(winners[0].volume_in(&record), CLAIM);
+
+    report(&mut cluster, NodeId(1), &[(RELEASED, 1), (CLAIM, 2)]);
+    let dispute = copies::dispute(&cluster.state, &record).expect("an operator chooses");
+    assert!(
+        dispute.starts_with("several copies") && dispute.contains(RELEASED),
+        "{dispute}"
+    );
+
+    let released = Op::put(Object::Volume(Box::new(record_of(RELEASED))));
+    cluster.commit(&Transaction::new(Timestamp(3), vec![released]));
+    assert_eq!(copies::of(&cluster.state, &record).len(), 1);
 }

@@ -84,6 +84,7 @@ async fn advance_rename(context: &Context, record: &VolumeRecord) -> Result<(), 
     match step.zip(node) {
         None => Ok(()),
         Some((volume_renaming::Step::Begin, _)) => commit(context, record, volume_renaming::begin).await,
+        Some((volume_renaming::Step::Finish, _)) => commit(context, record, volume_renaming::finish).await,
         Some((volume_renaming::Step::Rename, node)) => {
             let request = RenameVolumeRequest {
                 name: record.name_on_node().to_string(),

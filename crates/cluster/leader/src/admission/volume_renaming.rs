@@ -6,7 +6,7 @@
 
 use gantry_model::Timestamp;
 use gantry_model::claim_volumes::resource_of;
-use gantry_model::object::VolumeRecord;
+use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_copy::NAME_BYTES_MAX;
 use gantry_state::{Object, Op, State, Transaction};
 
@@ -19,6 +19,8 @@ pub enum Step {
     Begin,
     /// The node must rename the volume.
     Rename,
+    /// Only the record must change: the node has renamed the volume, or no longer has it.
+    Finish,
 }
 
 /// Returns the step that is due for a record of [`State::renamable_volumes`].
@@ -29,6 +31,9 @@ pub fn next_step(state: &State, record: &VolumeRecord) -> Option<Step> {
         return None;
     }
     if record.renamed_from.is_some() {
+        if is_rename_obsolete(node, record) {
+            return Some(Step::Finish);
+        }
         let has_name =
             |other: &VolumeRecord| other.node == node.id && other.lost.is_none() && other.name_on_node() == record.name;
         return (!state.volumes(&record.name).any(has_name)).then_some(Step::Rename);
@@ -68,4 +73,12 @@ fn is_renamed(state: &State, record: &VolumeRecord) -> bool {
     state
         .node(record.node)
         .is_some_and(|node| node.facts.volumes.contains_key(&record.key))
+}
+
+/// Returns whether the record's volume has its new name, or another volume has its former name, as it may after a recovery.
+fn is_rename_obsolete(node: &Node, record: &VolumeRecord) -> bool {
+    let uid_of = |name: &str| node.facts.copies.get(name).map(|copy| copy.lineage.uid);
+    record.lineages.get(&record.name).is_some_and(|known| {
+        uid_of(&record.name) == Some(known.uid) || uid_of(record.name_on_node()).is_some_and(|uid| uid != known.uid)
+    })
 }

@@ -1,6 +1,7 @@
 //! Volumes whose history a recovery of the cluster has lost.
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
+use gantry_leader::admission::volume_renaming::{self, Step};
 use gantry_leader::{refused_nodes, retention};
 use gantry_model::Uid;
 use gantry_model::object::{Recovery, VolumeRecord};
@@ -114,4 +115,20 @@ fn a_volume_that_the_lost_history_has_renamed_remains_a_copy_of_its_record() {
     let released = Op::put(Object::Volume(Box::new(record_of(RELEASED))));
     cluster.commit(&Transaction::new(Timestamp(3), vec![released]));
     assert_eq!(copies::of(&cluster.state, &record).len(), 1);
+}
+
+#[test]
+fn a_restored_rename_spares_a_later_volume_with_the_former_name() {
+    let record = VolumeRecord {
+        key: RELEASED.to_string(),
+        ..record_of(CLAIM).renamed(RELEASED)
+    };
+    let step = |volumes: &[(&str, u64)]| {
+        let mut cluster = recovered();
+        report(&mut cluster, NodeId(1), volumes);
+        volume_renaming::next_step(&cluster.state, &record)
+    };
+    assert_eq!(step(&[(CLAIM, 1)]), Some(Step::Rename));
+    assert_eq!(step(&[(CLAIM, 2), (RELEASED, 1)]), Some(Step::Finish));
+    assert_eq!(step(&[(CLAIM, 2)]), Some(Step::Finish));
 }

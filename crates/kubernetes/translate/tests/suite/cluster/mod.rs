@@ -309,7 +309,9 @@ impl Cluster {
         let due = self.state.renamable_volumes().find_map(|record| {
             Some(match volume_renaming::next_step(&self.state, record)? {
                 volume_renaming::Step::Begin => volume_renaming::begin(&self.state, now, record),
-                volume_renaming::Step::Rename => volume_renaming::finish(&self.state, now, record),
+                volume_renaming::Step::Rename | volume_renaming::Step::Finish => {
+                    volume_renaming::finish(&self.state, now, record)
+                }
             })
         });
         due.map(|transaction| self.commit(&transaction)).is_some()

@@ -241,7 +241,14 @@ pub fn verdict<'a>(state: &'a State, record: &VolumeRecord) -> Verdict<'a> {
             .any(|winner| (winner.node.id, winner.name) == (located.node.id, located.name));
         located.is_bound(record) && !located.node.facts.is_outdated && !is_winner
     };
-    match is_reconciled && by_volume.values().flatten().any(is_in_use) {
+    // A replica may also have started on a new copy that its node has yet to report.
+    let has_unreported_copy = record.used
+        && record.lost.is_none()
+        && record.lineages.is_empty()
+        && winners.iter().any(|winner| winner.node.id != record.node)
+        && state.node(record.node).is_some_and(|node| !node.facts.is_outdated)
+        && state.is_mounted(record);
+    match is_reconciled && (has_unreported_copy || by_volume.values().flatten().any(is_in_use)) {
         true => Verdict::Disputed("a newer copy has appeared since the cluster resumed on an older one"),
         false => Verdict::Newest(winners),
     }

@@ -4,7 +4,7 @@ use gantry_leader::admission::empty_volumes::{self, Visibility};
 use gantry_leader::admission::volume_renaming::{self, Step};
 use gantry_leader::{refused_nodes, retention};
 use gantry_model::Uid;
-use gantry_model::object::{Recovery, VolumeRecord};
+use gantry_model::object::{Recovery, Replica, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
 use gantry_reconcile::copies::{self, Verdict};
 use gantry_state::NewEvent;
@@ -131,4 +131,22 @@ fn a_restored_rename_spares_a_later_volume_with_the_former_name() {
     assert_eq!(step(&[(CLAIM, 1)]), Some(Step::Rename));
     assert_eq!(step(&[(CLAIM, 2), (RELEASED, 1)]), Some(Step::Finish));
     assert_eq!(step(&[(CLAIM, 2)]), Some(Step::Finish));
+}
+
+#[test]
+fn a_volume_in_use_is_not_replaced_before_its_node_has_reported_it() {
+    let mut cluster = recovered();
+    cluster.apply(&application(&[("db", with_volumes(&["data"]))]));
+    report(&mut cluster, NodeId(2), &[("shop_data", 2)]);
+    let mut record = record_of("shop_data");
+    record.lineages.clear();
+    assert!(matches!(copies::verdict(&cluster.state, &record), Verdict::Newest(_)));
+
+    let replica = json!({
+        "id": ReplicaId(7), "service": cluster.service("db").id, "namespace": "shop", "service_name": "db", "slot": { "index": 1 },
+        "revision": 1, "node": NodeId(1), "address": "10.128.1.5", "created_at": 1, "observed": { "phase": "running" },
+    });
+    let replica: Replica = from_value(replica).expect("a replica");
+    cluster.commit(&Transaction::new(Timestamp(3), vec![Op::put(Object::Replica(replica))]));
+    assert!(matches!(copies::verdict(&cluster.state, &record), Verdict::Disputed(_)));
 }

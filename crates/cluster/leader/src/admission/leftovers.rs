@@ -7,7 +7,7 @@ use gantry_model::object::VolumeRecord;
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::LocalKind;
 use gantry_model::{Name, Timestamp};
-use gantry_state::{Key, Object, Op, RegistryKey, State, Transaction};
+use gantry_state::{Key, Object, Op, RegistryKey, State, Table, Transaction};
 
 use super::unchanged;
 
@@ -25,7 +25,8 @@ pub fn is_left_by(record: &VolumeRecord, namespace: &Name) -> bool {
     record.kind == LocalKind::Named && !record.is_released() && is_owned_by(record, namespace)
 }
 
-/// Returns the namespace's private tags and manifests, its volumes, and the volumes that have one of its backup policies.
+/// Returns the namespace's private tags and manifests, its volumes, and the volumes that have one of its backup policies. That
+/// includes deleted volumes, whose records return if they are recovered.
 #[must_use]
 pub fn of(state: &State, namespace: &Name) -> Vec<Key> {
     let is_private = |name: &str| image_namespace(name) == Some(namespace.as_str());
@@ -33,25 +34,31 @@ pub fn of(state: &State, namespace: &Name) -> Vec<Key> {
     let mut keys: Vec<Key> = tags.map(|tag| Key::Tag(tag.reference.clone())).collect();
     let manifests = state.registry_manifests().filter(|link| is_private(&link.repository));
     keys.extend(manifests.map(|link| Key::Registry(RegistryKey::Manifest(link.repository.clone(), link.digest))));
-    let volumes = state
-        .volumes("")
-        .filter(|record| is_left_by(record, namespace) || has_policy_of(record, namespace));
+    let is_leftover = |record: &VolumeRecord| is_left_by(record, namespace) || has_policy_of(record, namespace);
+    let volumes = state.volumes("").filter(|record| is_leftover(record));
     keys.extend(volumes.map(|record| Key::Volume(record.key.clone())));
+    for stored in state.table(Table::RecoverableVolume) {
+        if let Object::RecoverableVolume(record) = stored.object.as_ref()
+            && is_leftover(record)
+        {
+            keys.push(Key::RecoverableVolume(record.key.clone()));
+        }
+    }
     keys
 }
 
 /// Returns the transaction that takes one of the objects that [`of`] returns from the namespace; `None` if it no longer exists.
 #[must_use]
 pub fn remove(state: &State, now: Timestamp, namespace: &Name, key: &Key) -> Option<Transaction> {
-    let op = if let Object::Volume(stored) = state.get(key)?.object.as_ref() {
-        let mut record = stored.clone();
-        if is_left_by(&record, namespace) {
+    let mut object = Object::clone(&state.get(key)?.object);
+    let op = if let Object::Volume(record) | Object::RecoverableVolume(record) = &mut object {
+        if is_left_by(record, namespace) {
             record.user.name = Name::new(DELETED_NAMESPACE).ok()?;
         }
-        if has_policy_of(&record, namespace) {
+        if has_policy_of(record, namespace) {
             record.backup = None;
         }
-        Op::put(Object::Volume(record))
+        Op::put(object)
     } else {
         Op::Delete(key.clone())
     };

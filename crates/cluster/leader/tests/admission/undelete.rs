@@ -1,6 +1,6 @@
 //! A recovered volume gets its backup policy back.
 
-use gantry_leader::admission::volume_deletion;
+use gantry_leader::admission::{leftovers, volume_deletion};
 use gantry_leader::backups;
 use gantry_model::object::{BackupStatus, VolumeRecord};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, Lineage, VolumeCopy};
@@ -70,6 +70,21 @@ fn backups_resume_for_the_recovered_volume_but_not_for_a_new_one() {
         report(&mut cluster, now, Some((CopyKind::Current, Uid(1))));
         assert_eq!(due(&cluster), 1);
     }
+}
+
+#[test]
+fn a_volume_that_is_recovered_after_its_namespace_was_deleted_has_no_policy_or_owner() {
+    let mut cluster = with_deleted_volume(true);
+    let shop = name("shop");
+    for key in leftovers::of(&cluster.state, &shop) {
+        let removal = leftovers::remove(&cluster.state, Timestamp(2), &shop, &key);
+        cluster.commit(&removal.expect("it exists"));
+    }
+    assert_eq!(leftovers::of(&cluster.state, &shop), []);
+    report(&mut cluster, Timestamp(3), Some((CopyKind::Current, Uid(1))));
+    let record = cluster.state.volume(DATA).expect("it is recovered");
+    assert_eq!(record.backup, None);
+    assert!(!leftovers::is_left_by(record, &shop));
 }
 
 #[test]

@@ -259,6 +259,13 @@ impl State {
             record.lineages.clone_from(&old.lineages);
             record.is_missing = old.is_missing;
         }
+        // A namespace that mounts the volume as external does not take it from another.
+        let is_external = |service: &Service| service.spec.external_volumes.contains(&record.key);
+        if let Some(old) = kept.as_ref().filter(|old| old.user.namespace != record.user.namespace)
+            && self.service(replica.service).is_some_and(is_external)
+        {
+            record.user = old.user.clone();
+        }
         record.backup = kept.and_then(|old| old.backup);
         // Other services may still be pinned by a shared record.
         let is_needed = |old: &VolumeRecord| {

@@ -70,7 +70,8 @@ pub(super) fn occupied_volume(state: &State, service: &Service) -> Option<(Strin
 }
 
 /// Returns whether a volume, or one that its template stands for, has other users and none in the namespace: an operator has created it,
-/// or a standalone container, another namespace or a deleted one of this name was the last to use it.
+/// or a standalone container, another namespace or a deleted one of this name was the last to use it. Those that mount the
+/// namespace's volume as external do not count.
 pub(super) fn is_foreign_volume(state: &State, namespace: &Name, volume: &str) -> bool {
     if state.volume_users(volume).any(|user| user.namespace == *namespace) {
         return false;
@@ -91,7 +92,11 @@ pub(super) fn is_foreign_volume(state: &State, namespace: &Name, volume: &str) -
         let mut candidates = following.take_while(|name| name.starts_with(stem));
         candidates.any(|name| may_be_same_volume(volume, name) && !is_own(node, name))
     };
-    state.volume_users(volume).next().is_some() || state.nodes().any(has_foreign_data)
+    let is_recorded = state
+        .volume(volume)
+        .is_some_and(|record| leftovers::is_owned_by(record, namespace));
+    let is_rival = |user: &Service| !is_recorded || !user.spec.external_volumes.iter().any(|name| name == volume);
+    state.volume_users(volume).any(is_rival) || state.nodes().any(has_foreign_data)
 }
 
 fn uses_volume(state: &State, namespace: &Name, volume: &str) -> bool {

@@ -97,6 +97,48 @@ fn only_an_admin_gives_a_namespace_a_volume_that_others_have_created() {
 }
 
 #[test]
+fn a_namespace_keeps_a_volume_that_another_mounts_as_external() {
+    for (owner, is_allowed) in [("shop", true), ("infra", false)] {
+        let mut cluster = Cluster::new();
+        cluster.add_node(NodeFacts {
+            volumes: [("shop_data".to_string(), Timestamp(1))].into(),
+            ..NodeFacts::default()
+        });
+        cluster.commit(&storing(volume_record("shop_data", owner)));
+        let external = VolumeSpec {
+            shared_name: Some(name("shop_data")),
+            external: true,
+            ..VolumeSpec::default()
+        };
+        cluster.apply(&Application {
+            namespace: name("audit"),
+            volumes: [(name("data"), external)].into(),
+            ..application(&[("reader", mounting("shop_data"))])
+        });
+        let reader = cluster.state.service_named(&name("audit"), &name("reader"));
+        let replica = serde_json::json!({
+            "id": ReplicaId(7), "service": reader.expect("it exists").id, "namespace": "audit", "service_name": "reader",
+            "slot": { "index": 1 }, "revision": 1, "created_at": 1,
+        });
+        let replica: Replica = serde_json::from_value(replica).expect("a replica");
+        let placement = Op::Assign {
+            replica: replica.id,
+            node: NodeId(1),
+            address: "10.128.1.5".parse().expect("an address"),
+            explanation: None,
+        };
+        cluster.commit(&Transaction::new(
+            Timestamp(2),
+            vec![Op::put(Object::Replica(replica)), placement],
+        ));
+        let record = cluster.state.volume("shop_data").expect("it exists");
+        assert!(cluster.state.is_mounted(record));
+        let written = cluster.write("db", mounting("shop_data"), EDITOR);
+        assert_eq!(written.is_ok(), is_allowed, "{written:?}");
+    }
+}
+
+#[test]
 fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
     let mut cluster = Cluster::new();
     let shop = name("shop");

@@ -87,7 +87,7 @@ struct Background {
 /// The ready tasks of an account, by connection. The connections take turns, so that a handshake does not wait for thousands of requests.
 type Queue = VecDeque<(ConnectionId, VecDeque<Weak<Task>>)>;
 
-/// The address of the state that the clones of an [`Executor`] share.
+/// The address of the meter slot of a connection's [`Executor`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ConnectionId(usize);
 
@@ -95,6 +95,7 @@ struct ConnectionId(usize);
 #[derive(Clone)]
 pub(crate) struct Executor {
     scheduler: Arc<Scheduler>,
+    connection: ConnectionId,
     /// `None` for members and admins.
     meter: Arc<ArcSwapOption<Meter>>,
 }
@@ -114,13 +115,15 @@ enum Stage {
 
 impl Executor {
     pub(super) fn new(scheduler: &Arc<Scheduler>, account: &Account) -> Self {
+        let meter = Arc::new(ArcSwapOption::new(scheduler.meter(account)));
         Self {
             scheduler: scheduler.clone(),
-            meter: Arc::new(ArcSwapOption::new(scheduler.meter(account))),
+            connection: ConnectionId(Arc::as_ptr(&meter).addr()),
+            meter,
         }
     }
 
-    /// Lets another account pay for all tasks from now on.
+    /// Lets another account pay for the connection's own task, and for the requests that start from now on.
     pub(super) fn charge(&self, account: &Account) {
         let meter = self.scheduler.meter(account);
         if self.meter.load_full().as_ref().map(Arc::as_ptr) != meter.as_ref().map(Arc::as_ptr) {
@@ -146,8 +149,7 @@ impl Executor {
             Stage::Idle(future) => match self.meter.load_full() {
                 None => step(future, waker),
                 Some(meter) if meter.is_throttled(System.monotonic_us()) => {
-                    let connection = ConnectionId(Arc::as_ptr(&self.meter).addr());
-                    self.scheduler.push(meter, connection, Arc::downgrade(task));
+                    self.scheduler.push(meter, self.connection, Arc::downgrade(task));
                     Stage::Queued(future, waker.clone())
                 }
                 Some(meter) => meter.time(|| step(future, waker)).0,
@@ -167,8 +169,14 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
+    /// hyper calls this right after it has passed a request to the limiter. The request keeps that account, whatever follows it.
     fn execute(&self, future: F) {
-        tokio::spawn(self.clone().drive(future.map(drop).boxed()));
+        let request = Self {
+            scheduler: self.scheduler.clone(),
+            connection: self.connection,
+            meter: Arc::new(ArcSwapOption::new(self.meter.load_full())),
+        };
+        tokio::spawn(request.drive(future.map(drop).boxed()));
     }
 }
 
@@ -446,6 +454,22 @@ mod tests {
             }
         };
         bob.run(moving.boxed()).await;
+    }
+
+    #[tokio::test]
+    async fn a_later_request_does_not_change_who_pays_for_an_earlier_one() {
+        let scheduler = Scheduler::new();
+        let connection = indebted(&scheduler, Class::User, "alice");
+        let start = || {
+            let (report, place) = oneshot::channel();
+            hyper::rt::Executor::execute(&connection, async move { report.send(is_in_background()) });
+            place
+        };
+        let earlier = start();
+        connection.charge(&Account::new(Class::Anonymous, "address"));
+        let later = start();
+        assert!(earlier.await.unwrap());
+        assert!(!later.await.unwrap());
     }
 
     #[tokio::test]

@@ -32,6 +32,10 @@ impl Accounts for ServerAccounts {
         Some(account_of(&state, &identity.ok()?.principal))
     }
 
+    fn is_lost(&self, id: &str) -> bool {
+        self.0.raft.shared_state().is_lost_identity(id)
+    }
+
     fn nodes(&self) -> usize {
         self.0.raft.shared_state().nodes().count()
     }

@@ -56,6 +56,11 @@ pub trait Accounts: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether a recovery has lost the identity of an admin's or an agent's certificate, which then counts as anonymous.
+    fn is_lost(&self, _id: &str) -> bool {
+        false
+    }
+
     /// Returns the number of nodes, with which the limits grow.
     fn nodes(&self) -> usize;
 }
@@ -82,7 +87,7 @@ pub(crate) struct Limiter {
 pub(crate) struct Connection {
     /// Cancelled to close the connection with all its requests.
     pub(crate) abort: CancellationToken,
-    /// Runs its tasks at the expense of the account of its latest request.
+    /// Runs its tasks. The account of the latest request pays for TLS and HTTP.
     pub(crate) executor: Executor,
     /// The HTTP/2 flow control window of a stream, as far as it is counted.
     pub(crate) window_bytes: u32,
@@ -234,7 +239,9 @@ impl Limiter {
             Role::Admin => Class::Admin,
             Role::User => return None,
         };
-        (!self.revocations.contains(&peer.id)).then(|| Account::new(class, &peer.object()))
+        let accounts = self.accounts.as_ref().filter(|_| class != Class::Server);
+        let is_lost = accounts.is_some_and(|accounts| accounts.is_lost(&peer.id));
+        (!is_lost && !self.revocations.contains(&peer.id)).then(|| Account::new(class, &peer.object()))
     }
 
     fn capacity(&self, connections_max: usize) -> usize {

@@ -7,7 +7,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::response::IntoResponse;
 use futures::future::poll_fn;
 use futures::{StreamExt, stream};
-use gantry_model::DurationMs;
+use gantry_model::{DurationMs, Timestamp};
 use gantry_proto::METHOD_PATHS;
 use hyper::body::Body as _;
 use hyper::header::RETRY_AFTER;
@@ -25,6 +25,10 @@ struct Named;
 impl Accounts for Named {
     fn identify(&self, _caller: &Caller, request: &Parts) -> Option<Account> {
         Some(Account::new(Class::User, request.headers.get("user")?.to_str().ok()?))
+    }
+
+    fn is_lost(&self, id: &str) -> bool {
+        id == "lost"
     }
 
     fn nodes(&self) -> usize {
@@ -261,6 +265,31 @@ async fn streams_pause_while_too_much_is_unsent_and_then_have_a_deadline() {
         .await;
     listener.limiter.ledger.sweep(later());
     assert!(listener.connection.abort.is_cancelled(), "a list may not pause");
+}
+
+#[tokio::test]
+async fn an_identity_that_a_recovery_has_lost_has_no_reserved_share() {
+    let listener = Listener::new();
+    for (role, id, expected) in [
+        (Role::Admin, "known", true),
+        (Role::Admin, "lost", false),
+        (Role::Agent, "lost", false),
+        (Role::Server, "lost", true),
+    ] {
+        let peer = Peer {
+            role,
+            id: id.to_string(),
+            not_before: Timestamp(0),
+            not_after: Timestamp(1),
+        };
+        let caller = Caller {
+            peer: Some(peer),
+            ..listener.caller.clone()
+        };
+        let anonymous = anonymous_account("client", caller.remote.ip());
+        let connection = listener.limiter.connect(&caller, anonymous);
+        assert_eq!(connection.is_reserved(), expected, "{role} {id}");
+    }
 }
 
 #[test]

@@ -28,9 +28,9 @@ use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -233,46 +233,36 @@ async fn receive(stream: TcpStream, remote: SocketAddr, slot: Slot, shared: Shar
         .alpn()
         .is_some_and(|mut offers| offers.any(|one| one == ALPN_AGENT));
     let Some(agent_runtime) = shared.agent_runtime.as_ref().filter(|_| is_agent) else {
-        return Box::pin(connection(finish(started, &shared), remote, (slot, None), shared)).await;
+        return Box::pin(connection(Box::new(started), remote, (slot, None), shared)).await;
     };
     // A socket is registered with one runtime's reactor, so it must be re-registered with the other.
     let (accepted, stream, task_shared) = (Box::new(started.accepted), started.io.into_std().ok()?, shared.clone());
     let permits = agent_runtime.acquire_handshake_permits(slot.handshakes.clone()).await?;
     shared.spawn(agent_runtime.handle(), slot.evicted.clone(), async move {
-        let rest = finish(
-            StartHandshake::from_parts(*accepted, TcpStream::from_std(stream).ok()?),
-            &task_shared,
-        );
-        connection(rest, remote, (slot, Some(permits)), task_shared).await
+        let started = Box::new(StartHandshake::from_parts(*accepted, TcpStream::from_std(stream).ok()?));
+        connection(started, remote, (slot, Some(permits)), task_shared).await
     });
     Some(())
-}
-
-/// The remainder of a handshake, and a receiver for replacements of the credentials that it uses.
-type PendingHandshake = (Box<Accept<TcpStream>>, watch::Receiver<u64>);
-
-/// Boxes the handshake, like the stream later: each takes over a kilobyte, and a future reserves space for everything
-/// it ever holds.
-fn finish(started: StartHandshake<TcpStream>, shared: &Shared) -> PendingHandshake {
-    // Subscribe before the handshake reads the credentials, so that no replacement is missed.
-    let replacements = shared.credentials.replacements();
-    (
-        Box::new(started.into_stream(shared.credentials.server_config())),
-        replacements,
-    )
 }
 
 /// The resources that a connection holds until its handshake completes.
 type HandshakeGuards = (Slot, Option<[OwnedSemaphorePermit; 2]>);
 
+/// Completes the handshake and serves the connection. The handshake and the stream are boxed: each takes over a kilobyte, and a future
+/// reserves space for everything it ever holds.
 async fn connection(
-    (mut rest, mut replacements): PendingHandshake,
+    started: Box<StartHandshake<TcpStream>>,
     remote: SocketAddr,
     (slot, permits): HandshakeGuards,
     shared: Shared,
 ) -> Option<()> {
     let is_on_agent_runtime = permits.is_some();
+    // Subscribe before the handshake reads the credentials, so that no replacement is missed.
+    let mut replacements = shared.credentials.replacements();
+    let config = shared.credentials.server_config();
     let finished = async move {
+        // This already computes the key exchange and the signature.
+        let mut rest = Box::new(started.into_stream(config));
         let early = tokio::time::timeout(HANDSHAKE_PERMIT_MAX, &mut rest).await;
         drop(permits);
         match early {

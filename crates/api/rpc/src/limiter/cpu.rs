@@ -19,6 +19,7 @@ use arc_swap::ArcSwapOption;
 use futures::FutureExt;
 use futures::future::{BoxFuture, poll_fn};
 use gantry_env::{Env, System};
+use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
 use super::{Account, lock};
@@ -37,6 +38,9 @@ const LONG_POLL_US: u64 = 1000;
 
 /// What a long poll counts as at least, which allows four per second.
 const LONG_POLL_DEBT_US: u64 = 25_000;
+
+/// Time on the background thread counts this many times, so that an account near its limit does not return to the workers for each burst.
+const THROTTLED_DEBT_FACTOR: u64 = 2;
 
 /// A thread that starts no poll for this long is retired. If it is still busy with a long computation, another one takes over.
 const RETIREMENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -152,7 +156,7 @@ impl Executor {
                     self.scheduler.push(meter, self.connection, Arc::downgrade(task));
                     Stage::Queued(future, waker.clone())
                 }
-                Some(meter) => meter.time(|| step(future, waker)).0,
+                Some(meter) => meter.time(1, || step(future, waker)).0,
             },
             Stage::Running { .. } => Stage::Running { is_woken: true },
             unchanged @ (Stage::Queued(..) | Stage::Done) => unchanged,
@@ -203,25 +207,31 @@ fn step_queued(task: &Task) {
     }
 }
 
+/// Returns the CPU time of this thread. Elapsed time would charge an account for being preempted, and so for the floods of others.
+fn thread_cpu_us() -> u64 {
+    let used = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);
+    u64::try_from(used.as_micros()).unwrap_or(u64::MAX)
+}
+
 impl Meter {
     /// An account does not leave the background thread merely because it has had to wait there.
     fn is_throttled(&self, now_us: u64) -> bool {
         self.has_queue.load(Relaxed) || self.repaid_at_us.load(Relaxed) > now_us + BURST_US * DUTY_DIVISOR
     }
 
-    /// Adds the duration of `work` to the debt. Returns its result and that duration in microseconds.
-    fn time<T>(&self, work: impl FnOnce() -> T) -> (T, u64) {
-        let started_us = System.monotonic_us();
+    /// Adds a multiple of the CPU time of `work` to the debt. Returns its result and that time in microseconds.
+    fn time<T>(&self, factor: u64, work: impl FnOnce() -> T) -> (T, u64) {
+        let started_us = thread_cpu_us();
         let result = work();
-        let now_us = System.monotonic_us();
-        self.add_debt(now_us - started_us, now_us);
-        (result, now_us - started_us)
+        let poll_us = thread_cpu_us().saturating_sub(started_us);
+        self.add_debt(poll_us, factor, System.monotonic_us());
+        (result, poll_us)
     }
 
-    fn add_debt(&self, poll_us: u64, now_us: u64) {
+    fn add_debt(&self, poll_us: u64, factor: u64, now_us: u64) {
         let debt_us = match poll_us >= LONG_POLL_US {
-            true => poll_us.max(LONG_POLL_DEBT_US),
-            false => poll_us,
+            true => (factor * poll_us).max(LONG_POLL_DEBT_US),
+            false => factor * poll_us,
         };
         self.repaid_at_us.fetch_max(now_us, Relaxed);
         self.repaid_at_us.fetch_add(debt_us * DUTY_DIVISOR, Relaxed);
@@ -314,7 +324,8 @@ impl Scheduler {
                 background = lock(&self.background);
             } else if let Some((meter, task)) = background.pop() {
                 drop(background);
-                let (_, poll_us) = meter.time(|| task.upgrade().as_deref().map(step_queued));
+                let poll = || task.upgrade().as_deref().map(step_queued);
+                let (_, poll_us) = meter.time(THROTTLED_DEBT_FACTOR, poll);
                 meter.served_us.fetch_add(poll_us, Relaxed);
                 background = lock(&self.background);
                 background.unreleased_us += poll_us;
@@ -391,7 +402,7 @@ mod tests {
         let throttles = |poll_us: u64, interval_us: u64| {
             let meter = Meter::default();
             let end_us = 10_000_000;
-            (1..=end_us / interval_us).for_each(|count| meter.add_debt(poll_us, count * interval_us));
+            (1..=end_us / interval_us).for_each(|count| meter.add_debt(poll_us, 1, count * interval_us));
             assert!(!meter.is_throttled(end_us + 2_500_000), "the debt is bounded");
             meter.is_throttled(end_us)
         };
@@ -445,7 +456,10 @@ mod tests {
         // Long polls incur a debt, and no wake-up is lost between the threads.
         let moving = async {
             while !is_in_background() {
-                thread::sleep(Duration::from_micros(LONG_POLL_US));
+                let end_us = thread_cpu_us() + LONG_POLL_US;
+                while thread_cpu_us() < end_us {
+                    std::hint::spin_loop();
+                }
                 yield_now().await;
             }
             for _ in 0..100 {

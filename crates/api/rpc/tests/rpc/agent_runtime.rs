@@ -6,6 +6,7 @@ use gantry_model::object::Role;
 use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
 use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_rpc::{AgentRuntime, Credentials, ServeOptions, serve, serve_with_options};
+use nix::time::{ClockId, clock_gettime};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -13,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use crate::support::{ca, client, credentials, expired, whoami};
 
-/// Takes a while, and responds with the name of the thread that handles the request.
+/// Takes 100 ms of CPU time, and responds with the name of the thread that handles the request.
 struct ThreadReporter;
 
 #[tonic::async_trait]
@@ -23,7 +24,12 @@ impl Enrollment for ThreadReporter {
     }
 
     async fn renew(&self, _: Request<RenewRequest>) -> Result<Response<EnrollReply>, Status> {
-        std::thread::sleep(Duration::from_millis(10));
+        let cpu_time =
+            || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).expect("Linux has this clock"));
+        let end = cpu_time() + Duration::from_millis(100);
+        while cpu_time() < end {
+            std::hint::spin_loop();
+        }
         let id = std::thread::current().name().unwrap_or_default().to_string();
         Ok(Response::new(EnrollReply {
             id,
@@ -89,7 +95,7 @@ async fn slow_calls_throttle_their_caller_but_no_admin() {
     throttled.expect("the user is throttled");
     // The handshake of this connection still counts for the throttled address.
     let mut admin = client(&address, &credentials(&authority, Role::Admin));
-    for _ in 0..10 {
+    for _ in 0..2 {
         assert_ne!(whoami(&mut admin).await.expect("call succeeds"), "throttled");
     }
     stop.cancel();

@@ -224,7 +224,8 @@ impl<'a> Applied<'a> {
         let last = copies
             .iter()
             .filter(|located| located.name.split('.').nth(1) == service);
-        let alternatives = last.take(LISTED_MAX).map(|located| Alternative::Stranded {
+        // Each needs a command of its own, so none is left out.
+        let alternatives = last.map(|located| Alternative::Stranded {
             volume: located.name.to_string(),
             node: located.node.name.clone(),
             namespace: namespace.clone(),

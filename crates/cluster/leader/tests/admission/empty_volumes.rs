@@ -108,18 +108,19 @@ fn a_lost_or_new_volume_points_to_its_snapshots() {
 }
 
 #[test]
-fn a_service_that_is_created_again_is_told_of_its_last_anonymous_volume() {
-    let volume = |service| anonymous_volume(&anonymous_prefix(ServiceId(service), Slot::Index(1)), "", "/data");
+fn a_service_that_is_created_again_is_told_of_all_its_last_anonymous_volumes() {
+    let volume =
+        |service, slot| anonymous_volume(&anonymous_prefix(ServiceId(service), Slot::Index(slot)), "", "/data");
     let mut facts = NodeFacts::default();
-    for service in [1, 2] {
+    for (service, slot) in [(1, 1), (2, 1), (2, 2), (2, 3), (2, 4)] {
         let copy = VolumeCopy {
-            volume: volume(service),
+            volume: volume(service, slot),
             kind: CopyKind::Current,
             lineage: Lineage::new(Uid(service)),
             at: Timestamp(service),
             user: "shop/db".to_string(),
         };
-        facts.copies.insert(volume(service), copy);
+        facts.copies.insert(volume(service, slot), copy);
     }
     let mut cluster = Cluster::new();
     cluster.add_node(facts);
@@ -133,7 +134,8 @@ fn a_service_that_is_created_again_is_told_of_its_last_anonymous_volume() {
     };
     let found = warning(&cluster, "db", &anonymous);
     assert!(found.starts_with("starts on new anonymous volumes"), "{found}");
-    assert!(found.contains(&volume(2)) && !found.contains(&volume(1)), "{found}");
+    assert!((1..=4).all(|slot| found.contains(&volume(2, slot))), "{found}");
+    assert!(!found.contains(&volume(1, 1)), "{found}");
     assert_eq!(warning(&cluster, "web", &anonymous), "");
     assert_eq!(warning(&cluster, "db", &spec()), "");
     cluster.apply(&application(&[("db", anonymous.clone())]));

@@ -13,7 +13,7 @@ use gantry_model::resource::{
 };
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
 use super::{live_specs, new_violations, writes_by_namespace};
@@ -84,6 +84,7 @@ pub fn reset_level(state: &State, env: &dyn Env, stored: &Resource) -> Option<Tr
     if raised_for(stored).is_none()
         || stored.metadata.deleted_at.is_some()
         || host_access_in(state, namespace).is_some()
+        || can_recover_directory_backup(state, namespace)
     {
         return None;
     }
@@ -200,6 +201,16 @@ fn host_access_in(state: &State, namespace: &Name) -> Option<(String, String)> {
             let (owner, setting) = directory_backup(record)?;
             (owner == namespace).then(|| (record.describe(), setting))
         })
+    })
+}
+
+/// Returns whether `volume undelete` can bring back a backup policy of the namespace that needs host access.
+fn can_recover_directory_backup(state: &State, namespace: &Name) -> bool {
+    state.table(Table::RecoverableVolume).any(|stored| {
+        let Object::RecoverableVolume(record) = stored.object.as_ref() else {
+            return false;
+        };
+        directory_backup(record).is_some_and(|(owner, _)| owner == namespace)
     })
 }
 

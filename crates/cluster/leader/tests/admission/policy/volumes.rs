@@ -164,7 +164,12 @@ fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
     assert_fails(demoted, ErrorCode::Denied, "while volume shop_data");
     check_repository(&cluster.state, &shop, "/backups", EDITOR).expect("it is privileged");
 
+    let deleted = Object::RecoverableVolume(Box::new(cluster.state.volume("shop_data").expect("it exists").clone()));
+    let expiry = Op::Delete(deleted.key());
+    cluster.commit(&Transaction::new(Timestamp(1), vec![Op::put(deleted)]));
     cluster.commit(&storing(volume_record("shop_data", "shop")));
+    assert_eq!(reset(&cluster), None, "the policy returns if the volume is recovered");
+    cluster.commit(&Transaction::new(Timestamp(1), vec![expiry]));
     cluster.commit(&reset(&cluster).expect("the policy is gone"));
     let opened = check_repository(&cluster.state, &shop, "/backups", EDITOR);
     assert_fails(opened, ErrorCode::Denied, "backup to host path /backups");

@@ -342,6 +342,10 @@ impl Findings {
             _ if waited < lease && !self.silent.is_empty() => {
                 Some(format!("waiting up to {lease} for the nodes {}", list(&self.silent)))
             }
+            // Such a node is only noticed when it connects, and may hold the newest copy of a volume.
+            _ if waited < lease && self.has_data && !is_confirmed => Some(format!(
+                "waiting {lease} for nodes that joined after the recovered state"
+            )),
             _ => None,
         }
     }
@@ -407,6 +411,17 @@ mod tests {
         let findings = findings(7, true);
         assert_eq!(findings.blocker(&state(), false, DurationMs::ZERO), None);
         assert_eq!(findings.corrections, []);
+    }
+
+    #[test]
+    fn a_cluster_with_data_gives_unknown_nodes_a_lease_to_connect() {
+        let unchanged = Findings {
+            has_data: true,
+            ..findings(7, true)
+        };
+        assert!(unchanged.blocker(&state(), false, DurationMs::ZERO).is_some());
+        assert_eq!(unchanged.blocker(&state(), true, DurationMs::ZERO), None);
+        assert_eq!(unchanged.blocker(&state(), false, LONG), None);
     }
 
     #[test]

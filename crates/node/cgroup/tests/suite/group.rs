@@ -67,21 +67,28 @@ fn frozen_cgroup_stops_resumes_and_can_be_killed() {
         return;
     };
     let group = fixture.create("one", &Limits::default());
+    // CPU time cannot show that a process has stopped: cgroup v2 reports the freeze before it charges the last time slice.
+    let output = tempfile::tempfile().expect("a temporary file");
     let mut counting = Command::new("sh")
-        .args(["-c", "while :; do :; done"])
+        .args(["-c", "while :; do echo; done"])
+        .stdout(output.try_clone().expect("a second descriptor"))
         .spawn()
         .expect("spawns");
     group.add(counting.id()).expect("joins");
-    let used = || group.stats().expect("stats").cpu.total_us;
+    let written = || output.metadata().expect("metadata").len();
+    while written() == 0 {
+        std::thread::yield_now();
+    }
     group.freeze().expect("pauses");
     assert!(group.is_frozen().expect("state"));
-    let before = used();
-    for _ in 0..1000 {
-        assert_eq!(used(), before, "a frozen process uses no CPU");
+    let before = written();
+    for _ in 0..10_000 {
+        std::thread::yield_now();
+        assert_eq!(written(), before, "a frozen process makes no progress");
     }
     group.thaw().expect("thaws");
     assert!(!group.is_frozen().expect("state"));
-    while used() == before {
+    while written() == before {
         std::thread::yield_now();
     }
     group.freeze().expect("pauses");

@@ -106,6 +106,27 @@ pub fn postgres_rootfs(dir: &Path, installation: &Path) -> PathBuf {
     tar
 }
 
+/// Creates a root file system in `dir` with BusyBox, local programs in `/bin`, and `files` as pairs of a name in `/` and a content.
+/// Returns its tar.
+///
+/// # Panics
+/// Panics if a program is missing.
+#[must_use]
+pub fn programs_rootfs(dir: &Path, programs: &[&str], files: &[(&str, String)]) -> PathBuf {
+    let _ = busybox_rootfs(dir);
+    let root = dir.join("root");
+    for program in programs.iter().map(Path::new) {
+        let name = program.file_name().expect("a program has a name");
+        add_program(&root, program, &format!("bin/{}", name.display()));
+    }
+    for (name, content) in files {
+        std::fs::write(root.join(name), content).expect("write file");
+    }
+    let tar = dir.join("programs.tar");
+    pack(&root, &tar);
+    tar
+}
+
 fn add_program(root: &Path, program: &Path, name: &str) {
     let target = root.join(name);
     std::fs::create_dir_all(target.parent().expect("file has a parent")).expect("create program directory");

@@ -26,7 +26,7 @@ mod wait;
 pub use cluster::{Cluster, ClusterSpec, binary};
 pub use debian::Debian;
 pub use docker::Docker;
-pub use image::{busybox_rootfs, postgres_rootfs, program_rootfs, web_rootfs};
+pub use image::{busybox_rootfs, postgres_rootfs, program_rootfs, programs_rootfs, web_rootfs};
 pub use inspect::Container;
 pub use kubernetes::Kubernetes;
 pub use lab::{CommandOutput, Lab, Process};

@@ -5,6 +5,7 @@ mod agents;
 mod bind_mounts;
 mod builds;
 mod certificates;
+mod clustered;
 mod compose;
 mod console;
 mod containers;

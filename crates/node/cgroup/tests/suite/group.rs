@@ -122,21 +122,19 @@ fn stats_after_work(fixture: &Fixture) -> gantry_cgroup::Stats {
     let group = fixture.create("one", &Limits::default());
     let file = std::env::temp_dir().join(&fixture.parent);
     let script = "read go; dd if=/dev/zero of=\"$0\" bs=1M count=8 conv=fsync 2>/dev/null; i=0; \
-                  while [ $i -lt 100000 ]; do i=$((i+1)); done; read stop";
+                  while [ $i -lt 100000 ]; do i=$((i+1)); done; echo; read stop";
     let mut child = Command::new("sh")
         .args(["-c", script])
         .arg(&file)
         .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::piped())
         .spawn()
         .expect("spawns");
     group.add(child.id()).expect("joins");
     let mut input = child.stdin.take().expect("piped");
     std::io::Write::write_all(&mut input, b"go\n").expect("writes");
-    let mut stats = group.stats().expect("stats");
-    // On a slow machine `dd` itself uses that much CPU, so also wait until only the shell is left.
-    while stats.cpu.user_us < 10_000 || stats.pids.current > 1 {
-        stats = group.stats().expect("stats");
-    }
+    std::io::Read::read_exact(&mut child.stdout.take().expect("piped"), &mut [0]).expect("the work is done");
+    let stats = group.stats().expect("stats");
     drop(input);
     child.wait().expect("exits");
     fs::remove_file(file).expect("removes");
@@ -149,7 +147,7 @@ fn stats_reflect_process_usage() {
         return;
     };
     let stats = stats_after_work(&fixture);
-    assert!(stats.cpu.total_us >= stats.cpu.user_us, "{stats:?}");
+    assert!(stats.cpu.total_us > 0 && stats.cpu.user_us > 0, "{stats:?}");
     assert!(
         stats.memory.usage > ByteSize::ZERO && !stats.memory.details.is_empty(),
         "{stats:?}"

@@ -66,7 +66,7 @@ fn processes_and_stats_cover_the_container() {
         return;
     }
     let lab = Lab::script(
-        "sleep 1000 & dd if=/dev/zero of=/file bs=1M count=4 2>/dev/null; cat /file > /dev/null; echo ready; wait",
+        "sleep 1000 & dd if=/dev/zero of=/file bs=1M count=16 2>/dev/null; cat /file > /dev/null; echo ready; wait",
     );
     let (launched, handle) = lab.start();
     lab.wait_for_output("ready");
@@ -77,6 +77,7 @@ fn processes_and_stats_cover_the_container() {
     assert!(processes.contains(&(launched.pid as i32)));
     let stats = handle.stats().expect("stats");
     assert_eq!(stats.pids.current, 2);
+    // The kernel adds up memory statistics in batches, so they may lack a part of the file.
     assert!(
         stats.memory.usage >= ByteSize::mib(4) && stats.memory.cache >= ByteSize::mib(4),
         "{:?}",

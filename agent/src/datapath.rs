@@ -5,13 +5,15 @@
 use std::sync::Arc;
 
 use gantry_datapath::Drift;
-use gantry_model::Timestamp;
+use gantry_env::{Backoff, System};
+use gantry_model::{DurationMs, Timestamp};
 use gantry_netplan::{NodeNetwork, Plan};
 use tokio::sync::watch;
 
 use crate::host_ports::HostPorts;
 use crate::limits::{
-    DATAPATH_HEAL_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESUME_DELAY,
+    DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESTART,
+    INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD,
 };
 use crate::shared::Shared;
 
@@ -41,9 +43,12 @@ pub(crate) struct Datapath {
     /// The last network and its plan.
     planned: Option<(Arc<NodeNetwork>, Arc<Plan>)>,
     retry_at: Option<Timestamp>,
-    heal_at: Timestamp,
+    retry: Backoff,
+    check_all_at: Timestamp,
     /// The ingress does not use a saved set before this time.
     resume_at: Timestamp,
+    ingress_restart: Backoff,
+    ingress_exited_at: Timestamp,
     /// Drift is not handled before this time.
     repair_after: Timestamp,
     host_ports: HostPorts,
@@ -53,6 +58,7 @@ pub(crate) struct Datapath {
 enum Wake {
     Work(Work),
     CheckHost,
+    IngressExited,
     Closed,
 }
 
@@ -63,8 +69,6 @@ enum Work {
     Change,
     /// Repair what may have been changed externally.
     Repair(Drift),
-    /// Reapply everything.
-    Heal,
 }
 
 impl Datapath {
@@ -74,15 +78,17 @@ impl Datapath {
         applied: watch::Sender<SetNumber>,
     ) -> Self {
         let now = shared.clock.now();
-        let heal_at = now.after(DATAPATH_HEAL_INTERVAL);
         Self {
             shared,
             desired,
             applied,
             planned: None,
             retry_at: None,
-            heal_at,
+            retry: DATAPATH_RETRY,
+            check_all_at: now.after(DATAPATH_CHECK_INTERVAL),
             resume_at: now.after(INGRESS_RESUME_DELAY),
+            ingress_restart: INGRESS_RESTART,
+            ingress_exited_at: now,
             repair_after: now,
             host_ports: HostPorts::default(),
             check_host_at: now.after(HOST_PORTS_POLL_INTERVAL),
@@ -101,13 +107,14 @@ impl Datapath {
             match self.select().await {
                 Wake::Work(work) => self.apply(work).await,
                 Wake::CheckHost => self.check_host().await,
+                Wake::IngressExited => self.schedule_ingress_restart(),
                 Wake::Closed => return,
             }
         }
     }
 
     async fn select(&mut self) -> Wake {
-        let (retry_at, heal_at) = (self.retry_at, self.heal_at);
+        let retry_at = self.retry_at;
         let (clock, network) = (&self.shared.clock, &self.shared.drivers.network);
         let drifted = async {
             clock.sleep_until(Some(self.repair_after)).await;
@@ -119,11 +126,21 @@ impl Datapath {
                 Err(_) => Wake::Closed,
             },
             () = clock.sleep_until(retry_at), if retry_at.is_some() => Wake::Work(Work::Change),
-            () = clock.sleep_until(Some(heal_at)) => Wake::Work(Work::Heal),
+            () = clock.sleep_until(Some(self.check_all_at)) => Wake::Work(Work::Repair(Drift::ALL)),
             () = clock.sleep_until(Some(self.check_host_at)) => Wake::CheckHost,
-            drift = drifted => Wake::Work(Work::Repair(drift)),
-            () = self.shared.ingress.wait_for_exit() => Wake::Work(Work::Change),
+            // A failing update causes events itself, which must not shorten its backoff.
+            drift = drifted, if self.retry.failures() == 0 => Wake::Work(Work::Repair(drift)),
+            () = self.shared.ingress.wait_for_exit() => Wake::IngressExited,
         }
+    }
+
+    fn schedule_ingress_restart(&mut self) {
+        let now = self.shared.clock.now();
+        if now.since(self.ingress_exited_at) > INGRESS_STABLE_PERIOD {
+            self.ingress_restart.reset();
+        }
+        self.ingress_exited_at = now;
+        self.retry_at = Some(next_attempt(&mut self.ingress_restart, now));
     }
 
     async fn check_host(&mut self) {
@@ -146,35 +163,37 @@ impl Datapath {
         // A set saved by the previous agent may be about a second older than the kernel state. The first set of a
         // session supersedes it.
         let is_saved_set = desired.set.number == 0;
-        let done = match (plan, work) {
-            (None, _) => Ok(()),
-            (Some(plan), _) if is_saved_set => network.resume(plan).await,
-            (Some(plan), Work::Change) => network.apply(plan).await,
-            (Some(plan), Work::Repair(drift)) => network.repair(plan, drift).await,
-            (Some(plan), Work::Heal) => network.heal(plan).await,
+        let drift = match work {
+            // The failed update may have been a repair.
+            Work::Change | Work::Repair(_) if self.retry.failures() > 0 => Drift::ALL,
+            Work::Change => Drift::default(),
+            Work::Repair(drift) => drift,
+        };
+        let done = match plan {
+            None => Ok(()),
+            Some(plan) if is_saved_set => network.resume(plan, drift).await,
+            Some(plan) if drift == Drift::default() => network.apply(plan).await,
+            Some(plan) => network.repair(plan, drift).await,
         };
         let now = self.shared.clock.now();
         match done {
             Ok(()) => {
                 self.retry_at = None;
+                self.retry.reset();
                 self.publish_tunnels();
                 self.update_ingress(is_saved_set, now).await;
                 self.applied.send_replace(desired.set);
             }
             Err(problem) => {
                 tracing::error!(%problem, "failed to apply the node network, retrying");
-                self.retry_at = Some(now.after(DATAPATH_RETRY));
+                self.retry_at = Some(next_attempt(&mut self.retry, now));
             }
         }
-        match work {
-            Work::Change => {}
-            Work::Repair(drift) => {
-                if drift.firewall {
-                    self.shared.firewall.notify_one();
-                }
-                self.repair_after = now.after(DATAPATH_REPAIR_PAUSE);
-            }
-            Work::Heal => self.heal_at = now.after(DATAPATH_HEAL_INTERVAL),
+        if drift != Drift::default() {
+            self.repair_after = now.after(DATAPATH_REPAIR_PAUSE);
+        }
+        if drift == Drift::ALL {
+            self.check_all_at = now.after(DATAPATH_CHECK_INTERVAL);
         }
     }
 
@@ -215,4 +234,8 @@ impl Datapath {
             .apply(&cluster_view, self.host_ports.denied_to_ingress())
             .await;
     }
+}
+
+fn next_attempt(backoff: &mut Backoff, now: Timestamp) -> Timestamp {
+    now.after(DurationMs(backoff.next_delay(&System).as_millis() as u64))
 }

@@ -67,7 +67,7 @@ use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -210,7 +210,6 @@ impl Agent {
             cluster_view: arc_swap::ArcSwap::default(),
             ingress: NodeIngress::new(&config),
             lease: Lease::open(&config.run_dir),
-            firewall: Notify::new(),
             evictions: Default::default(),
             one_offs: Default::default(),
             restarts: Default::default(),
@@ -494,14 +493,19 @@ impl Agent {
         });
     }
 
-    /// Monitors shipped files, node pressure, and the host's listeners on ports of standalone containers.
+    /// Monitors shipped files, node pressure, and the network of standalone containers.
     fn spawn_monitors(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
         let (shared, data_dir, scope) = (Arc::clone(&self.shared), self.data_dir.clone(), scope.clone());
         let pressure = self.pressure.clone();
         let bridge = Arc::clone(&self.engine.context().bridge);
         tasks.spawn_boxed(async move {
             let files = drivers::volumes::shipped::monitor(data_dir, &shared.dynamic_info);
-            let all = futures::future::join3(files, pressure.run(), bridge.monitor_host_ports());
+            let all = futures::future::join4(
+                files,
+                pressure.run(),
+                bridge.monitor_host_ports(),
+                bridge.repair_drift(),
+            );
             scope.run_until_cancelled(all).await;
             Ok(())
         });

@@ -1,5 +1,8 @@
 //! The agent's limits and timeouts.
 
+use std::time::Duration;
+
+use gantry_env::Backoff;
 use gantry_model::{ByteSize, DurationMs};
 
 /// Capacity of the queue of messages from the leader. When it is full the session stops reading, which applies
@@ -30,21 +33,26 @@ pub const SET_SAVE_SHARE: u64 = 50;
 /// A saved set may list replicas that have since stopped. If no ingress is running yet, it waits this long for a set
 /// from the leader before using the saved one.
 pub const INGRESS_RESUME_DELAY: DurationMs = DurationMs(2_000);
+/// Delays before an ingress process that has exited is restarted.
+pub const INGRESS_RESTART: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
+/// An ingress process that has run for this long is restarted with the shortest delay again.
+pub const INGRESS_STABLE_PERIOD: DurationMs = DurationMs(60_000);
 /// After a reboot, endpoints known only from disk are withheld for this long. This is well above the default lease (5
 /// s), after which no leader relies on the node. If all servers are down, services cannot reach each other during this
 /// time.
 pub const SAVED_ENDPOINTS_DELAY: DurationMs = DurationMs(20_000);
-/// Delay before retrying a failed datapath update.
-pub const DATAPATH_RETRY: DurationMs = DurationMs(500);
-/// Minimum interval between datapath repairs, so that fighting with another program over the same state does not
-/// saturate the host.
+/// Delays before retrying a failed datapath update. A new assignment set is applied at once.
+pub const DATAPATH_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
+/// Minimum interval between checks for drift, so that a burst of kernel events causes few checks.
 pub const DATAPATH_REPAIR_PAUSE: DurationMs = DurationMs(200);
 const _: () = assert!(
     DATAPATH_REPAIR_PAUSE.0 <= 200,
     "externally removed state is restored within two seconds"
 );
-/// Interval at which the whole datapath is reapplied, whether or not drift was detected.
-pub const DATAPATH_HEAL_INTERVAL: DurationMs = DurationMs(60_000);
+/// Interval at which the whole datapath is checked for drift, because some changes cause no kernel event.
+pub const DATAPATH_CHECK_INTERVAL: DurationMs = DurationMs(60_000);
+/// Interval at which expired logs of removed replicas are deleted.
+pub const LOG_EXPIRY_INTERVAL: DurationMs = DurationMs(60_000);
 /// Attempts to release a replica's network and rootfs before its address is freed regardless.
 pub const RELEASE_ATTEMPTS: u32 = 5;
 /// Delay between release attempts.

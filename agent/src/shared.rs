@@ -13,7 +13,7 @@ use gantry_model::version::VersionRange;
 use gantry_model::volume_move::MoveAssignment;
 use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::clock::Clock;
 use crate::disk::Disk;
@@ -60,8 +60,6 @@ pub struct Shared {
     pub volume_gate: MoveGate,
     /// The one-off commands that start with a client attached.
     pub one_offs: OneOffs,
-    /// Notified when the host firewall changes, since it may now drop inbound traffic.
-    pub firewall: Notify,
     /// Whether a session with the leader is open.
     pub has_session: AtomicBool,
     /// The IPv4 address of the server that accepted the latest session.

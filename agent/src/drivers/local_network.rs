@@ -8,17 +8,19 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_datapath::{DnsServer, LocalAttachment, LocalNetwork, LocalPort, Upstreams};
+use gantry_datapath::{DnsServer, Drift, LocalAttachment, LocalNetwork, LocalPort, Upstreams};
+use gantry_env::System;
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::Zone;
 use gantry_rpc::task;
 use tokio::sync::Mutex;
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::service_network::problem;
 use super::{Bridge, blocking};
-use crate::limits::HOST_PORTS_POLL_INTERVAL;
+use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
 
 /// The DNS port (RFC 1035, 4.2).
 const DNS_PORT: u16 = 53;
@@ -76,8 +78,25 @@ impl Bridge for LocalBridge {
         .boxed()
     }
 
-    fn heal(&self) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { self.network.reapply().await.map_err(|error| problem(&error)) }.boxed()
+    fn repair_drift(&self) -> BoxFuture<'_, ()> {
+        async move {
+            let mut retry = DATAPATH_RETRY;
+            let mut full_checks = tokio::time::interval(DATAPATH_CHECK_INTERVAL.to_std());
+            full_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                let drift = tokio::select! {
+                    drift = self.network.wait_for_drift() => drift,
+                    _ = full_checks.tick() => Drift::ALL,
+                };
+                while let Err(error) = self.network.repair(drift).await {
+                    tracing::warn!(error = %problem(&error), "failed to repair the standalone container network, retrying");
+                    tokio::time::sleep(retry.next_delay(&System)).await;
+                }
+                retry.reset();
+                tokio::time::sleep(DATAPATH_REPAIR_PAUSE.to_std()).await;
+            }
+        }
+        .boxed()
     }
 
     fn attach(&self, container: ReplicaId, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>> {

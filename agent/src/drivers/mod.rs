@@ -351,18 +351,15 @@ pub trait Network: Send + Sync + 'static {
     /// Applies the plan to the node's network.
     fn apply(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// Reapplies the whole plan, ignoring previously applied state.
-    fn heal(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>>;
-
     /// Waits until the kernel state may have been changed externally.
     fn wait_for_drift(&self) -> BoxFuture<'_, Drift>;
 
-    /// Restores whatever differs from the plan.
+    /// Applies the plan, and restores whatever differs from it in the given kinds of state.
     fn repair(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Adopts the previous agent's state using a plan that may be older than that state. Packet forwarding is left
     /// unchanged.
-    fn resume(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>>;
+    fn resume(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Returns the state of the encrypted tunnels to other nodes as of the last apply.
     fn tunnels(&self) -> TunnelStatus {
@@ -486,8 +483,10 @@ pub trait Bridge: Send + Sync + 'static {
     /// Creates the shared network infrastructure if it is missing, and returns the gateway address.
     fn ready(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>>;
 
-    /// Recreates the network, undoing external changes.
-    fn heal(&self) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Undoes external changes to the network. Runs until cancelled.
+    fn repair_drift(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
 
     /// Creates a container's network namespace and allocates its address.
     fn attach(&self, container: ReplicaId, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>>;

@@ -112,14 +112,6 @@ impl Network for ServiceNetwork {
         .boxed()
     }
 
-    fn heal(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.datapath.reapply(&plan).await.map_err(|error| problem(&error))?;
-            self.serve_dns(&plan).await
-        }
-        .boxed()
-    }
-
     fn wait_for_drift(&self) -> BoxFuture<'_, Drift> {
         self.datapath.wait_for_drift().boxed()
     }
@@ -127,15 +119,19 @@ impl Network for ServiceNetwork {
     fn repair(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let repaired = self.datapath.repair(&plan, drift).await;
-            repaired.map_err(|error| problem(&error))?;
+            log(&repaired.map_err(|error| problem(&error))?);
             self.serve_dns(&plan).await
         }
         .boxed()
     }
 
-    fn resume(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn resume(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
-            let report = self.datapath.resume(&plan).await.map_err(|error| problem(&error))?;
+            let report = self
+                .datapath
+                .resume(&plan, drift)
+                .await
+                .map_err(|error| problem(&error))?;
             log(&report);
             self.serve_dns(&plan).await
         }

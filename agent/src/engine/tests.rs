@@ -57,7 +57,6 @@ impl Fixture {
             ingress: Default::default(),
             lease: Lease::open(self.run.path()),
             dynamic_info: Default::default(),
-            firewall: Default::default(),
             evictions: Default::default(),
             one_offs: Default::default(),
             restarts: Default::default(),

@@ -46,7 +46,7 @@ use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
 use crate::engine::{ContainerHandle, Engine};
-use crate::limits::{DATAPATH_HEAL_INTERVAL, GC_INTERVAL};
+use crate::limits::{GC_INTERVAL, LOG_EXPIRY_INTERVAL};
 use crate::moves::Moves;
 use crate::shared::Shared;
 use crate::usage::Recorder;
@@ -198,17 +198,15 @@ impl NodeService {
 
 /// Runs periodic maintenance until shutdown.
 pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &CancellationToken) {
-    let (mut heal_at, mut collect_at) = (Timestamp(0), Timestamp(0));
+    let mut expire_at = Timestamp(0);
+    let mut collect_at = Timestamp(0);
     loop {
         let now = service.shared.clock.now();
-        if heal_at <= now {
-            heal_at = now.after(DATAPATH_HEAL_INTERVAL);
+        if expire_at <= now {
+            expire_at = now.after(LOG_EXPIRY_INTERVAL);
             let logs = service.shared.disk.retained_logs();
             let conditions = service.shared.dynamic_info.borrow().conditions.clone();
             blocking(move || logs.expire(now, conditions.contains(&NodeCondition::DiskPressure))).await;
-            if let Err(problem) = service.engine.context().bridge.heal().await {
-                tracing::warn!(%problem, "failed to reapply the standalone container network");
-            }
         }
         if collect_at <= now {
             collect_at = now.after(GC_INTERVAL);
@@ -221,8 +219,7 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = service.shared.firewall.notified() => heal_at = Timestamp(0),
-            () = service.shared.clock.sleep_until(Some(heal_at.min(collect_at))) => {}
+            () = service.shared.clock.sleep_until(Some(expire_at.min(collect_at))) => {}
         }
     }
 }

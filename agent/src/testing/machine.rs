@@ -380,10 +380,6 @@ impl Network for FakeHost {
         .boxed()
     }
 
-    fn heal(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.apply(plan)
-    }
-
     fn wait_for_drift(&self) -> BoxFuture<'_, Drift> {
         std::future::pending().boxed()
     }
@@ -392,7 +388,7 @@ impl Network for FakeHost {
         self.apply(plan)
     }
 
-    fn resume(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn resume(&self, plan: Arc<Plan>, _drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
         self.apply(plan)
     }
 
@@ -547,10 +543,6 @@ impl Bridge for FakeHost {
 
     fn ready(&self, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>> {
         async move { Ok(Ipv4Addr::new(172, 30, 0, 1)) }.boxed()
-    }
-
-    fn heal(&self) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
     }
 
     fn attach(&self, container: ReplicaId, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>> {

@@ -15,7 +15,7 @@ use gantry_model::ReplicaId;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{
     Change, Gateway, Plan, StaleFlows, Transaction, Warning, diff, mapped_ipv6, render_allow_lists, render_commands,
-    render_ipv6, render_nft,
+    render_flows, render_ipv6, render_nft,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, RwLock};
@@ -23,15 +23,17 @@ use tokio::time::timeout;
 
 use crate::conntrack_cleaner::{ConntrackCleaner, RemovedEndpoints};
 use crate::encrypted::TunnelStatus;
-use crate::endpoint::{self, Endpoint};
+use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Firewall, FirewallReport, Requirements};
+use crate::inventory::Inventory;
 use crate::links::{Link, Links};
 use crate::netfilter::Netfilter;
+use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
-use crate::routes::{SERVICE_PROTOCOL, Target};
+use crate::routes::SERVICE_PROTOCOL;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
-use crate::watch::{Drift, DriftWatcher};
+use crate::watch::{Drift, DriftKind, DriftWatcher};
 use crate::{Connections, ListeningPorts, NetworkError, conntrack, flows, namespace, nft, nft_netlink, sockets};
 
 /// How long to wait for a plan that includes a new replica. It normally follows the assignment within milliseconds, but
@@ -174,7 +176,7 @@ impl NodeDatapath {
         NetworkProblems {
             paths: self.tunnels.degraded_paths(),
             unencrypted_paths: self.tunnels.unencrypted_paths(),
-            firewall: self.firewall.report().blocking_rules,
+            firewall: [self.firewall.report().blocking_rules, self.watch.rule_conflicts()].concat(),
         }
     }
 
@@ -208,12 +210,12 @@ impl NodeDatapath {
     }
 
     /// Takes over the state of a previous agent. The plan may be older than the one that agent last applied, so
-    /// existing rules are kept until the next [`apply`](Self::apply) replaces them. If there are no rules, the plan is
-    /// applied.
+    /// existing rules are kept until the next [`apply`](Self::apply) replaces them. If there are no rules, or they are this
+    /// datapath's, this is a [`repair`](Self::repair).
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
-    pub async fn resume(&self, plan: &Plan) -> Result<Report, NetworkError> {
+    pub async fn resume(&self, plan: &Plan, drift: Drift) -> Result<Report, NetworkError> {
         {
             let applied = self.applied.lock().await;
             if applied.is_none() && nft::has_table(&self.names.table).await? {
@@ -221,91 +223,152 @@ impl NodeDatapath {
                 return Ok(Report::default());
             }
         }
-        self.apply(plan).await
+        self.repair(plan, drift).await
     }
 
-    /// Waits until the applied state may have been changed externally.
+    /// Waits until the applied state may have been changed externally. While another program keeps undoing repairs of one kind,
+    /// drift of that kind is reported with a growing delay. Cancel-safe.
     pub async fn wait_for_drift(&self) -> Drift {
         self.watch.wait_for_drift().await
     }
 
-    /// Repairs drift from the plan. The whole ruleset is replaced atomically; links, addresses and routes are changed
-    /// only if missing or wrong.
+    /// Applies the plan, compares the given kinds of kernel state with it, and restores what differs. Changes nothing if nothing
+    /// differs.
     ///
     /// # Errors
     /// See [`apply`](Self::apply).
     pub async fn repair(&self, plan: &Plan, drift: Drift) -> Result<Report, NetworkError> {
+        let report = self.apply(plan).await?;
+        let mut applied = self.applied.lock().await;
+        let Some(plan) = applied.as_ref().map(|applied| Arc::clone(&applied.plan)) else {
+            return Ok(report);
+        };
+        if let Err(error) = self.repair_applied(&plan, drift).await {
+            *applied = None;
+            return Err(error);
+        }
+        let firewall = self.firewall.report();
+        Ok(Report { firewall, ..report })
+    }
+
+    async fn repair_applied(&self, plan: &Plan, drift: Drift) -> Result<(), NetworkError> {
+        if drift.rules {
+            self.repair_rules(plan).await?;
+        }
         if drift.firewall {
-            self.firewall.allow(firewall_needs(plan)).await?;
+            self.watch
+                .check_firewall(self.firewall.allow(firewall_needs(plan)))
+                .await?;
         }
         if drift.links {
-            let _applied = self.applied.lock().await;
             self.repair_links(plan).await?;
         }
-        if drift.rules {
-            tracing::warn!(
-                table = self.names.table,
-                "nftables rules were modified externally; replacing the table"
-            );
+        Ok(())
+    }
+
+    /// Replaces the tables that differ from the plan.
+    async fn repair_rules(&self, plan: &Plan) -> Result<(), NetworkError> {
+        let Some(generation) = self.watch.unverified_generation() else {
+            return Ok(());
+        };
+        let table = &self.names.table;
+        let flow_table = flows::table(table);
+        let mut restored = Vec::new();
+        let is_flow_table_modified =
+            self.udp_endpoints.has_set() && is_modified(&flow_table, render_flows(plan, &flow_table)).await?;
+        if is_flow_table_modified {
             self.ensure_flow_table(plan, true).await?;
-            self.ensure_tunnels(plan, true).await?;
-            return self.reapply(plan).await;
+            restored.push(format!("table {flow_table}"));
         }
-        self.apply(plan).await
+        let is_tunnel_table_modified = self.tunnels.is_table_modified().await?;
+        self.tunnels
+            .ensure_rules(&self.watch, plan, is_tunnel_table_modified)
+            .await?;
+        if is_tunnel_table_modified {
+            restored.push(format!("table {}", self.names.tunnel_table()));
+        }
+        if is_modified(table, render_nft(plan, table)).await? {
+            self.replace_rules(plan).await?;
+            self.delete_stale_flows(plan).await?;
+            restored.push(format!("table {table}"));
+        }
+        self.watch.set_verified(generation);
+        self.watch.record_restored(DriftKind::Rules, &restored);
+        Ok(())
     }
 
     async fn repair_links(&self, plan: &Plan) -> Result<(), NetworkError> {
         let _exclusive = self.replicas.write().await;
+        let before = self.inventory(plan).await?;
         self.ensure_links(plan).await?;
-        self.ensure_tunnels(plan, false).await?;
+        self.ensure_tunnels(plan).await?;
         self.set_routes(plan, &plan.routes).await?;
-        let present = self.links.own_routes().await?;
-        let Some(link_settings) = self.link_settings.load_full() else {
-            return Ok(());
-        };
+        let mut restored = self.inventory(plan).await?.added_since(&before);
+        restored.extend(self.repair_replica_links(plan).await?);
+        self.watch.record_restored(DriftKind::Links, &restored);
+        Ok(())
+    }
+
+    async fn inventory(&self, plan: &Plan) -> Result<Inventory, NetworkError> {
+        let vxlan = self.names.tunnel_links().vxlan;
+        let mut inventory = Inventory::read(&self.links, &[self.names.link.as_str(), vxlan.as_str()]).await?;
+        inventory.add_service_objects(&self.links, plan.has_ipv6()).await?;
+        Ok(inventory)
+    }
+
+    /// Reattaches the replicas whose link, route or neighbor entry is missing, and describes them.
+    async fn repair_replica_links(&self, plan: &Plan) -> Result<Vec<String>, NetworkError> {
+        let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
+        let entries = HostEntries::read(&self.links).await?;
         let ipv6_routes = match plan.replicas_ipv6.is_empty() {
             true => BTreeMap::new(),
             false => self.links.ipv6_host_routes().await?,
         };
+        let mut restored = Vec::new();
         for replica in self.names.replicas()? {
             let Some(address) = plan.replicas.get(&replica) else {
                 continue;
             };
             let ipv6 = plan.replicas_ipv6.contains(&replica);
             let link = self.links.find(&self.names.replica_link(replica)).await?;
-            let route = present.get(&Ipv4Net::new(*address, 32));
-            let is_routed = |link: &Link| {
-                let by_ipv4 = matches!(route, Some(Target::Link(index, _)) if *index == link.index);
-                link.is_up() && by_ipv4 && (!ipv6 || ipv6_routes.get(&mapped_ipv6(*address)) == Some(&link.index))
+            let is_connected = |link: &Link| {
+                entries.connects(link, *address)
+                    && (!ipv6 || ipv6_routes.get(&mapped_ipv6(*address)) == Some(&link.index))
             };
-            if !link.as_ref().is_some_and(is_routed) && namespace::exists(&self.names.namespace(replica)) {
-                tracing::warn!(%replica, "replica link or route was missing or down; restoring it");
+            if !link.as_ref().is_some_and(is_connected) && namespace::exists(&self.names.namespace(replica)) {
                 self.attach_at(&link_settings, replica, (*address, ipv6)).await?;
+                restored.push(format!("link of replica {replica}"));
             }
         }
-        Ok(())
+        Ok(restored)
     }
 
     async fn apply_all(&self, plan: &Plan) -> Result<Report, NetworkError> {
         self.firewall.allow(firewall_needs(plan)).await?;
         self.ensure_links(plan).await?;
         self.remove_stale_routes(plan).await?;
-        self.ensure_tunnels(plan, false).await?;
+        self.ensure_tunnels(plan).await?;
         let unreachable = self.set_routes(plan, &plan.routes).await?;
         self.ensure_flow_table(plan, false).await?;
         self.replace_rules(plan).await?;
-        conntrack::delete_stale(&self.netfilter, StaleFlows::of(plan)).await?;
-        let removed = Arc::new(RemovedEndpoints::AllExcept(plan.replica_pool, plan.endpoints()));
-        let udp_endpoints =
-            conntrack::delete_udp(&self.netfilter, Some(plan.replica_pool), Arc::clone(&removed)).await?;
-        self.udp_endpoints.set_existing(udp_endpoints);
-        self.conntrack_cleaner.schedule(&self.netfilter, removed);
+        self.delete_stale_flows(plan).await?;
         Ok(Report {
             changed: true,
             unreachable,
             firewall: self.firewall.report(),
             warnings: plan.warnings.clone(),
         })
+    }
+
+    /// Deletes the conntrack entries that may contradict the plan, after a time in which other rules or none applied.
+    async fn delete_stale_flows(&self, plan: &Plan) -> Result<(), NetworkError> {
+        conntrack::delete_stale(&self.netfilter, StaleFlows::of(plan)).await?;
+        let removed = Arc::new(RemovedEndpoints::AllExcept(plan.replica_pool, plan.endpoints()));
+        let udp_endpoints =
+            conntrack::delete_udp(&self.netfilter, Some(plan.replica_pool), Arc::clone(&removed)).await?;
+        self.udp_endpoints.set_existing(udp_endpoints);
+        self.conntrack_cleaner.schedule(&self.netfilter, removed);
+        Ok(())
     }
 
     async fn apply_change(&self, before: &AppliedPlan, plan: &Plan) -> Result<Report, NetworkError> {
@@ -325,7 +388,7 @@ impl NodeDatapath {
         let missing = before.report.unreachable.keys();
         desired.extend(missing.filter_map(|subnet| Some((*subnet, *plan.routes.get(subnet)?))));
         if change.links || !change.routes_set.is_empty() || !change.routes_removed.is_empty() {
-            self.ensure_tunnels(plan, false).await?;
+            self.ensure_tunnels(plan).await?;
             // Keys also affect which transport a route uses.
             desired.clone_from(&plan.routes);
         }
@@ -410,10 +473,10 @@ impl NodeDatapath {
         Ok(())
     }
 
-    async fn ensure_tunnels(&self, plan: &Plan, force: bool) -> Result<(), NetworkError> {
+    async fn ensure_tunnels(&self, plan: &Plan) -> Result<(), NetworkError> {
         let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
         self.tunnels.ensure_peers(&self.links, plan, link_settings.mtu).await?;
-        self.tunnels.ensure_rules(&self.watch, plan, force).await
+        self.tunnels.ensure_rules(&self.watch, plan, false).await
     }
 
     async fn ensure_links(&self, plan: &Plan) -> Result<(), NetworkError> {

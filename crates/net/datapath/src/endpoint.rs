@@ -5,6 +5,7 @@
 //!
 //! **Invariant:** attaching is idempotent: existing state is kept and missing state is added.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
@@ -34,6 +35,28 @@ pub(crate) struct Endpoint<'a> {
     pub(crate) ipv6: bool,
     /// Ranges that are routed through this link, regardless of the default route.
     pub(crate) pools: &'a [Ipv4Net],
+}
+
+/// The node's routes and neighbor entries, read once to check many endpoints.
+pub(crate) struct HostEntries {
+    routes: BTreeMap<Ipv4Net, Target>,
+    neighbors: BTreeSet<(u32, Ipv4Addr)>,
+}
+
+impl HostEntries {
+    pub(crate) async fn read(links: &Links) -> Result<Self, NetworkError> {
+        Ok(Self {
+            routes: links.own_routes().await?,
+            neighbors: links.static_neighbors().await?,
+        })
+    }
+
+    /// Returns whether the host end of a veth pair is up and leads to the address.
+    pub(crate) fn connects(&self, link: &Link, address: Ipv4Addr) -> bool {
+        let route = self.routes.get(&Ipv4Net::new(address, 32));
+        let is_routed = matches!(route, Some(Target::Link(index, _)) if *index == link.index);
+        link.is_up() && is_routed && self.neighbors.contains(&(link.index, address))
+    }
 }
 
 /// The container end of the veth pair.

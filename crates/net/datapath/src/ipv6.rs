@@ -19,11 +19,10 @@ use rtnetlink::packet_route::route::{
 
 use crate::error::{NetlinkContext, errno};
 use crate::links::{Link, Links, mac_of};
-use crate::routes::{output_link, with_mtu};
+use crate::routes::{output_link, route_mtu, with_mtu};
 use crate::{NetworkError, sysctl};
 
-/// Route protocol of Gantry's IPv6 routes. Only their deletion is watched, because they are replaced on every link
-/// check.
+/// Route protocol of Gantry's IPv6 routes. Only their deletion is watched.
 pub(crate) const PROTOCOL: RouteProtocol = RouteProtocol::Other(106);
 
 /// The minimum IPv6 MTU (RFC 8200, 5).
@@ -50,12 +49,12 @@ pub(crate) async fn ensure_gateway(links: &Links, plan: &Plan, name: &str) -> Re
     let link = links.find(name).await?.ok_or_else(missing)?;
     enable(name)?;
     links.add_mapped_address(&link, plan.gateway.address).await?;
+    let present = links.ipv6_routes().await?;
     let services = route(plan.service_pool).output_interface(link.index);
-    links
-        .set_ipv6_route(services.pref_source(mapped_ipv6(plan.gateway.address)).build())
-        .await?;
+    let services = services.pref_source(mapped_ipv6(plan.gateway.address));
+    links.ensure_ipv6_route(services.build(), &present).await?;
     let unreachable = route(plan.gateway.subnet).kind(RouteType::Unreachable);
-    links.set_ipv6_route(unreachable.build()).await
+    links.ensure_ipv6_route(unreachable.build(), &present).await
 }
 
 /// Configures both ends of a replica's veth pair. `inside` is the netlink socket in the replica's namespace.
@@ -83,12 +82,13 @@ pub(crate) async fn ensure_replica(
     inside.set_ipv6_route(default_route.build()).await
 }
 
-/// Sets the route to another node's replicas, and the route for packets with that node's mark.
+/// Sets the route to another node's replicas, and the route for packets with that node's mark, unless `present` has them.
 pub(crate) async fn ensure_peer_routes(
     links: &Links,
     link: &Link,
     end: &TunnelEnd,
     mtu: Option<u32>,
+    present: &[RouteMessage],
 ) -> Result<(), NetworkError> {
     links.set_mapped_neighbor(link, end.gateway).await?;
     let marked = RouteMessageBuilder::<Ipv6Addr>::new()
@@ -96,11 +96,28 @@ pub(crate) async fn ensure_peer_routes(
         .table_id(end.table());
     for builder in [route(end.subnet), marked] {
         let builder = builder.output_interface(link.index).gateway(mapped_ipv6(end.gateway));
-        links
-            .set_ipv6_route(with_mtu(builder.onlink().build(), mtu.map(|mtu| mtu.max(MTU_MIN))))
-            .await?;
+        let desired = with_mtu(builder.onlink().build(), mtu.map(|mtu| mtu.max(MTU_MIN)));
+        links.ensure_ipv6_route(desired, present).await?;
     }
     Ok(())
+}
+
+/// Returns the gateways of the nodes that have both routes from [`ensure_peer_routes`].
+pub(crate) fn routed_peers(routes: &[RouteMessage]) -> BTreeSet<Ipv4Addr> {
+    let attributes = routes.iter().flat_map(|route| &route.attributes);
+    let gateways = attributes.filter_map(|attribute| match attribute {
+        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => unmapped_ipv4(*address),
+        _ => None,
+    });
+    let mut seen = BTreeSet::new();
+    gateways.filter(|gateway| !seen.insert(*gateway)).collect()
+}
+
+fn destination(route: &RouteMessage) -> Option<Ipv6Addr> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(*address),
+        _ => None,
+    })
 }
 
 fn route(net: Ipv4Net) -> RouteMessageBuilder<Ipv6Addr> {
@@ -143,33 +160,41 @@ impl Links {
         let host_routes = routes
             .iter()
             .filter(|route| route.header.destination_prefix_length == 128);
-        let parse = |route: &RouteMessage| {
-            let address = route.attributes.iter().find_map(|attribute| match attribute {
-                RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(*address),
-                _ => None,
-            });
-            Some((address?, output_link(route)?))
-        };
+        let parse = |route: &RouteMessage| Some((destination(route)?, output_link(route)?));
         Ok(host_routes.filter_map(parse).collect())
     }
 
-    /// Returns the gateways of the nodes that have both routes from [`ensure_peer_routes`].
-    pub(crate) async fn routed_peers(&self) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
-        let attributes = self.ipv6_routes().await?.into_iter().flat_map(|route| route.attributes);
-        let gateways = attributes.filter_map(|attribute| match attribute {
-            RouteAttribute::Gateway(RouteAddress::Inet6(address)) => unmapped_ipv4(address),
-            _ => None,
-        });
-        let mut seen = BTreeSet::new();
-        Ok(gateways.filter(|gateway| !seen.insert(*gateway)).collect())
+    /// Describes each of Gantry's routes, except default routes.
+    pub(crate) async fn describe_ipv6_routes(&self) -> Result<Vec<String>, NetworkError> {
+        let describe = |route: &RouteMessage| {
+            let prefix = route.header.destination_prefix_length;
+            Some(format!("route {}/{prefix}", destination(route)?))
+        };
+        Ok(self.ipv6_routes().await?.iter().filter_map(describe).collect())
     }
 
-    async fn ipv6_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
+    /// Lists Gantry's routes in all tables.
+    pub(crate) async fn ipv6_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
         let request = RouteMessageBuilder::<Ipv6Addr>::new().protocol(PROTOCOL).build();
         let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
         let mut routes = routes.context(|| "list IPv6 routes".to_string())?;
         routes.retain(|route| route.header.protocol == PROTOCOL);
         Ok(routes)
+    }
+
+    /// Sets the route unless `present` has it. Unlike for IPv4, the kernel replaces an identical route and reports that as a change.
+    async fn ensure_ipv6_route(&self, desired: RouteMessage, present: &[RouteMessage]) -> Result<(), NetworkError> {
+        let is_same = |route: &RouteMessage| {
+            let has = |attribute: &RouteAttribute| route.attributes.contains(attribute);
+            route.header.kind == desired.header.kind
+                && route.header.destination_prefix_length == desired.header.destination_prefix_length
+                && route_mtu(route) == route_mtu(&desired)
+                && desired.attributes.iter().all(has)
+        };
+        if present.iter().any(is_same) {
+            return Ok(());
+        }
+        self.set_ipv6_route(desired).await
     }
 
     async fn set_ipv6_route(&self, route: RouteMessage) -> Result<(), NetworkError> {

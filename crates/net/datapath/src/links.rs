@@ -2,13 +2,16 @@
 //!
 //! **Invariant:** every operation is idempotent.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use nix::errno::Errno;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState};
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth};
 use tokio::task::JoinHandle;
@@ -177,6 +180,23 @@ impl Links {
         let entry = self.handle.neighbours().add(link.index, IpAddr::V4(address)).replace();
         let added = entry.link_layer_address(&mac_of(address)).execute().await;
         added.context(|| format!("add a neighbor entry for {address} on {}", link.name))
+    }
+
+    /// Returns the link and the address of each static IPv4 neighbor entry.
+    pub(crate) async fn static_neighbors(&self) -> Result<BTreeSet<(u32, Ipv4Addr)>, NetworkError> {
+        let request = self.handle.neighbours().get().set_address_family(AddressFamily::Inet);
+        let entries: Result<Vec<NeighbourMessage>, _> = request.execute().try_collect().await;
+        let entries = entries.context(|| "list neighbor entries".to_string())?;
+        let is_static = |entry: &&NeighbourMessage| entry.header.state == NeighbourState::Permanent;
+        let parse = |entry: &NeighbourMessage| {
+            entry.attributes.iter().find_map(|attribute| match attribute {
+                NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => {
+                    Some((entry.header.ifindex, *address))
+                }
+                _ => None,
+            })
+        };
+        Ok(entries.iter().filter(is_static).filter_map(parse).collect())
     }
 
     /// Brings a link up.

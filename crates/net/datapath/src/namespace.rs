@@ -22,6 +22,8 @@ use crate::sysctl;
 
 /// File system type of namespace files (`NSFS_MAGIC`, linux/magic.h).
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
+/// The namespace file of the calling thread.
+const OWN_NAMESPACE: &str = "/proc/thread-self/ns/net";
 
 /// An open namespace.
 pub(crate) struct Namespace {
@@ -52,6 +54,19 @@ pub(crate) async fn inside<T: Send + 'static>(
         query().map_err(failed("list the sockets of", &path_owned))
     };
     on_thread(path, work).await
+}
+
+/// Runs `work` in a new, empty namespace, which the kernel destroys afterwards.
+pub(crate) async fn in_temporary<T: Send + 'static>(
+    work: impl Future<Output = Result<T, NetworkError>> + Send + 'static,
+) -> Result<T, NetworkError> {
+    let path = Path::new(OWN_NAMESPACE);
+    let run = move || {
+        unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed("create", path)(errno.into()))?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.map_err(failed("start a runtime for", path))?.block_on(work)
+    };
+    on_thread(path, run).await
 }
 
 /// Runs `work` on a dedicated thread, which may switch namespaces because it is never reused.
@@ -97,7 +112,7 @@ fn create(path: &Path) -> Result<(), NetworkError> {
     File::create(path).map_err(failed("create the mount point for", path))?;
     unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed("create", path)(errno.into()))?;
     let none: Option<&str> = None;
-    let mounted = mount(Some("/proc/thread-self/ns/net"), path, none, MsFlags::MS_BIND, none);
+    let mounted = mount(Some(OWN_NAMESPACE), path, none, MsFlags::MS_BIND, none);
     mounted.map_err(|errno| failed("mount", path)(errno.into()))
 }
 

@@ -83,8 +83,18 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
 /// Returns the output of `nft list`, numeric and with handles, without counters and elements. Empty if the object no
 /// longer exists.
 pub(crate) async fn list(object: &[&str]) -> Result<String, NetworkError> {
+    list_with(&["-a", "-t"], object).await
+}
+
+/// Like [`list`], but with elements and without handles.
+pub(crate) async fn list_with_elements(object: &[&str]) -> Result<String, NetworkError> {
+    list_with(&[], object).await
+}
+
+async fn list_with(options: &[&str], object: &[&str]) -> Result<String, NetworkError> {
     let listed = Command::new("nft")
-        .args(["-a", "-n", "-s", "-t", "list"])
+        .args(options)
+        .args(["-n", "-s", "list"])
         .args(object)
         .stdin(Stdio::null())
         .kill_on_drop(true)

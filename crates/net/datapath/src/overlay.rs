@@ -29,6 +29,9 @@ const PRIORITY_UNMARKED: u32 = 7_601;
 const PRIORITY_MARKED: u32 = 7_602;
 const PRIORITY_END: u32 = 7_603;
 
+/// The identity of a rule: family, priority, mark and destination subnet.
+type RuleKey = (u8, u32, u32, Option<IpAddr>, u8);
+
 impl Links {
     /// Adds an FDB entry that sends packets for another node to the address `to`, and a route to that node in the table
     /// for its mark. `source` is the route's preferred source address.
@@ -72,8 +75,16 @@ impl Links {
         self.reconcile_rules(Vec::new()).await
     }
 
-    /// Replaces the tunnel routing rules with `desired`.
-    async fn reconcile_rules(&self, desired: Vec<RuleMessage>) -> Result<(), NetworkError> {
+    /// Describes each tunnel routing rule that exists.
+    pub(crate) async fn describe_tunnel_rules(&self) -> Result<Vec<String>, NetworkError> {
+        let rules = self.tunnel_rules().await?.into_keys();
+        let describe = |(family, priority, mark, ..): RuleKey| {
+            format!("routing rule {priority} (family {family}, mark {mark:#x})")
+        };
+        Ok(rules.map(describe).collect())
+    }
+
+    async fn tunnel_rules(&self) -> Result<BTreeMap<RuleKey, RuleMessage>, NetworkError> {
         let present = self.handle.rule().get(IpVersion::V4).execute();
         // A kernel without IPv6 rejects this request.
         let ipv6 = self.handle.rule().get(IpVersion::V6).execute();
@@ -83,11 +94,13 @@ impl Links {
             .await
             .context(|| "list routing rules".to_string())?;
         let ours = |rule: &RuleMessage| rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
-        let mut present: BTreeMap<_, RuleMessage> = present
-            .into_iter()
-            .filter(ours)
-            .map(|rule| (key(&rule), rule))
-            .collect();
+        let rules = present.into_iter().filter(ours);
+        Ok(rules.map(|rule| (key(&rule), rule)).collect())
+    }
+
+    /// Replaces the tunnel routing rules with `desired`.
+    async fn reconcile_rules(&self, desired: Vec<RuleMessage>) -> Result<(), NetworkError> {
+        let mut present = self.tunnel_rules().await?;
         for rule in desired {
             if present.remove(&key(&rule)).is_some() {
                 continue;
@@ -144,8 +157,7 @@ fn match_mark(mark: u32) -> [RuleAttribute; 2] {
     [RuleAttribute::FwMark(mark), RuleAttribute::FwMask(u32::MAX)]
 }
 
-/// Returns the identity of a rule: family, priority, mark and destination subnet.
-fn key(rule: &RuleMessage) -> (u8, u32, u32, Option<IpAddr>, u8) {
+fn key(rule: &RuleMessage) -> RuleKey {
     let (mut priority, mut mark, mut destination) = (0, 0, None);
     for attribute in &rule.attributes {
         match attribute {

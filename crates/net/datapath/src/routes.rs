@@ -262,7 +262,8 @@ pub(crate) fn with_mtu(mut route: RouteMessage, mtu: Option<u32>) -> RouteMessag
     route
 }
 
-fn route_mtu(route: &RouteMessage) -> Option<u32> {
+/// Returns the route's MTU, if it has one.
+pub(crate) fn route_mtu(route: &RouteMessage) -> Option<u32> {
     route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Metrics(metrics) if let [RouteMetric::Mtu(mtu)] = metrics[..] => Some(mtu),
         _ => None,

@@ -29,7 +29,7 @@ use crate::node::Names;
 use crate::reachability::{self, PeerReachability, ProbeTargets};
 use crate::routes::Target;
 use crate::watch::{DriftWatcher, LinkNotifier};
-use crate::{NetworkError, ipv6, nft, sysctl};
+use crate::{NetworkError, ipv6, nft, nft_comparison, sysctl};
 
 /// VXLAN overhead per packet: 14 bytes for Ethernet, 20 for IPv4, 8 for UDP and 8 for VXLAN (RFC 7348, 5).
 const VXLAN_OVERHEAD: u32 = 50;
@@ -294,9 +294,10 @@ impl Tunnels {
             ipv6::enable(name)?;
             links.add_mapped_address(&link, plan.gateway.address).await?;
         }
-        let routed = if ipv6 { Some(links.routed_peers().await?) } else { None };
+        let ipv6_routes = if ipv6 { links.ipv6_routes().await? } else { Vec::new() };
+        let routed = ipv6::routed_peers(&ipv6_routes);
         let is_healthy = |end: &TunnelEnd| {
-            let has_routes = routed.as_ref().is_none_or(|routed| routed.contains(&end.gateway));
+            let has_routes = !ipv6 || routed.contains(&end.gateway);
             applied.link == link.index && reachability.by_tunnel.contains(&end.subnet) && has_routes
         };
         for (end, transport) in transports {
@@ -315,7 +316,7 @@ impl Tunnels {
                 .add_tunnel_peer(&link, end, (plan.gateway.address, to), limit)
                 .await?;
             if ipv6 {
-                ipv6::ensure_peer_routes(links, &link, end, limit).await?;
+                ipv6::ensure_peer_routes(links, &link, end, limit, &ipv6_routes).await?;
             }
         }
         links.set_tunnel_rules(plan).await?;
@@ -330,8 +331,14 @@ impl Tunnels {
         })
     }
 
-    /// Applies the nftables rules for the tunnels and starts probing their peers. Set `force` if the rules may
-    /// have been modified externally. A kernel that rejects the rules is not an error.
+    /// Returns whether the table differs from the rules that were last applied.
+    pub(crate) async fn is_table_modified(&self) -> Result<bool, NetworkError> {
+        let text = self.applied.lock().await.rules.concat();
+        Ok(!text.is_empty() && nft_comparison::is_modified(&self.table, text).await?)
+    }
+
+    /// Applies the nftables rules for the tunnels and starts probing their peers. Set `force` if the rules
+    /// were modified externally. A kernel that rejects the rules is not an error.
     pub(crate) async fn ensure_rules(
         &self,
         watch: &DriftWatcher,
@@ -344,7 +351,7 @@ impl Tunnels {
         }
         let reachability = self.reachability.load_full();
         // Keep the previous agent's rules until reachability is known.
-        if reachability.is_some() || !nft::has_table(&self.table).await? {
+        if force || reachability.is_some() || !nft::has_table(&self.table).await? {
             let reached = reachability
                 .map(|reachability| reachability.by_tunnel.clone())
                 .unwrap_or_default();

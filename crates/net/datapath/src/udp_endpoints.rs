@@ -39,6 +39,11 @@ impl UdpEndpoints {
         }
     }
 
+    /// Returns whether the kernel supports the table that contains the set.
+    pub(crate) fn has_set(&self) -> bool {
+        self.state().has_set
+    }
+
     /// Records all endpoints that had UDP flows at a time when the set already existed.
     pub(crate) fn set_existing(&self, all: BTreeSet<Ipv4Addr>) {
         let mut state = self.state();

@@ -1,22 +1,25 @@
 //! Detects external changes to the kernel state that the datapath created.
 //!
-//! Two netlink sockets subscribe to nftables events and to link, address and route events. The datapath's own changes
-//! to its tables are recognized by their ruleset generation, which is recorded on commit. Every relevant link or route
-//! event counts, including the datapath's own, because checking them is cheap and changes nothing if there is no drift.
+//! Two netlink sockets subscribe to nftables events and to link, address, route and sysctl events. An event only causes a check,
+//! which compares the kernel's state with the desired one and writes what differs. The datapath's own changes to its tables are
+//! recognized by their ruleset generation, which is recorded on commit, and need no check.
 //!
-//! **Invariant:** a lost event also counts as drift.
+//! **Invariant:** a lost event causes a check, like any other, and never a repair by itself.
+//! **Invariant:** a check that finds no drift causes no event, so repairs end when external changes do.
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use gantry_env::{Env, System};
+use gantry_model::DurationMs;
 use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, TokioSocket};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use crate::netfilter::Netfilter;
+use crate::repair_backoff::RepairBackoff;
 use crate::{NetworkError, firewall};
 
 // linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h.
@@ -27,6 +30,7 @@ const GROUP_IPV4_RULE: u32 = 8;
 const GROUP_IPV6_ADDRESS: u32 = 9;
 const GROUP_IPV6_ROUTE: u32 = 11;
 const GROUP_IPV6_RULE: u32 = 19;
+const GROUP_IPV4_SYSCTL: u32 = 24;
 const GROUP_NFTABLES: u32 = 7;
 const HEADER_LENGTH: usize = 16;
 /// `nfgenmsg`
@@ -50,21 +54,62 @@ const GENERATION_ID: u16 = 1;
 
 /// Number of own generations to remember. Events for older ones have long been processed.
 const OWN_GENERATIONS_MAX: usize = 256;
+/// Number of restored objects that a log message names.
+const LOGGED_OBJECTS_MAX: usize = 8;
 
 /// The kinds of kernel state that may have drifted from the applied plan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drift {
     /// Rules in the datapath's tables.
     pub rules: bool,
-    /// Links, addresses or routes.
+    /// Links, addresses, routes, neighbor entries or sysctls.
     pub links: bool,
     /// The host firewall.
     pub firewall: bool,
 }
 
+impl Drift {
+    /// Every kind. Some changes cause no event, so callers check for all of them periodically.
+    pub const ALL: Self = Self {
+        rules: true,
+        links: true,
+        firewall: true,
+    };
+}
+
+/// One field of [`Drift`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DriftKind {
+    Rules,
+    Links,
+    Firewall,
+}
+
+impl DriftKind {
+    const ALL: [Self; 3] = [Self::Rules, Self::Links, Self::Firewall];
+
+    /// Describes repairs that keep being undone, with a hint.
+    const fn conflict(self) -> &'static str {
+        match self {
+            Self::Rules => {
+                "another program keeps modifying Gantry's nftables tables, so repairs are delayed: find it with `nft monitor`, and make \
+                 it leave these tables alone"
+            }
+            Self::Links => {
+                "another program keeps modifying Gantry's links, routes or sysctls, so repairs are delayed: watch it with `ip monitor`, \
+                 and make it leave them alone"
+            }
+            Self::Firewall => {
+                "the rules of the host firewall keep changing, so Gantry's rules in it are restored with a delay: find the program \
+                 that changes them with `nft monitor`"
+            }
+        }
+    }
+}
+
 /// Watches the kernel for drift.
 pub(crate) struct DriftWatcher {
-    seen: Arc<DriftFlags>,
+    seen: Arc<PendingChecks>,
     tracked: Arc<OwnChanges>,
     netfilter: Arc<Netfilter>,
     tasks: [JoinHandle<()>; 2],
@@ -72,28 +117,61 @@ pub(crate) struct DriftWatcher {
 
 /// Signals that links or the transports to other nodes need to be checked.
 #[derive(Clone)]
-pub(crate) struct LinkNotifier(Arc<DriftFlags>);
+pub(crate) struct LinkNotifier(Arc<PendingChecks>);
 
 impl LinkNotifier {
     pub(crate) fn notify(&self) {
-        self.0.raise(&self.0.links);
+        self.0.raise(DriftKind::Links);
     }
 }
 
 #[derive(Default)]
-struct DriftFlags {
-    rules: AtomicBool,
-    links: AtomicBool,
-    firewall: AtomicBool,
+struct PendingChecks {
+    /// Indexed by [`DriftKind`], so that a conflict over one kind does not delay the others.
+    checks: Mutex<[Check; 3]>,
     changed: Notify,
 }
 
-/// The ruleset generations created by the datapath's own transactions. The lock is held during a transaction, so that
-/// its events are classified only after its generation is recorded.
 #[derive(Default)]
-pub(crate) struct OwnChanges {
-    generations: Mutex<VecDeque<u16>>,
+struct Check {
+    is_pending: bool,
+    backoff: RepairBackoff,
+}
+
+/// The datapath's own transactions. `committing` is held during a transaction, so that its events are classified only after its
+/// generation is recorded.
+#[derive(Default)]
+struct OwnChanges {
+    generations: Mutex<Generations>,
     committing: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Generations {
+    /// The ruleset generations that the datapath created.
+    own: VecDeque<u32>,
+    /// The last generation in which the tables are known to have been as the datapath wrote them.
+    verified: Option<u32>,
+}
+
+impl Generations {
+    fn record_own(&mut self, generation: u32) {
+        if self.own.len() == OWN_GENERATIONS_MAX {
+            self.own.pop_front();
+        }
+        self.own.push_back(generation);
+        if self.verified == Some(generation.wrapping_sub(1)) {
+            self.verified = Some(generation);
+        }
+    }
+
+    /// Marks `generation` as verified, and with it the own generations that directly follow it.
+    fn verify(&mut self, mut generation: u32) {
+        while self.own.contains(&generation.wrapping_add(1)) {
+            generation = generation.wrapping_add(1);
+        }
+        self.verified = Some(generation);
+    }
 }
 
 impl DriftWatcher {
@@ -101,12 +179,19 @@ impl DriftWatcher {
     pub(crate) fn start(tables: Vec<String>, protocol: u8, netfilter: Arc<Netfilter>) -> Result<Self, NetworkError> {
         let open = |family, groups: &[u32]| listen(family, groups).map_err(|source| NetworkError::Socket { source });
         let rules = open(NETLINK_NETFILTER, &[GROUP_NFTABLES])?;
-        let ipv4 = [GROUP_LINK, GROUP_IPV4_ADDRESS, GROUP_IPV4_ROUTE, GROUP_IPV4_RULE];
+        let ipv4 = [
+            GROUP_LINK,
+            GROUP_IPV4_ADDRESS,
+            GROUP_IPV4_ROUTE,
+            GROUP_IPV4_RULE,
+            GROUP_IPV4_SYSCTL,
+        ];
         let links = open(
             NETLINK_ROUTE,
             &[&ipv4[..], &[GROUP_IPV6_ADDRESS, GROUP_IPV6_ROUTE, GROUP_IPV6_RULE]].concat(),
         )?;
-        let (seen, tracked) = (Arc::new(DriftFlags::default()), Arc::new(OwnChanges::default()));
+        let seen = Arc::new(PendingChecks::default());
+        let tracked = Arc::new(OwnChanges::default());
         let tasks = [
             tokio::spawn(watch_rules(rules, tables, Arc::clone(&tracked), Arc::clone(&seen))),
             tokio::spawn(watch_links(links, protocol, Arc::clone(&seen))),
@@ -123,22 +208,72 @@ impl DriftWatcher {
     /// external change could be mistaken for it.
     ///
     /// If rules were changed concurrently, the generations cannot be attributed. None is recorded then, which causes
-    /// one extra repair.
-    pub(crate) async fn tracked<T>(&self, transaction: impl Future<Output = T>) -> T {
+    /// one extra check.
+    pub(crate) async fn tracked<T, E>(&self, transaction: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         let _committing = self.tracked.committing.lock().await;
-        // If the generation cannot be read, this change is treated as external and causes a needless repair.
-        let before = self.netfilter.exchange(generation).unwrap_or_default();
-        let result = transaction.await;
-        let after = self.netfilter.exchange(generation).unwrap_or_default();
-        let mut generations = self.tracked.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.generation();
+        let value = transaction.await?;
+        let after = self.generation();
         if after == before.wrapping_add(1) {
-            generations.push_back(after as u16);
+            self.tracked.generations().record_own(after);
         }
-        if generations.len() > OWN_GENERATIONS_MAX {
-            generations.pop_front();
+        Ok(value)
+    }
+
+    /// Returns the current ruleset generation, or 0, which the kernel never uses, if it cannot be read.
+    pub(crate) fn generation(&self) -> u32 {
+        self.netfilter.exchange(generation).unwrap_or_default()
+    }
+
+    /// Returns the current generation if the tables must be compared, because there has been a foreign transaction since the last
+    /// comparison. Pass it to [`set_verified`](Self::set_verified) once they are intact.
+    pub(crate) fn unverified_generation(&self) -> Option<u32> {
+        let current = self.generation();
+        (current == 0 || self.tracked.generations().verified != Some(current)).then_some(current)
+    }
+
+    /// Records that everything that was modified up to `generation` has been restored.
+    pub(crate) fn set_verified(&self, generation: u32) {
+        self.tracked.generations().verify(generation);
+    }
+
+    /// Logs the objects that a check has restored, if any, and counts that as one repair.
+    pub(crate) fn record_restored(&self, kind: DriftKind, objects: &[String]) {
+        if !objects.is_empty() {
+            let names = objects[..objects.len().min(LOGGED_OBJECTS_MAX)].join(", ");
+            tracing::warn!(
+                count = objects.len(),
+                objects = names,
+                "restored network state that was modified externally"
+            );
+            self.record_repair(kind);
         }
-        drop(generations);
-        result
+    }
+
+    /// Runs a check of the host firewall. It counts as a repair if any rules changed meanwhile.
+    pub(crate) async fn check_firewall<T, E>(&self, check: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        let before = self.generation();
+        let value = check.await?;
+        if self.generation() != before {
+            self.record_repair(DriftKind::Firewall);
+        }
+        Ok(value)
+    }
+
+    fn record_repair(&self, kind: DriftKind) {
+        let starts_backoff = self.seen.checks()[kind as usize].backoff.record(System.monotonic());
+        if starts_backoff {
+            tracing::error!("{}", kind.conflict());
+        }
+    }
+
+    /// Describes the rules that another program keeps undoing, each with a hint.
+    pub(crate) fn rule_conflicts(&self) -> Vec<String> {
+        let now = System.monotonic();
+        let checks = self.seen.checks();
+        let kinds = [DriftKind::Rules, DriftKind::Firewall].into_iter();
+        let active = kinds.filter(|kind| checks[*kind as usize].backoff.is_active(now));
+        active.map(|kind| kind.conflict().to_string()).collect()
     }
 
     /// Returns a handle for reporting changes that only other components can detect.
@@ -146,19 +281,21 @@ impl DriftWatcher {
         LinkNotifier(Arc::clone(&self.seen))
     }
 
-    /// Waits until drift may have occurred.
+    /// Waits until drift may have occurred, and its repair is not delayed by a backoff. Cancel-safe.
     pub(crate) async fn wait_for_drift(&self) -> Drift {
         loop {
             let changed = self.seen.changed.notified();
-            let seen = Drift {
-                rules: self.seen.rules.swap(false, Ordering::AcqRel),
-                links: self.seen.links.swap(false, Ordering::AcqRel),
-                firewall: self.seen.firewall.swap(false, Ordering::AcqRel),
-            };
-            if seen != Drift::default() {
-                return seen;
+            let now = System.monotonic();
+            let drift = self.seen.take_due(now);
+            if drift != Drift::default() {
+                return drift;
             }
-            changed.await;
+            match self.seen.next_due_in(now) {
+                Some(delay) => {
+                    let _ = tokio::time::timeout(delay.to_std(), changed).await;
+                }
+                None => changed.await,
+            }
         }
     }
 }
@@ -171,18 +308,41 @@ impl Drop for DriftWatcher {
     }
 }
 
-impl DriftFlags {
-    fn raise(&self, flag: &AtomicBool) {
-        flag.store(true, Ordering::Release);
+impl PendingChecks {
+    fn raise(&self, kind: DriftKind) {
+        self.checks()[kind as usize].is_pending = true;
         self.changed.notify_one();
+    }
+
+    fn take_due(&self, now: DurationMs) -> Drift {
+        let mut checks = self.checks();
+        let [rules, links, firewall] = DriftKind::ALL.map(|kind| {
+            let check = &mut checks[kind as usize];
+            check.backoff.remaining(now) == DurationMs(0) && std::mem::take(&mut check.is_pending)
+        });
+        Drift { rules, links, firewall }
+    }
+
+    fn next_due_in(&self, now: DurationMs) -> Option<DurationMs> {
+        let checks = self.checks();
+        let pending = checks.iter().filter(|check| check.is_pending);
+        pending.map(|check| check.backoff.remaining(now)).min()
+    }
+
+    fn checks(&self) -> MutexGuard<'_, [Check; 3]> {
+        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl OwnChanges {
+    /// Events carry only the low 16 bits of a generation.
     async fn contains(&self, generation: u16) -> bool {
         let _committing = self.committing.lock().await;
-        let generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
-        generations.contains(&generation)
+        self.generations().own.iter().any(|own| *own as u16 == generation)
+    }
+
+    fn generations(&self) -> MutexGuard<'_, Generations> {
+        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -199,28 +359,41 @@ fn listen(family: isize, groups: &[u32]) -> io::Result<TokioSocket> {
 async fn receive(socket: &mut TokioSocket) -> io::Result<Option<Vec<u8>>> {
     match socket.recv_from_full().await {
         Ok((bytes, _)) => Ok(Some(bytes)),
-        Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => Ok(None),
+        Err(error) if is_overflow(&error) => {
+            // Until the queue is empty, the kernel drops further events without an error, so the check must come after that.
+            while socket
+                .socket_mut()
+                .recv_from_full()
+                .err()
+                .is_none_or(|error| is_overflow(&error))
+            {}
+            Ok(None)
+        }
         Err(error) => Err(error),
     }
 }
 
-async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnChanges>, seen: Arc<DriftFlags>) {
+fn is_overflow(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(nix::libc::ENOBUFS)
+}
+
+async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnChanges>, seen: Arc<PendingChecks>) {
     loop {
         match receive(&mut socket).await {
             Ok(Some(bytes)) => {
                 if let Some(generation) = change_of(&bytes, &tables)
                     && !own.contains(generation).await
                 {
-                    seen.raise(&seen.rules);
+                    seen.raise(DriftKind::Rules);
                 }
                 // This includes the rules that Gantry adds there, after which the check finds nothing missing.
                 if concerns_firewall(&bytes, &tables) {
-                    seen.raise(&seen.firewall);
+                    seen.raise(DriftKind::Firewall);
                 }
             }
             Ok(None) => {
-                seen.raise(&seen.rules);
-                seen.raise(&seen.firewall);
+                seen.raise(DriftKind::Rules);
+                seen.raise(DriftKind::Firewall);
             }
             Err(error) => {
                 tracing::error!(%error, "failed to watch nftables; external rule changes will be detected late");
@@ -230,15 +403,15 @@ async fn watch_rules(mut socket: TokioSocket, tables: Vec<String>, own: Arc<OwnC
     }
 }
 
-async fn watch_links(mut socket: TokioSocket, protocol: u8, seen: Arc<DriftFlags>) {
+async fn watch_links(mut socket: TokioSocket, protocol: u8, seen: Arc<PendingChecks>) {
     loop {
         match receive(&mut socket).await {
             Ok(Some(bytes)) => {
                 if messages(&bytes).any(|(kind, body)| concerns_links(kind, body, protocol)) {
-                    seen.raise(&seen.links);
+                    seen.raise(DriftKind::Links);
                 }
             }
-            Ok(None) => seen.raise(&seen.links),
+            Ok(None) => seen.raise(DriftKind::Links),
             Err(error) => {
                 tracing::error!(%error, "failed to watch links; external link changes will be detected late");
                 return;
@@ -248,8 +421,7 @@ async fn watch_links(mut socket: TokioSocket, protocol: u8, seen: Arc<DriftFlags
 }
 
 /// Returns whether an event is relevant. Foreign routes are ignored, and link and address events are rare enough to
-/// always count. For IPv6 only deletions count, because its routes are replaced on every link check and links get
-/// addresses automatically.
+/// always count. For IPv6 only deletions count, because links get routes and addresses automatically.
 fn concerns_links(kind: u16, body: &[u8], protocol: u8) -> bool {
     let is_ipv6 = body.first() == Some(&IPV6);
     match kind {
@@ -362,6 +534,18 @@ mod tests {
                 "truncated at {length}"
             );
         }
+    }
+
+    #[test]
+    fn own_transactions_keep_the_tables_verified_until_a_foreign_one() {
+        let mut generations = Generations::default();
+        generations.record_own(6);
+        assert_eq!(generations.verified, None);
+        generations.verify(5);
+        generations.record_own(7);
+        assert_eq!(generations.verified, Some(7));
+        generations.record_own(9);
+        assert_eq!(generations.verified, Some(7), "generation 8 is foreign");
     }
 
     #[test]

@@ -27,13 +27,15 @@ use tokio::runtime::Handle;
 use tokio::sync::RwLock;
 
 use crate::conntrack_cleaner::RemovedEndpoints;
-use crate::endpoint::{self, Endpoint};
+use crate::endpoint::{self, Endpoint, HostEntries};
 use crate::firewall::{Firewall, Requirements};
+use crate::inventory::Inventory;
 use crate::links::Links;
 use crate::netfilter::Netfilter;
 use crate::node::{self, Names};
 use crate::routes::{LOCAL_PROTOCOL, Target};
-use crate::{Config, HostSocket, NetworkError, RecentListeners, conntrack, namespace, nft, sysctl};
+use crate::watch::{Drift, DriftKind, DriftWatcher};
+use crate::{Config, HostSocket, NetworkError, RecentListeners, conntrack, namespace, nft, nft_comparison, sysctl};
 use addresses::AddressAllocator;
 
 pub use rules::LocalPort;
@@ -85,10 +87,12 @@ pub struct LocalNetwork {
     firewall: Firewall,
     /// The applied settings, or `None` before first use. Adding or removing individual ports holds the read lock until
     /// the kernel has the change, and replacing all rules holds the write lock. Otherwise a stale ruleset could restore
-    /// a withdrawn port or drop a newly published one.
+    /// a withdrawn port or drop a newly published one. Likewise, a container is attached under the read lock, so that a repair
+    /// sees no partially created link.
     link_settings: RwLock<Option<LinkSettings>>,
     state: Mutex<State>,
     netfilter: Arc<Netfilter>,
+    watch: DriftWatcher,
 }
 
 #[derive(Clone, Copy)]
@@ -121,14 +125,16 @@ impl LocalNetwork {
             tunnel_daemon_args: None,
             key_dir: None,
         };
+        let netfilter = Arc::new(Netfilter::default());
         Ok(Self {
+            watch: DriftWatcher::start(vec![names.table.clone()], LOCAL_PROTOCOL.into(), Arc::clone(&netfilter))?,
             firewall: Firewall::new(&names.table),
             names: Names::new(names, "gl")?,
             configured: config.pool,
             links: Links::with_protocol(&Handle::current(), LOCAL_PROTOCOL)?,
             link_settings: RwLock::new(None),
             state: Mutex::default(),
-            netfilter: Arc::default(),
+            netfilter,
         })
     }
 
@@ -165,38 +171,105 @@ impl LocalNetwork {
         Ok(applied)
     }
 
-    /// Reapplies all state, undoing external changes. Does nothing before first use.
+    /// Waits until the applied state may have been changed externally. See [`NodeDatapath::wait_for_drift`](crate::NodeDatapath::wait_for_drift).
+    pub async fn wait_for_drift(&self) -> Drift {
+        self.watch.wait_for_drift().await
+    }
+
+    /// Compares the given kinds of kernel state with the desired state, and restores what differs. Does nothing before first use.
     ///
     /// # Errors
     /// Fails if the kernel rejects a change.
-    pub async fn reapply(&self) -> Result<(), NetworkError> {
+    pub async fn repair(&self, drift: Drift) -> Result<(), NetworkError> {
         let mut link_settings = self.link_settings.write().await;
-        if let Some(known) = *link_settings {
-            *link_settings = Some(self.apply(known.gateway.subnet).await?);
+        let Some(link_settings) = link_settings.as_mut() else {
+            return Ok(());
+        };
+        let pool = link_settings.gateway.subnet;
+        if drift.rules {
+            self.repair_rules(pool).await?;
+        }
+        if drift.firewall {
+            self.watch.check_firewall(self.allow_in_firewall(pool)).await?;
+        }
+        if drift.links {
+            let names = [self.names.link.as_str()];
+            let before = Inventory::read(&self.links, &names).await?;
+            *link_settings = self.ensure_links(pool).await?;
+            let mut restored = Inventory::read(&self.links, &names).await?.added_since(&before);
+            restored.extend(self.repair_container_links(*link_settings).await?);
+            self.watch.record_restored(DriftKind::Links, &restored);
         }
         Ok(())
     }
 
+    async fn repair_rules(&self, pool: Ipv4Net) -> Result<(), NetworkError> {
+        let Some(generation) = self.watch.unverified_generation() else {
+            return Ok(());
+        };
+        let table = &self.names.table;
+        if nft_comparison::is_modified(table, self.render(pool)).await? {
+            self.commit(&self.render(pool)).await?;
+            self.watch
+                .record_restored(DriftKind::Rules, &[format!("table {table}")]);
+        }
+        self.watch.set_verified(generation);
+        Ok(())
+    }
+
+    /// Reattaches the containers whose link, route or neighbor entry is missing, and describes them.
+    async fn repair_container_links(&self, link_settings: LinkSettings) -> Result<Vec<String>, NetworkError> {
+        let entries = HostEntries::read(&self.links).await?;
+        let mut restored = Vec::new();
+        for container in self.names.replicas()? {
+            let Some(address) = self.state().addresses.get(container) else {
+                continue;
+            };
+            let link = self.links.find(&self.names.replica_link(container)).await?;
+            let is_connected = link.is_some_and(|link| entries.connects(&link, address));
+            if !is_connected && namespace::exists(&self.names.namespace(container)) {
+                self.attach_at(link_settings, container, address).await?;
+                restored.push(format!("link of container {container}"));
+            }
+        }
+        Ok(restored)
+    }
+
     async fn apply(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {
-        sysctl::set("ipv4/ip_forward", "1")?;
-        let address = pool.address(1).unwrap_or_else(|| pool.base());
+        self.allow_in_firewall(pool).await?;
+        let link_settings = self.ensure_links(pool).await?;
+        self.commit(&self.render(pool)).await?;
+        Ok(link_settings)
+    }
+
+    async fn allow_in_firewall(&self, pool: Ipv4Net) -> Result<(), NetworkError> {
         let requirements = Requirements {
             pool,
             ipv6: false,
             tunnels: false,
         };
-        self.firewall.allow(requirements).await?;
+        self.firewall.allow(requirements).await
+    }
+
+    async fn ensure_links(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {
+        sysctl::set("ipv4/ip_forward", "1")?;
+        let address = pool.address(1).unwrap_or_else(|| pool.base());
         self.links.ensure_gateway(&self.names.link, address).await?;
         sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", self.names.link), "1")?;
         // Reject traffic to removed containers immediately, instead of sending it to the default route.
-        self.links.set_route(pool, Target::Unreachable).await?;
-        let text = self.render(pool);
-        nft::commit(&self.names.table, &text).await?;
+        if self.links.own_routes().await?.get(&pool) != Some(&Target::Unreachable) {
+            self.links.set_route(pool, Target::Unreachable).await?;
+        }
         let gateway = Gateway { address, subnet: pool };
         Ok(LinkSettings {
             gateway,
             mtu: self.mtu().await?,
         })
+    }
+
+    /// Commits one transaction to this network's table.
+    async fn commit(&self, text: &str) -> Result<(), NetworkError> {
+        self.watch.tracked(nft::commit(&self.names.table, text)).await
     }
 
     fn render(&self, pool: Ipv4Net) -> String {
@@ -258,9 +331,19 @@ impl LocalNetwork {
     /// Fails if no address is free or the kernel rejects a change. A retry resumes where this call stopped.
     pub async fn attach(&self, container: ReplicaId, avoid: &[Ipv4Net]) -> Result<LocalAttachment, NetworkError> {
         let link_settings = self.link_settings(avoid).await?;
+        let _shared = self.link_settings.read().await;
         let pool = link_settings.gateway.subnet;
         let address = self.state().addresses.allocate(container, pool);
         let address = address.ok_or(NetworkError::PoolExhausted { pool })?;
+        self.attach_at(link_settings, container, address).await
+    }
+
+    async fn attach_at(
+        &self,
+        link_settings: LinkSettings,
+        container: ReplicaId,
+        address: Ipv4Addr,
+    ) -> Result<LocalAttachment, NetworkError> {
         let namespace = self.names.namespace(container);
         let endpoint = Endpoint {
             name: &self.names.replica_link(container),
@@ -268,7 +351,7 @@ impl LocalNetwork {
             gateway: link_settings.gateway,
             mtu: link_settings.mtu,
             ipv6: false,
-            pools: &[pool],
+            pools: &[link_settings.gateway.subnet],
         };
         endpoint::attach(&self.links, &namespace, &endpoint).await?;
         Ok(LocalAttachment {
@@ -294,6 +377,7 @@ impl LocalNetwork {
     /// # Errors
     /// Fails if the file cannot be mounted or a stale link cannot be removed.
     pub async fn share_namespace(&self, container: ReplicaId, namespace: &Path) -> Result<(), NetworkError> {
+        let _shared = self.link_settings.read().await;
         endpoint::share_namespace(&self.links, &self.names, container, namespace).await
     }
 
@@ -303,6 +387,7 @@ impl LocalNetwork {
     /// # Errors
     /// Fails if the namespace cannot be unmounted or the link cannot be removed. The address then stays allocated.
     pub async fn disconnect(&self, container: ReplicaId) -> Result<(), NetworkError> {
+        let _shared = self.link_settings.read().await;
         endpoint::disconnect(&self.links, &self.names, container).await?;
         self.state().addresses.release(container);
         Ok(())
@@ -327,7 +412,7 @@ impl LocalNetwork {
                 .copied()
                 .collect()
         };
-        let is_added = fresh.is_empty() || nft::commit(table, &rules::add(table, &fresh)).await.is_ok();
+        let is_added = fresh.is_empty() || self.commit(&rules::add(table, &fresh)).await.is_ok();
         drop(guard);
         // If the update failed, the table was modified externally and only a full replacement is sure to apply.
         if !is_added && let Err(error) = self.replace_rules().await {
@@ -363,7 +448,7 @@ impl LocalNetwork {
         if after == before || link_settings.is_none() {
             return Ok(());
         }
-        nft::commit(&self.names.table, &rules::host_chain(&self.names.table, &after)).await?;
+        self.commit(&rules::host_chain(&self.names.table, &after)).await?;
         for HostListener { protocol, address } in after.difference(&before) {
             tracing::warn!(%protocol, %address, "a container's published port is in use by a host program, which keeps the port");
         }
@@ -378,9 +463,7 @@ impl LocalNetwork {
         let Some(LinkSettings { gateway, .. }) = *link_settings else {
             return Ok(());
         };
-        let table = &self.names.table;
-        let text = self.render(gateway.subnet);
-        nft::commit(table, &text).await
+        self.commit(&self.render(gateway.subnet)).await
     }
 
     /// Returns the container's published ports.
@@ -405,7 +488,7 @@ impl LocalNetwork {
             return Ok(());
         }
         let table = &self.names.table;
-        let deleted = nft::commit(table, &rules::delete(table, &removed)).await;
+        let deleted = self.commit(&rules::delete(table, &removed)).await;
         drop(guard);
         if deleted.is_err()
             && let Err(error) = self.replace_rules().await

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gantry_datapath::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
+use gantry_datapath::{Drift, LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 use gantry_model::ReplicaId;
 use gantry_model::spec::Protocol;
 
@@ -207,14 +207,14 @@ fn externally_deleted_rules_are_restored() {
     }
     lab.nodes[0].machine.command("nft delete table ip gantry_local");
     local
-        .run(|network| async move { network.reapply().await })
-        .expect("reapplied");
+        .run(|network| async move { network.repair(Drift::ALL).await })
+        .expect("repaired");
     let to = at(underlay_address(1), 8080);
     assert_eq!(lab.outside.run(move || request_tcp(to)).expect("published").0, web.name);
 }
 
 #[test]
-fn reapply_does_not_race_with_publish_and_unpublish() {
+fn repair_does_not_race_with_publish_and_unpublish() {
     let lab = Lab::start(1);
     let node = &lab.nodes[0];
     let (_dir, run_dir) = run_dir();
@@ -222,9 +222,12 @@ fn reapply_does_not_race_with_publish_and_unpublish() {
     let to = local.attach(901).address;
     let port = move |number| port(number, Protocol::Tcp, to);
     local.run(move |network| async move {
-        let reapply = async {
-            for _ in 0..40 {
-                network.reapply().await.expect("reapplied");
+        let repair = async {
+            for _ in 0..20 {
+                let tamper = ["add", "chain", "ip", "gantry_local", "stray"];
+                let tampered = tokio::process::Command::new("nft").args(tamper).status().await;
+                assert!(tampered.expect("nft runs").success());
+                network.repair(Drift::ALL).await.expect("repaired");
             }
         };
         // Each worker leaves every second port published.
@@ -239,7 +242,7 @@ fn reapply_does_not_race_with_publish_and_unpublish() {
                 }
             }
         };
-        tokio::join!(reapply, worker(8000), worker(8100), worker(8200), worker(8300));
+        tokio::join!(repair, worker(8000), worker(8100), worker(8200), worker(8300));
     });
     let rules = node.machine.command("nft list map ip gantry_local ports");
     let workers = [8000, 8100, 8200, 8300];

@@ -17,4 +17,5 @@ mod names;
 mod policies;
 mod rules;
 mod scale;
+mod settling;
 mod tunnels;

@@ -65,6 +65,15 @@ pub const CONNECTIONS_POLL_INTERVAL: DurationMs = DurationMs(50);
 pub const CONNECTIONS_QUIET_PERIOD: DurationMs = DurationMs(100);
 /// The same for an evicted replica. It is still an endpoint when its drain begins, until the nodes learn that it is unready.
 pub const EVICTION_QUIET_PERIOD: DurationMs = DurationMs(1_000);
+/// How long a drain looks for a moment at which no persistent connection is in the middle of an exchange. A busy pool has none.
+pub const EXCHANGE_WAIT_MAX: DurationMs = DurationMs(1_000);
+/// How long a replica keeps serving after API watchers were sent its removal, even if no request arrives. Traefik applies a change up
+/// to 2 s late by default (`providersThrottleDuration`).
+pub const PROXY_DELAY_MIN: DurationMs = DurationMs(3_000);
+/// The same while requests keep arriving. Later ones are taken to be from clients that will never move by themselves.
+pub const PROXY_DELAY_MAX: DurationMs = DurationMs(10_000);
+/// Connections have stopped arriving if none was accepted for this long. Probes count too, and their shortest period is 1 s.
+pub const PROXY_QUIET_PERIOD: DurationMs = DurationMs(750);
 /// Drains shorter than this produce no status message.
 pub const DRAIN_REPORT_DELAY: DurationMs = DurationMs(1_000);
 /// Maximum wait for an exited container's unsent data. Clients that are gone never acknowledge it.

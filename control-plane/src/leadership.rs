@@ -16,8 +16,8 @@ use crate::context::Context;
 use crate::recovery;
 use crate::registry::replicate_images;
 use crate::term::{
-    Standby, back_up_volumes, collect_garbage, complete_deletions, expire_previous_lease, fan_out_changes, lead,
-    publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
+    Standby, back_up_volumes, collect_garbage, collect_watches, complete_deletions, expire_previous_lease,
+    fan_out_changes, lead, publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
 use crate::term_state::TermHandle;
 
@@ -148,6 +148,7 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     let handle = Arc::new(handle);
     task::spawn(fan_out_changes(context.clone(), handle.clone()));
     task::spawn(publish_servers(context.clone(), handle.clone()));
+    task::spawn(collect_watches(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let (own_context, own_handle) = (context.clone(), handle.clone());

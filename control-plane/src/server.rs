@@ -115,6 +115,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         instruments: Default::default(),
         peer_addresses,
         peer_builds,
+        watches: Default::default(),
     }));
 
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());

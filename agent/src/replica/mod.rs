@@ -1,5 +1,7 @@
 //! The per-replica worker and its preparation steps.
 
+mod connections;
+mod drain;
 pub(crate) mod files;
 mod joins;
 mod pod;

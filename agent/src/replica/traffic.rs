@@ -2,28 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use gantry_datapath::{Connections, ListeningPorts};
+use gantry_datapath::ListeningPorts;
 use gantry_lifecycle::{LISTEN_TIMEOUT, ListenPhase, list_ports};
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::Protocol;
-use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
+use gantry_model::{DurationMs, ReplicaId};
 
 use crate::limits::{
-    CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, LINGER_MAX,
-    LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW, POLL_INTERVAL_FIRST,
+    CONNECTIONS_POLL_INTERVAL, LINGER_MAX, LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW, POLL_INTERVAL_FIRST,
 };
 use crate::shared::{ClusterView, Shared};
-
-/// The progress of draining a replica's connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DrainStatus {
-    /// No connections are active.
-    Drained,
-    /// The grace period has expired.
-    TimedOut(Connections),
-    /// The number of active connections changed and should be reported.
-    Busy(Connections),
-}
 
 /// Returns the TCP ports that the service publishes, that a pod declares or that the ingress sends requests to. The replica is ready when it
 /// listens on them.
@@ -99,50 +87,6 @@ fn listen_warning(ports: &BTreeSet<u16>, listening: &ListeningPorts) -> Option<S
     ))
 }
 
-/// Waits until the connections have drained, the deadline passes, or the number of active connections differs from
-/// `reported`.
-pub(super) async fn wait_drained(
-    shared: &Shared,
-    id: ReplicaId,
-    reported: Option<Connections>,
-    until: Timestamp,
-) -> DrainStatus {
-    let report_at = shared.clock.now().after(DRAIN_REPORT_DELAY);
-    let is_evicted = shared.evictions.borrow().contains_key(&id);
-    let quiet_period = match is_evicted {
-        true => EVICTION_QUIET_PERIOD,
-        false => CONNECTIONS_QUIET_PERIOD,
-    };
-    let mut quiet_from = None;
-    loop {
-        let now = shared.clock.now();
-        match shared.drivers.network.connections(id).await {
-            Ok(Some(count)) if count.busy() > 0 => {
-                quiet_from = None;
-                if now >= until {
-                    return DrainStatus::TimedOut(count);
-                }
-                if now >= report_at && reported.map(Connections::busy) != Some(count.busy()) {
-                    return DrainStatus::Busy(count);
-                }
-            }
-            Ok(Some(_)) if now < until => {
-                let is_first_poll = quiet_from.is_none();
-                let settled = quiet_from.get_or_insert(now).after(quiet_period);
-                if now >= settled || (is_first_poll && !is_listening(shared, id).await) {
-                    return DrainStatus::Drained;
-                }
-            }
-            Ok(_) => return DrainStatus::Drained,
-            Err(problem) => {
-                tracing::warn!(%problem, replica = %id, "failed to count the replica's connections");
-                return DrainStatus::Drained;
-            }
-        }
-        tokio::time::sleep(CONNECTIONS_POLL_INTERVAL.to_std()).await;
-    }
-}
-
 /// Returns whether no other replica takes over the traffic, so that new connections are refused whether or not a late one is served.
 /// Another service may take over an ingress rule, or be selected by the same frontend.
 pub(super) fn has_no_successor(view: &ClusterView, item: &ReplicaAssignment) -> bool {
@@ -155,12 +99,7 @@ pub(super) fn has_no_successor(view: &ClusterView, item: &ReplicaAssignment) -> 
 
 /// Returns whether the replica has no connection at all, not even an idle one.
 pub(super) async fn is_unused(shared: &Shared, id: ReplicaId) -> bool {
-    matches!(shared.drivers.network.connections(id).await, Ok(Some(count)) if count == Connections::default())
-}
-
-/// Returns whether the replica has a reachable listener, and so could still get a new connection.
-async fn is_listening(shared: &Shared, id: ReplicaId) -> bool {
-    matches!(shared.drivers.network.listening(id).await, Ok(Some(listening)) if !listening.reachable.is_empty())
+    matches!(shared.drivers.network.connections(id).await, Ok(Some(count)) if count.open.is_empty() && count.sending == 0)
 }
 
 /// Waits briefly for an exited container's unsent data to reach its clients, since it is lost when the network is
@@ -174,18 +113,6 @@ pub(super) async fn linger(shared: &Shared, id: ReplicaId) {
             Ok(_) | Err(_) => return,
         }
     }
-}
-
-/// Returns the status message for a draining replica.
-pub(super) fn describe(count: Connections, limit: DurationMs) -> String {
-    let idle = match count.idle {
-        0 => String::new(),
-        idle => format!(" ({idle} idle ignored)"),
-    };
-    format!(
-        "draining: {} in use{idle}, waiting at most {limit}",
-        plural(count.busy(), "connection")
-    )
 }
 
 #[cfg(test)]

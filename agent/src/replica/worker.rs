@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use gantry_datapath::Connections;
 use gantry_lifecycle::{
     Action, Attempt, ContainerAction, ContainerEvent, Event, Failure, HookKind, ListenPhase, Machine, Operation,
     Policy, RecoveredContainer, Role, State,
@@ -26,9 +25,9 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::drain::Drain;
 use super::prepare::{PrepareError, prepare_container};
-use super::traffic::{self, DrainStatus};
-use super::{joins, pod};
+use super::{joins, pod, traffic};
 use crate::disk::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, blocking, volumes};
 use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
@@ -97,7 +96,8 @@ enum Outcome {
     Blocked(usize, String, watch::Receiver<bool>),
     Unblocked(usize),
     Event(Option<Event>),
-    Drain(DrainStatus),
+    /// With what the drain waits for.
+    Draining(Box<Drain>, String),
 }
 
 /// The next event of the worker loop.
@@ -250,7 +250,7 @@ impl Worker {
                 }
             }
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
-            Wake::Task(Ok(Outcome::Drain(status))) => self.on_drain_status(status),
+            Wake::Task(Ok(Outcome::Draining(drain, obstacle))) => self.on_draining(drain, &obstacle),
             Wake::Task(Err(error)) if !error.is_cancelled() => {
                 tracing::error!(replica = %self.id(), "replica operation crashed; re-reading the container state");
                 self.find_containers(true);
@@ -263,6 +263,10 @@ impl Worker {
 
     fn on_assignment(&mut self, item: &ReplicaAssignment) {
         (self.unassigned, self.record.item.desired) = (false, item.desired);
+        self.record.item.is_watched = item.is_watched;
+        if item.is_watched {
+            self.step(Event::DrainTimeout(item.spec.template.watched_drain_timeout()));
+        }
         if let Some(grace) = item.stop_timeout {
             self.step(Event::StopTimeout(grace));
         }
@@ -296,22 +300,15 @@ impl Worker {
         });
     }
 
-    fn on_drain_status(&mut self, status: DrainStatus) {
-        let Some(until) = self.record.machine.drains_until() else {
+    fn on_draining(&mut self, drain: Box<Drain>, obstacle: &str) {
+        if self.record.machine.drains_until().is_none() {
             return;
-        };
-        match status {
-            DrainStatus::Drained => self.step(Event::Drained),
-            DrainStatus::TimedOut(count) => {
-                tracing::info!(replica = %self.id(), in_use = count.busy(), "grace period expired; stopping with active connections");
-                self.step(Event::Drained);
-            }
-            DrainStatus::Busy(count) => {
-                let limit = self.record.machine.policy().drain_timeout;
-                self.step(Event::Draining(traffic::describe(count, limit)));
-                self.watch_connections(Some(count), until);
-            }
         }
+        let limit = self.record.machine.policy().drain_timeout;
+        self.step(Event::Draining(format!(
+            "draining: {obstacle}, waiting at most {limit}"
+        )));
+        self.tasks.spawn_boxed(continue_drain(Arc::clone(&self.shared), drain));
     }
 
     fn step(&mut self, event: Event) {
@@ -391,7 +388,7 @@ impl Worker {
                 self.operate(index, attempt, operation);
             }
             Action::WatchPorts(attempt, phase) => self.watch_ports(attempt, phase),
-            Action::Drain(until) => self.watch_connections(None, until),
+            Action::Drain(until) => self.begin_drain(until),
             Action::Release => self.release(),
             Action::Remove => self.remove(),
             Action::Forget => self.forget(),
@@ -606,14 +603,17 @@ impl Worker {
         }
     }
 
-    fn watch_connections(&mut self, reported: Option<Connections>, until: Timestamp) {
-        let (shared, id) = (Arc::clone(&self.shared), self.id());
-        let may_skip = reported.is_none() && traffic::has_no_successor(&shared.cluster_view.load(), &self.record.item);
+    fn begin_drain(&mut self, until: Timestamp) {
+        let shared = Arc::clone(&self.shared);
+        let item = &self.record.item;
+        let id = item.id;
+        let may_skip = !item.is_watched && traffic::has_no_successor(&shared.cluster_view.load(), item);
+        let drain = Box::new(Drain::new(item, shared.clock.now(), until));
         self.tasks.spawn_boxed(async move {
             if may_skip && traffic::is_unused(&shared, id).await {
-                return Outcome::Drain(DrainStatus::Drained);
+                return Outcome::Event(Some(Event::Drained));
             }
-            Outcome::Drain(traffic::wait_drained(&shared, id, reported, until).await)
+            continue_drain(shared, drain).await
         });
     }
 
@@ -692,6 +692,13 @@ impl Worker {
     async fn finish_starts(&mut self) {
         let finished = async { while self.starts.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(SHUTDOWN_GRACE.to_std(), finished).await;
+    }
+}
+
+async fn continue_drain(shared: Arc<Shared>, mut drain: Box<Drain>) -> Outcome {
+    match drain.wait(&shared).await {
+        Some(obstacle) => Outcome::Draining(drain, obstacle),
+        None => Outcome::Event(Some(Event::Drained)),
     }
 }
 

@@ -398,7 +398,7 @@ impl Network for FakeHost {
             if !state.attached.contains(&replica) {
                 return Ok(None);
             }
-            let now = state.connections.get(&replica).copied().unwrap_or_default();
+            let now = state.connections.get(&replica).cloned().unwrap_or_default();
             Ok(Some(state.connection_polls.pop_front().unwrap_or(now)))
         }
         .boxed()

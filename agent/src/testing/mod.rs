@@ -74,6 +74,7 @@ pub(crate) fn replica(slot: u32) -> ReplicaAssignment {
         desired: Desired::Run,
         spec: Arc::new(spec()),
         stop_timeout: None,
+        is_watched: false,
         pod: None,
     }
 }

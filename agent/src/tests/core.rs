@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use gantry_datapath::{Connections, ListeningPorts};
+use gantry_datapath::{Connection, Connections, ListeningPorts, Transfer};
 use gantry_model::assignment::{Assignment, AssignmentKey, ReplicaAssignment};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{HealthCheck, HealthTest, PortMode, PortSpec, Protocol, RestartPolicy};
@@ -226,6 +226,25 @@ fn with_desired(item: &ReplicaAssignment, desired: Desired) -> Assignment {
     })
 }
 
+/// Returns `open` connections, of which `idle` have long been silent and the others have a request to read.
+fn clients(open: u64, idle: u64) -> Connections {
+    let silent = Transfer {
+        bytes: 100,
+        silence: DurationMs::secs(60),
+    };
+    let connection = |id| Connection {
+        id,
+        remote: [10, 128, 9, 9].into(),
+        has_backlog: id >= idle,
+        received: silent,
+        sent: silent,
+    };
+    Connections {
+        open: (0..open).map(connection).collect(),
+        ..Connections::default()
+    }
+}
+
 #[tokio::test]
 async fn a_stop_waits_for_connections_in_use_and_not_for_idle_ones() {
     let fixture = Fixture::new();
@@ -233,7 +252,6 @@ async fn a_stop_waits_for_connections_in_use_and_not_for_idle_ones() {
     agent.begin_session().await;
     agent.send_full(vec![item(1)]).await;
     agent.until_phase(1, Phase::Running).await;
-    let clients = |open, idle| Connections { open, idle, sending: 0 };
     fixture.machine.state().connections.insert(ReplicaId(1), clients(3, 1));
     agent.send_delta(vec![wanted(1, Desired::Stop)], vec![]).await;
     until("the status shows the active connections", || {
@@ -265,10 +283,7 @@ async fn drain_waits_for_a_late_connection() {
     agent.begin_session().await;
     agent.send_full(vec![item(1)]).await;
     agent.until_phase(1, Phase::Running).await;
-    let busy = Connections {
-        open: 1,
-        ..Connections::default()
-    };
+    let busy = clients(1, 0);
     {
         let mut machine = fixture.machine.state();
         machine.listening = Some(reachable(&[80]));
@@ -296,10 +311,7 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
         agent.begin_session().await;
         agent.send_full(vec![item(1)]).await;
         agent.until_phase(1, Phase::Running).await;
-        let busy = Connections {
-            open: 1,
-            ..Connections::default()
-        };
+        let busy = clients(1, 0);
         {
             let mut machine = fixture.machine.state();
             machine.listening = Some(reachable(&[80]));
@@ -330,20 +342,17 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
 }
 
 #[tokio::test]
-async fn a_stop_waits_for_connections_no_longer_than_the_grace_period() {
+async fn a_stop_waits_for_connections_no_longer_than_the_drain_timeout() {
     let fixture = Fixture::new();
     let mut agent = fixture.start();
     agent.begin_session().await;
     let mut short = replica(1);
-    Arc::make_mut(&mut short.spec).template.containers[0]
-        .spec
-        .stop_grace_period = Some(DurationMs(300));
+    let template = &mut Arc::make_mut(&mut short.spec).template;
+    template.containers[0].spec.stop_grace_period = Some(DurationMs::secs(3_600));
+    template.drain_timeout = Some(DurationMs(300));
     agent.send_full(vec![Assignment::Replica(short.clone())]).await;
     agent.until_phase(1, Phase::Running).await;
-    let forever = Connections {
-        open: 1,
-        ..Connections::default()
-    };
+    let forever = clients(1, 0);
     fixture.machine.state().connections.insert(ReplicaId(1), forever);
     agent
         .send_delta(vec![with_desired(&short, Desired::Remove)], vec![])
@@ -379,10 +388,7 @@ async fn container_that_exits_while_draining_is_not_restarted() {
     agent.begin_session().await;
     agent.send_full(vec![item(1)]).await;
     agent.until_phase(1, Phase::Running).await;
-    let forever = Connections {
-        open: 1,
-        ..Connections::default()
-    };
+    let forever = clients(1, 0);
     fixture.machine.state().connections.insert(ReplicaId(1), forever);
     agent.send_delta(vec![wanted(1, Desired::Stop)], vec![]).await;
     until("it waits", || agent.observed(1).message.contains("in use")).await;

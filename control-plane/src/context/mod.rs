@@ -10,6 +10,7 @@ mod instruments;
 mod isolation;
 mod peer_addresses;
 mod peer_builds;
+mod watches;
 
 use std::borrow::Borrow;
 use std::ops::Deref;
@@ -30,6 +31,7 @@ pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
+pub use self::watches::{OpenWatch, Watches};
 use crate::term_state::{TermHandle, Warmup};
 
 /// Shared by all services of one server.
@@ -80,6 +82,8 @@ pub struct Components {
     pub peer_addresses: Arc<PeerAddresses>,
     /// What the other servers run, as far as this one has learned it as leader.
     pub peer_builds: Arc<PeerBuilds>,
+    /// The clients that watch endpoints.
+    pub watches: Watches,
 }
 
 /// Heartbeat interval and lease duration of nodes.

@@ -9,7 +9,7 @@ use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode, NodeId, ReplicaId, Timestamp, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
-use gantry_reconcile::{Target, converged, demand_of_new_slot, remaining, replica_name, request_for};
+use gantry_reconcile::{Target, WatchStatus, converged, demand_of_new_slot, remaining, replica_name, request_for};
 use gantry_scheduler::{Headroom, NodeRemovalImpact, Request, SchedulerCache};
 use gantry_state::{Key, State};
 
@@ -106,7 +106,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
     Ok(reply)
 }
 
-/// Describes which nodes may still route requests to a draining replica.
+/// Describes which nodes or proxies may still route requests to a draining replica.
 fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -> Option<String> {
     let term = context.term.load();
     if replica.desired != Desired::Drain || replica.observed.phase.is_terminal() {
@@ -124,6 +124,9 @@ fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -
         .join(", ");
     let (namespace, name) = (&replica.namespace, replica_name(state, replica));
     match names.len() {
+        0 if context.watches.cluster.load().status(state, replica) == WatchStatus::Pending => Some(format!(
+            "{namespace}/{name}: waiting until the clients that watch its endpoints, such as proxies, have been sent its removal"
+        )),
         0 => Some(format!("{namespace}/{name}: removed from the routing of all nodes")),
         count if count > NODES_LISTED_MAX => Some(format!(
             "{namespace}/{name}: waiting for {named} and {} to stop routing to it",

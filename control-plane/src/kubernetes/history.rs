@@ -59,6 +59,11 @@ impl Mark {
         }
     }
 
+    /// Returns the last revision whose events all precede the position.
+    pub fn completed_revision(self) -> u64 {
+        self.revision().unwrap_or(self.revision.saturating_sub(1))
+    }
+
     /// Returns the revision, unless the position is within it.
     pub fn revision(self) -> Option<u64> {
         (self.index == usize::MAX).then_some(self.revision)
@@ -156,7 +161,7 @@ pub fn events_after(context: &Context, resource: &ResourceType, state: &State, m
     if end <= mark {
         return Ok((Vec::new(), mark));
     }
-    let revision = mark.revision().unwrap_or(mark.revision.saturating_sub(1));
+    let revision = mark.completed_revision();
     let (mut after, changes) = rewind(context, resource, state.clone(), revision)?;
     let mut comparison = Comparison::new(resource, mark);
     let cut = offload(changes.len(), || {

@@ -95,6 +95,14 @@ impl Log {
         self.events.back().is_some_and(|last| last.mark > mark)
     }
 
+    /// Returns the furthest position that a watcher at `mark` has reached. It is not woken by revisions without events.
+    pub fn skip_empty(&self, mark: Mark) -> Mark {
+        if mark < self.start || self.continues(mark) {
+            return mark;
+        }
+        self.reached.max(mark)
+    }
+
     /// Returns whether there are new events.
     fn append(&mut self, events: Vec<Arc<Event>>, reached: Mark) -> bool {
         self.reached = reached;

@@ -15,6 +15,7 @@ mod hub;
 mod input;
 mod metrics;
 mod permissions;
+mod progress;
 mod read;
 mod request;
 mod response;

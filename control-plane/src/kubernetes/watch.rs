@@ -23,6 +23,7 @@ use tokio::time::{Interval, MissedTickBehavior, Sleep};
 use super::format::Format;
 use super::history::{self, Encoded, Event, Mark};
 use super::hub::{Hub, Hubs, Log};
+use super::progress::Progress;
 use super::request::Request;
 use super::response::{self, append, cluster_error, invalid_options};
 use super::selection::{BATCH_MAX, CHUNK_BYTES, Cursor, Selection};
@@ -54,6 +55,8 @@ struct Watch {
     defined_at: u64,
     log: tokio::sync::watch::Receiver<Log>,
     _hub: Arc<Hub>,
+    /// Set if drains wait for this watch.
+    progress: Option<Progress>,
     bookmarks: Interval,
     timeout: Pin<Box<Sleep>>,
     denied: BoxFuture<'static, ApiError>,
@@ -89,6 +92,7 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     log.mark_changed();
     let watch = Box::new(Watch {
         context: request.context.clone(),
+        progress: Progress::register(request, &selection, format, &hub),
         selection,
         format,
         sent: Mark::end_of(revision),
@@ -126,6 +130,10 @@ fn sends_initial_events(request: &Request) -> Result<Option<bool>, Status> {
 async fn step(watch: Option<Box<Watch>>) -> Option<(Bytes, Option<Box<Watch>>)> {
     let (mut watch, mut buffer) = (watch?, Vec::new());
     while buffer.is_empty() {
+        // The connection asks for more only when it has room, so it has taken all earlier parts.
+        if let Some(progress) = watch.progress.as_ref().filter(|_| watch.initial.is_none()) {
+            progress.advance(watch.sent);
+        }
         match watch.advance(&mut buffer).await {
             Ok(true) => {}
             Ok(false) => return None,

@@ -127,6 +127,7 @@ impl Server {
             instruments: Default::default(),
             peer_addresses: Default::default(),
             peer_builds: Default::default(),
+            watches: Default::default(),
         }));
         let stop = CancellationToken::new();
         Self {

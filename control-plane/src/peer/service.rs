@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use gantry_leader::watchers::Watchers;
 use gantry_model::ServerId;
 use gantry_model::object::Role;
 use gantry_proto::internal::raft_server::Raft;
 use gantry_proto::internal::{
-    AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, ChangeMembersRequest, ForwardedReply,
+    AnnounceReply, AnnounceRequest, AppendReply, AppendRequest, ChangeMembersRequest, EndpointWatches, ForwardedReply,
     InstallSnapshotReply, ProposeRequest, RaftServerAddress, ReadIndexRequest, SnapshotFrame, TransferLeaderReply,
     TransferLeaderRequest, VoteReply, VoteRequest,
 };
@@ -21,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{consensus, forwarding};
-use crate::context::{Build, Context};
+use crate::context::{Build, Context, Watches};
 
 /// Number of snapshot chunks buffered ahead of the disk writer.
 const CHUNKS_AHEAD: usize = 4;
@@ -185,6 +186,16 @@ impl Raft for RaftService {
             }),
             instance: addresses.instance,
         }))
+    }
+
+    async fn exchange_watches(&self, request: Request<EndpointWatches>) -> Result<Response<EndpointWatches>, Status> {
+        let context = &self.context;
+        // A deposed leader may still send its table.
+        if context.term.load().is_none() {
+            let inherited = Watchers::inherited(Watches::decode(request.into_inner()), context.env.monotonic());
+            context.watches.cluster.store(Arc::new(inherited));
+        }
+        Ok(Response::new(Watches::encode(context.watches.local(context.server))))
     }
 
     async fn install_snapshot(

@@ -246,6 +246,7 @@ impl Driver {
         for sample in self.term.take_metrics() {
             self.controller.record_sample(sample, clocks.monotonic);
         }
+        self.controller.set_watchers(context.watches.cluster.load_full());
         let volatile = VolatileState {
             applied: &|node| self.term.acks().revision(node),
             lease_deadline: &|node| self.term.leases().granted_until(node),

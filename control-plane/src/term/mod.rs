@@ -16,6 +16,7 @@ mod tunnels;
 mod usage;
 mod volume_backups;
 mod volumes;
+mod watches;
 
 pub use certificates::renew_certificates;
 pub use collector::collect_garbage;
@@ -29,3 +30,4 @@ pub use standby::Standby;
 pub use tunnels::rotate_tunnel_keys;
 pub use volume_backups::back_up_volumes;
 pub use volumes::remove_volumes;
+pub use watches::collect_watches;

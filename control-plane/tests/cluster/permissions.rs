@@ -131,7 +131,7 @@ fn members(table: &mut Table) {
     );
     table.service = "gantry.internal.v1.Raft";
     table.add_empty(
-        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce",
+        "Append Vote InstallSnapshot TransferLeader Propose ReadIndex ChangeMembers Announce ExchangeWatches",
         NONE,
     );
     table.service = "gantry.internal.v1.Recovery";

@@ -114,6 +114,7 @@ impl AssignedReplica {
             slot: Convert::to_proto(&replica.slot),
             desired: Convert::to_proto(&replica.desired),
             stop_timeout_ms: replica.stop_timeout.map(|timeout| timeout.0),
+            is_watched: replica.is_watched,
             pod: replica.pod.as_deref().map(Convert::to_proto),
         }
     }
@@ -150,6 +151,7 @@ impl ReplicaGroup {
                 address: replica.address.into(),
                 desired: field("desired", replica.desired)?,
                 stop_timeout: replica.stop_timeout_ms.map(DurationMs),
+                is_watched: replica.is_watched,
                 spec: spec.clone(),
                 pod: field::<Option<PodAssignment>, _>("pod", replica.pod.clone())?.map(Arc::new),
             };

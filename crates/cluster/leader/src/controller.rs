@@ -13,6 +13,7 @@ mod statuses;
 
 use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus, Replica};
@@ -20,7 +21,7 @@ use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
 use gantry_model::{DurationMs, MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{Acks, InvariantViolation, View, check_invariants, disrupted_budget_members};
+use gantry_reconcile::{Acks, InvariantViolation, View, WatchStatus, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 
@@ -28,6 +29,7 @@ use crate::autoscale::{Autoscaler, MetricSample};
 use crate::moves::Mover;
 use crate::operations::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
 use crate::rebalance::Rebalancer;
+use crate::watchers::Watchers;
 use crate::work::Work;
 pub use quarantine::EVENT_QUARANTINED;
 use quarantine::Quarantine;
@@ -124,6 +126,7 @@ pub struct Controller {
     acknowledged: bool,
     /// The node that was furthest behind at that check.
     laggard: Option<NodeId>,
+    watchers: Arc<Watchers>,
     paused_until: DurationMs,
 }
 
@@ -149,6 +152,7 @@ struct LiveAcks<'a> {
     state: &'a State,
     /// The lowest revision applied by any ready node, computed at most once per pass.
     least: &'a OnceCell<u64>,
+    watchers: Arc<Watchers>,
     volatile: VolatileState<'a>,
     monotonic: DurationMs,
 }
@@ -166,6 +170,10 @@ impl Acks for LiveAcks<'_> {
             .least
             .get_or_init(|| least_applied(self.state, self.volatile.applied))
             >= since
+    }
+
+    fn watch_status(&self, replica: &Replica) -> WatchStatus {
+        self.watchers.status(self.state, replica)
     }
 
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {
@@ -215,6 +223,7 @@ impl Controller {
             has_more: false,
             acknowledged: false,
             laggard: None,
+            watchers: Arc::default(),
             paused_until: DurationMs::ZERO,
         }
     }
@@ -303,6 +312,11 @@ impl Controller {
     /// Notes that an acknowledgement has arrived.
     pub const fn acknowledged(&mut self) {
         self.acknowledged = true;
+    }
+
+    /// Replaces what is known of the clients that watch endpoints.
+    pub fn set_watchers(&mut self, watchers: Arc<Watchers>) {
+        self.watchers = watchers;
     }
 
     /// Queues marking a node down after its lease expired. Returns whether it was ready.
@@ -432,6 +446,7 @@ impl Controller {
         let acks = &LiveAcks {
             state,
             least: &OnceCell::new(),
+            watchers: self.watchers.clone(),
             volatile,
             monotonic: clocks.monotonic,
         };
@@ -582,6 +597,7 @@ impl Controller {
         let acks = LiveAcks {
             state: &state,
             least: &least,
+            watchers: self.watchers.clone(),
             volatile,
             monotonic,
         };

@@ -12,6 +12,7 @@
 //! | `backups` | schedules the backups of volumes |
 //! | `rotation` | rotates the nodes' tunnel keys |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
+//! | `watchers` | tracks what the clients that watch endpoints have been sent |
 //! | `session`, `lease`, `register`, `report` | node liveness, registration and status reports |
 //!
 //! `control-plane` drives it with Raft, gRPC and a real clock; the simulator drives the same code with seeded fakes.
@@ -40,6 +41,7 @@ pub mod retention;
 mod rotation;
 mod session;
 mod static_addresses;
+pub mod watchers;
 mod work;
 
 pub use autoscale::{AUTOSCALE_INTERVAL, MetricSample};

@@ -39,6 +39,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::Delete(_)
         | Op::EvictUnreachable { .. }
         | Op::EnableTraffic { .. }
+        | Op::MarkWatched { .. }
         | Op::Relocate { .. }
         | Op::Observe { .. }
         | Op::Explain { .. }
@@ -67,6 +68,7 @@ pub fn estimated_size(op: &Op) -> usize {
         | Op::Assign { .. }
         | Op::SetDesiredState { .. }
         | Op::EnableTraffic { .. }
+        | Op::MarkWatched { .. }
         | Op::Relocate { .. }
         | Op::EvictUnreachable { .. }
         | Op::Explain { .. }

@@ -189,6 +189,7 @@ impl<'a> PlanBuilder<'a> {
             assigned_at: Default::default(),
             desired_since: Default::default(),
             held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), revision),
+            is_watched: false,
             relocation: None,
         };
         if replica.explanation.is_none() && !self.awaits_predecessor(&replica) {

@@ -42,7 +42,7 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
             let reason = StopReason::new(StopCause::ServiceDeleted, "service deleted");
             if !must_drain {
                 builder.terminate(replica, reason, Disposition::Remove);
-            } else if replica.desired != Desired::Drain || drain::is_drained(builder, replica) {
+            } else if replica.desired != Desired::Drain || drain::complete(builder, replica) {
                 builder.retire(replica, reason, Disposition::Remove);
             }
         }

@@ -116,9 +116,11 @@ fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) ->
         .get()
         .unwrap_or(old.created_at)
         .max(reachable_since(builder, old));
-    let grace = builder.spec_of(old.revision).shutdown_time();
+    let spec = builder.spec_of(old.revision);
+    let drained_at = stop_requested_at.after(old.drain_timeout(&spec.template));
+    let grace = spec.shutdown_time();
     let grace = grace.max(builder.service.metadata.stop_timeout.unwrap_or_default());
-    Some((old.id, stop_requested_at.after(grace)))
+    Some((old.id, drained_at.after(grace)))
 }
 
 /// Returns when the status of the replica's node last changed. A node that reconnects gets a new deadline.

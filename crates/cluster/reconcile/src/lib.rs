@@ -102,7 +102,7 @@ pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use job_end::has_failed;
 pub use names::replica_name;
-pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View};
+pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
 pub use resource_quotas::resource_quotas;
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;

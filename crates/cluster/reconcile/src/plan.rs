@@ -14,11 +14,27 @@ pub trait Acks {
     /// failover.
     fn drained(&self, replica: &Replica) -> bool;
 
+    /// Returns what the clients that watch the endpoint of a draining replica have been sent.
+    fn watch_status(&self, _replica: &Replica) -> WatchStatus {
+        WatchStatus::Unwatched
+    }
+
     /// Returns the monotonic time since the node's last lease expired, or `None` if it may still hold one or that is
     /// unknown.
     fn since_lease_expiry(&self, _node: NodeId) -> Option<DurationMs> {
         None
     }
+}
+
+/// Whether the clients that watch endpoints through the Kubernetes API, such as third-party proxies, know that a replica drains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WatchStatus {
+    /// There are none, or they have no other replica to send requests to.
+    Unwatched,
+    /// Some have not been sent the removal yet.
+    Pending,
+    /// All have been sent the removal, and so also every replica that became ready before it.
+    Sent,
 }
 
 /// `Acks` without any acknowledgement, as on a server that is not the leader.

@@ -348,6 +348,7 @@ mod tests {
             assigned_at: Default::default(),
             desired_since: Default::default(),
             held: false,
+            is_watched: false,
             relocation: None,
         }
     }

@@ -225,6 +225,10 @@ impl State {
             Op::EnableTraffic { replica } => {
                 self.edit_replica(*replica, at, changes, |edited| std::mem::take(&mut edited.held));
             }
+            Op::MarkWatched { replica } => {
+                let mark = |edited: &mut Replica| !std::mem::replace(&mut edited.is_watched, true);
+                self.edit_replica(*replica, at, changes, mark);
+            }
             Op::Relocate { replica, reason } => {
                 self.edit_replica(*replica, at, changes, |edited| relocate(edited, reason.as_deref(), at));
             }
@@ -594,6 +598,7 @@ mod tests {
             desired: Desired::Run,
             desired_reason: Default::default(),
             held: false,
+            is_watched: false,
             relocation: None,
             observed: Observed::default(),
             explanation: None,

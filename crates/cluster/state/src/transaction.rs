@@ -103,6 +103,11 @@ pub enum Op {
         /// The replica.
         replica: ReplicaId,
     },
+    /// Records that proxies which watch the Kubernetes API may still send requests to a replica that is being stopped.
+    MarkWatched {
+        /// The replica.
+        replica: ReplicaId,
+    },
     /// Requests that a replica be replaced on a better node, at most once per replica, or cancels that request.
     Relocate {
         /// The replica.
@@ -162,6 +167,7 @@ impl Op {
             | Self::SetDesiredState { replica, .. }
             | Self::EvictUnreachable { replica, .. }
             | Self::EnableTraffic { replica }
+            | Self::MarkWatched { replica }
             | Self::Relocate { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),

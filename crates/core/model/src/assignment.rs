@@ -146,6 +146,9 @@ pub struct ReplicaAssignment {
     /// Replaces the grace period of its containers. Set only if `desired` is at least `Stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_timeout: Option<DurationMs>,
+    /// See [`crate::object::Replica::is_watched`]. Set only if `desired` is at least `Stop`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_watched: bool,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
     /// Set if the replica is a pod.

@@ -198,17 +198,23 @@ fn live_replica(state: &State, id: ReplicaId) -> Option<&Replica> {
 /// Returns when the grace period of a stopping pod ends, whatever its node reports; `None` if it is meant to run.
 fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     let service = state.service(replica.service)?;
-    let own_grace = pods::spec_of(state, replica)?.shutdown_time();
+    let spec = pods::spec_of(state, replica)?;
+    let own_grace = spec.shutdown_time();
     let grace = match service.metadata.stop_timeout {
         Some(DurationMs(0)) if service.deleting => return Some(Timestamp(0)),
         Some(requested) if service.deleting => requested,
         requested => own_grace.max(requested.unwrap_or_default()),
     };
+    // A deletion with a shorter grace period also shortens the drain.
+    let drain = match grace < own_grace {
+        true => grace,
+        false => replica.drain_timeout(&spec.template).max(grace),
+    };
     let requested_at = replica.desired_since.get().filter(|_| replica.desired > Desired::Run)?;
     Some(
         requested_at
             .after(grace.min(GRACE_MAX))
-            .after(grace.min(DRAIN_ALLOWANCE_MAX)),
+            .after(drain.min(DRAIN_ALLOWANCE_MAX)),
     )
 }
 

@@ -54,7 +54,7 @@ pub use error::NetworkError;
 pub use firewall::FirewallReport;
 pub use host_ports::{HostSocket, RecentListeners, local_addresses};
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
-pub use sockets::{Connections, ListeningPorts};
+pub use sockets::{Connection, Connections, ListeningPorts, Transfer};
 pub use tunnel::DegradedPath;
 pub use watch::Drift;
 pub use wireguard::run_tunnel_daemon;

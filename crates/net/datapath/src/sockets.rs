@@ -10,19 +10,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr as SocketAddress};
 use std::path::Path;
-use std::time::Duration;
 
+use gantry_model::DurationMs;
 use gantry_model::spec::Protocol;
 use gantry_netplan::HostListener;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 use rtnetlink::sys::{Socket, SocketAddr};
 
 use crate::{HostSocket, NetworkError, namespace};
-
-/// A connection counts as idle (keep-alive) if the replica sent the last data and nothing has been sent for this long.
-/// A shorter time would mistake a slow response for idleness in protocols that acknowledge requests (HTTP/2). A longer
-/// time would make every stop wait for connection pools.
-const IDLE_THRESHOLD: Duration = Duration::from_secs(5);
 
 // linux/netlink.h, linux/sock_diag.h, linux/inet_diag.h, linux/tcp.h, net/tcp_states.h.
 const HEADER_LENGTH: usize = 16;
@@ -48,15 +43,39 @@ const CLOSING: u8 = 11;
 /// Half-open. The kernel lists such sockets under `SYN_RECV`, their state before Linux 4.4.
 const SYN_RECV: u8 = 3;
 
-/// Counts of a replica's client connections.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// A replica's client connections at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Connections {
     /// Inbound connections that neither side has fully closed.
-    pub open: usize,
-    /// Open connections that have been idle for a while.
-    pub idle: usize,
-    /// Connections that the replica has closed but that still have unacknowledged data.
+    pub open: Vec<Connection>,
+    /// The number of connections that the replica has closed but that still have unacknowledged data.
     pub sending: usize,
+    /// The number of connections that its namespace has ever accepted, including those from the replica to itself.
+    pub accepted: u64,
+}
+
+/// An inbound TCP connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Connection {
+    /// The kernel's cookie of the socket, which is never reused.
+    pub id: u64,
+    /// The client's address.
+    pub remote: IpAddr,
+    /// Whether the handshake is incomplete, the replica has data to read, or the client has data to acknowledge.
+    pub has_backlog: bool,
+    /// What the replica has received.
+    pub received: Transfer,
+    /// What the replica has written.
+    pub sent: Transfer,
+}
+
+/// One direction of a [`Connection`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Transfer {
+    /// The total payload.
+    pub bytes: u64,
+    /// The time since the last data, or since the handshake if there was none. Its resolution is the kernel's tick, up to 10 ms.
+    pub silence: DurationMs,
 }
 
 /// The TCP ports that a replica listens on.
@@ -68,44 +87,44 @@ pub struct ListeningPorts {
     pub loopback: BTreeSet<u16>,
 }
 
-impl Connections {
-    /// Returns the number of open connections that are not idle.
-    #[must_use]
-    pub const fn busy(self) -> usize {
-        self.open - self.idle
-    }
-}
-
 /// A socket in a namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
     state: u8,
     local: (IpAddr, u16),
-    remote: IpAddr,
-    /// Bytes received but not yet read.
-    unread: u32,
     /// Bytes sent but not yet acknowledged.
     unacknowledged: u32,
-    /// Time since data was last sent and last received.
-    last_activity: Option<(Duration, Duration)>,
+    connection: Connection,
 }
 
-/// Counts the connections in the namespace mounted at `path`. Returns `None` if there is no namespace.
+/// Lists the connections in the namespace mounted at `path`. Returns `None` if there is no namespace.
 pub(crate) async fn connections(path: &Path) -> Result<Option<Connections>, NetworkError> {
     if !namespace::exists(path) {
         return Ok(None);
     }
-    Ok(Some(count(&sockets(path).await?)))
+    let read = || {
+        let counters = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
+        Ok(Connections {
+            accepted: passive_opens(&counters).unwrap_or_default(),
+            ..inbound(&sockets()?)
+        })
+    };
+    namespace::inside(path, read).await.map(Some)
 }
 
-async fn sockets(path: &Path) -> Result<Vec<Entry>, NetworkError> {
-    let read = || {
-        let mut entries = dump(INET)?;
-        // Fails on a kernel without IPv6, which has no such sockets.
-        entries.extend(dump(INET6).unwrap_or_default());
-        Ok(entries)
-    };
-    namespace::inside(path, read).await
+/// Reads `tcpPassiveOpens` (RFC 4022) from a row of names and a row of values.
+fn passive_opens(counters: &str) -> Option<u64> {
+    let mut rows = counters.lines().filter(|line| line.starts_with("Tcp:"));
+    let column = rows.next()?.split(' ').position(|name| name == "PassiveOpens")?;
+    rows.next()?.split(' ').nth(column)?.parse().ok()
+}
+
+/// Lists the TCP sockets of the calling thread's network namespace.
+fn sockets() -> io::Result<Vec<Entry>> {
+    let mut entries = dump(INET)?;
+    // Fails on a kernel without IPv6, which has no such sockets.
+    entries.extend(dump(INET6).unwrap_or_default());
+    Ok(entries)
 }
 
 /// Returns the listening TCP ports in the namespace mounted at `path`.
@@ -113,7 +132,7 @@ pub(crate) async fn listening(path: &Path) -> Result<Option<ListeningPorts>, Net
     if !namespace::exists(path) {
         return Ok(None);
     }
-    let entries = sockets(path).await?;
+    let entries = namespace::inside(path, sockets).await?;
     let mut listening = ListeningPorts::default();
     for entry in entries.iter().filter(|entry| entry.state == LISTEN) {
         let ports = if entry.local.0.is_loopback() {
@@ -126,33 +145,21 @@ pub(crate) async fn listening(path: &Path) -> Result<Option<ListeningPorts>, Net
     Ok(Some(listening))
 }
 
-fn count(entries: &[Entry]) -> Connections {
+fn inbound(entries: &[Entry]) -> Connections {
     let listened = entries.iter().filter(|entry| entry.state == LISTEN);
     let ports: BTreeSet<u16> = listened.map(|entry| entry.local.1).collect();
-    let mut count = Connections::default();
-    let foreign = |entry: &&Entry| !entry.remote.is_loopback() && entry.remote != entry.local.0;
+    let mut connections = Connections::default();
+    let foreign = |entry: &&Entry| !entry.connection.remote.is_loopback() && entry.connection.remote != entry.local.0;
     for entry in entries.iter().filter(foreign) {
         match entry.state {
             ESTABLISHED | CLOSE_WAIT | SYN_RECV if ports.contains(&entry.local.1) => {
-                count.open += 1;
-                count.idle += usize::from(entry.is_idle());
+                connections.open.push(entry.connection);
             }
-            FIN_WAIT1 | CLOSING | LAST_ACK if entry.unacknowledged > 0 => count.sending += 1,
+            FIN_WAIT1 | CLOSING | LAST_ACK if entry.unacknowledged > 0 => connections.sending += 1,
             _ => {}
         }
     }
-    count
-}
-
-impl Entry {
-    fn is_idle(&self) -> bool {
-        let Some((sent, received)) = self.last_activity else {
-            return false;
-        };
-        let is_drained = self.unread == 0 && self.unacknowledged == 0;
-        // Timestamps are coarse, so a response may have the same time as its request.
-        is_drained && sent <= received && sent >= IDLE_THRESHOLD
-    }
+    connections
 }
 
 fn dump(family: u8) -> io::Result<Vec<Entry>> {
@@ -239,13 +246,22 @@ fn parse(body: &[u8]) -> Option<Entry> {
         })
     };
     let port = u16::from_be_bytes(*body.get(4..)?.first_chunk()?);
+    let unread = u32_at(body, 56)?;
+    let unacknowledged = u32_at(body, 60)?;
+    // A half-open socket has no `tcp_info`.
+    let transfers = tcp_info(body.get(ENTRY_LENGTH..)?).and_then(|info| transfers(info, unacknowledged));
+    let (received, sent) = transfers.unwrap_or_default();
     Some(Entry {
         state: *body.get(1)?,
         local: (address(8)?, port),
-        remote: address(24)?,
-        unread: u32_at(body, 56)?,
-        unacknowledged: u32_at(body, 60)?,
-        last_activity: tcp_info(body.get(ENTRY_LENGTH..)?).and_then(last_activity),
+        unacknowledged,
+        connection: Connection {
+            id: u64_at(body, 44)?,
+            remote: address(24)?,
+            has_backlog: unread > 0 || unacknowledged > 0 || transfers.is_none(),
+            received,
+            sent,
+        },
     })
 }
 
@@ -264,10 +280,22 @@ fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
     }
 }
 
-/// Reads `tcpi_last_data_sent` and `tcpi_last_data_recv`, which are in milliseconds.
-fn last_activity(info: &[u8]) -> Option<(Duration, Duration)> {
-    let at = |offset| u32_at(info, offset).map(|ms| Duration::from_millis(ms.into()));
-    Some((at(44)?, at(52)?))
+/// Returns what was received and what was written, from `tcpi_bytes_received`, `tcpi_last_data_recv`, `tcpi_bytes_acked` and
+/// `tcpi_last_data_sent`.
+fn transfers(info: &[u8], unacknowledged: u32) -> Option<(Transfer, Transfer)> {
+    let received = Transfer {
+        bytes: u64_at(info, 128)?,
+        silence: DurationMs(u32_at(info, 52)?.into()),
+    };
+    let sent = Transfer {
+        bytes: u64_at(info, 120)? + u64::from(unacknowledged),
+        silence: DurationMs(u32_at(info, 44)?.into()),
+    };
+    Some((received, sent))
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
@@ -282,10 +310,14 @@ mod tests {
         Entry {
             state,
             local: ("10.128.0.2".parse().expect("valid address"), port),
-            remote: remote.parse().expect("valid address"),
-            unread: 0,
             unacknowledged: 0,
-            last_activity: Some((Duration::from_secs(60), Duration::from_secs(60))),
+            connection: Connection {
+                id: 1,
+                remote: remote.parse().expect("valid address"),
+                has_backlog: false,
+                received: Transfer::default(),
+                sent: Transfer::default(),
+            },
         }
     }
 
@@ -296,40 +328,9 @@ mod tests {
         let client = entry(ESTABLISHED, 80, "10.128.0.9");
         let inner = entry(ESTABLISHED, 80, "127.0.0.1");
         let itself = entry(ESTABLISHED, 80, "10.128.0.2");
-        let counted = count(&[listener, own, client, inner, itself]);
-        assert_eq!((counted.open, counted.idle, counted.sending), (1, 1, 0));
-    }
-
-    #[test]
-    fn connection_with_pending_request_is_not_idle() {
-        let quiet = entry(ESTABLISHED, 80, "10.128.0.9");
-        assert!(quiet.is_idle());
-        let awaiting_response = (Duration::from_secs(60), Duration::from_secs(50));
-        let just_responded = (Duration::from_secs(1), Duration::from_secs(2));
-        for busy in [
-            Entry {
-                last_activity: Some(awaiting_response),
-                ..quiet.clone()
-            },
-            Entry {
-                last_activity: Some(just_responded),
-                ..quiet.clone()
-            },
-            Entry {
-                unread: 1,
-                ..quiet.clone()
-            },
-            Entry {
-                unacknowledged: 1,
-                ..quiet.clone()
-            },
-            Entry {
-                last_activity: None,
-                ..quiet.clone()
-            },
-        ] {
-            assert!(!busy.is_idle(), "{busy:?}");
-        }
+        let expected = vec![client.connection];
+        let found = inbound(&[listener, own, client, inner, itself]);
+        assert_eq!((found.open, found.sending), (expected, 0));
     }
 
     #[test]
@@ -339,7 +340,7 @@ mod tests {
             unacknowledged: 5,
             ..sent.clone()
         };
-        assert_eq!(count(&[sent, pending]).sending, 1);
+        assert_eq!(inbound(&[sent, pending]).sending, 1);
     }
 
     #[test]

@@ -127,11 +127,9 @@ impl Policy {
             let role = dependency.map_or(main, |index| Role::Dependent(template.init_containers.len() + index));
             member(spec, one, role)
         });
-        let members: Vec<Member> = init.chain(others).collect();
-        let mains = members.iter().filter(|one| one.policy.role.is_main());
         Self {
-            drain_timeout: mains.map(|one| one.policy.stop_grace).max().unwrap_or_default(),
-            members,
+            members: init.chain(others).collect(),
+            drain_timeout: template.drain_timeout(),
             ports,
         }
     }

@@ -218,6 +218,7 @@ impl Machine {
                 return self.begin_drain(desired, now);
             }
             Event::Desired(desired) => self.desire(desired),
+            Event::DrainTimeout(timeout) => self.policy.drain_timeout = timeout,
             Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
             Event::Unassigned => self.end_drain(Desired::Remove),
             Event::LeaseLost => {
@@ -258,7 +259,7 @@ impl Machine {
     }
 
     fn on_stop_timeout(&mut self, grace: DurationMs, now: Timestamp) -> Vec<Action> {
-        self.policy.drain_timeout = grace;
+        self.policy.drain_timeout = self.policy.drain_timeout.min(grace);
         for member in self
             .policy
             .members

@@ -392,6 +392,7 @@ mod tests {
         let replica = Assignment::Replica(ReplicaAssignment {
             id: ReplicaId(7),
             stop_timeout: None,
+is_watched: false,
             pod: None,
             service: ServiceId(1),
             namespace: "shop".parse().expect("a name"),

@@ -45,9 +45,9 @@ message! { explain::NodeRejection => api::NodeRejection { filter, reason, nodes,
 message! { object::RevisionRecord => api::RevisionRecord { service, number, spec, created_at as created_at_ms, cause } }
 
 message! { object::Replica => api::Replica {
-    id, service, namespace, service_name, slot, revision, node, address, desired, desired_reason, held, observed,
-    explanation, created_at as created_at_ms, assigned_at as assigned_at_ms, desired_since as desired_since_ms,
-    relocation,
+    id, service, namespace, service_name, slot, revision, node, address, desired, desired_reason, held, is_watched,
+    observed, explanation, created_at as created_at_ms, assigned_at as assigned_at_ms,
+    desired_since as desired_since_ms, relocation,
 } }
 
 oneof! { object::Slot => api::Slot, kind: api::slot::Kind { Index(index), Node(node) } }

@@ -4,7 +4,9 @@ use gantry_model::{DurationMs, spec};
 
 use crate::api;
 
-message! { spec::ReplicaTemplate => api::ReplicaTemplate { labels, init_containers, containers, volumes, pod } }
+message! { spec::ReplicaTemplate => api::ReplicaTemplate {
+    labels, init_containers, containers, volumes, drain_timeout as drain_timeout_ms, pod,
+} }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,

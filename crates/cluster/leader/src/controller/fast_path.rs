@@ -57,6 +57,7 @@ impl Controller {
         let acks = LiveAcks {
             state: &ahead,
             least: &OnceCell::new(),
+            watchers: self.watchers.clone(),
             volatile,
             monotonic: clocks.monotonic,
         };

@@ -214,6 +214,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         address: replica.address?,
         desired: replica.desired,
         stop_timeout: stop_timeout(state, replica),
+        is_watched: replica.is_watched,
         spec: revision.spec.clone(),
         pod: state
             .node(node)

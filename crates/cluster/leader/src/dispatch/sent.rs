@@ -44,8 +44,8 @@ fn mark(replica: &ReplicaAssignment) -> u8 {
     )
 }
 
-/// Encodes all mutable fields of a replica's assignment that matter to its agent. A stop timeout arrives with the stop, and only zero
-/// changes a stop that has begun.
+/// Encodes all mutable fields of a replica's assignment that matter to its agent. A stop timeout and `is_watched` arrive with
+/// the stop, and only a timeout of zero changes a stop that has begun.
 pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u8 {
     desired as u8 | u8::from(stop_timeout == Some(DurationMs::ZERO)) << 6 | u8::from(needs_metrics) << 7
 }

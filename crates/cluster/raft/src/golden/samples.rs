@@ -441,6 +441,7 @@ fn operations() -> Vec<Op> {
         observe(1),
         observe(2),
         Op::EnableTraffic { replica },
+        Op::MarkWatched { replica },
         Op::Relocate {
             replica,
             reason: Some("rebalanced".to_string()),

@@ -21,4 +21,5 @@ mod stages;
 mod stateful;
 mod status;
 mod suspend;
+mod watchers;
 mod world;

@@ -122,6 +122,7 @@ pub fn replica(id: u64, service: u64, node: &Node, phase: Phase) -> Replica {
         assigned_at: Default::default(),
         desired_since: Default::default(),
         held: false,
+        is_watched: false,
         relocation: None,
     }
 }

@@ -169,6 +169,7 @@ fn replica() -> impl Strategy<Value = Object> {
             assigned_at: Default::default(),
             desired_since: Default::default(),
             held: false,
+            is_watched: false,
             relocation: None,
         })
     })

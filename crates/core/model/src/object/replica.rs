@@ -74,6 +74,9 @@ pub struct Replica {
     /// Whether traffic is withheld until the rollout switches over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
+    /// Whether clients of the Kubernetes API watched its endpoint when it was stopped. They may be proxies that still send it requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_watched: bool,
     /// The state that the agent last reported.
     #[serde(default)]
     pub observed: Observed,
@@ -114,6 +117,16 @@ impl Replica {
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}.{}", self.service_name, self.slot)
+    }
+
+    /// Returns how long its stop signal waits for requests, given the template of its revision.
+    #[must_use]
+    pub fn drain_timeout(&self, template: &crate::spec::ReplicaTemplate) -> crate::DurationMs {
+        if self.is_watched {
+            template.watched_drain_timeout()
+        } else {
+            template.drain_timeout()
+        }
     }
 
     /// The object part of a message: `replica shop/web.3`.

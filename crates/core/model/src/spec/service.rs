@@ -97,7 +97,7 @@ static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, Updat
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
-const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1456);
+const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1472);
 
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.

@@ -11,7 +11,14 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ContainerSpec, HealthTest, Hooks, Probes, Resources};
 use crate::boxed_or_default::static_default;
-use crate::{BoxedOrDefault, ByteSize, Name, ReplicaId, StaticDefault};
+use crate::{BoxedOrDefault, ByteSize, DurationMs, Name, ReplicaId, StaticDefault};
+
+/// The longest default drain: Kubernetes' default grace period, which is all that a request gets there.
+const DRAIN_TIMEOUT_DEFAULT_MAX: DurationMs = DurationMs::secs(30);
+
+/// The shortest default drain behind a proxy that watches the API. The agent waits 10 s for such a proxy, and 5 s for its connections
+/// to become idle.
+const WATCHED_DRAIN_TIMEOUT_DEFAULT_MIN: DurationMs = DurationMs::secs(15);
 
 /// What each replica of a service runs. Any change replaces the replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +36,9 @@ pub struct ReplicaTemplate {
     /// Volumes that are created empty for each replica and deleted with it.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub volumes: BoxedOrDefault<Vec<SharedVolume>>,
+    /// How long the stop signal waits for requests in flight. See [`Self::drain_timeout`] for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_timeout: Option<DurationMs>,
     /// Set if the replicas are Kubernetes pods.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Box<super::PodSettings>>,
@@ -114,6 +124,7 @@ impl From<Container> for ReplicaTemplate {
             init_containers: Vec::new(),
             containers: vec![container],
             volumes: BoxedOrDefault::default(),
+            drain_timeout: None,
             pod: None,
         }
     }
@@ -130,6 +141,27 @@ impl From<ContainerSpec> for ReplicaTemplate {
 }
 
 impl ReplicaTemplate {
+    /// Returns how long the stop signal waits for requests in flight; the grace period begins afterwards. The default is the longest
+    /// grace period of the main containers, and at most 30 s.
+    #[must_use]
+    pub fn drain_timeout(&self) -> DurationMs {
+        let mains = self.long_running().filter(|container| !container.is_auxiliary());
+        let grace = mains.map(|container| container.spec.stop_grace()).max();
+        let default = grace.unwrap_or_default().min(DRAIN_TIMEOUT_DEFAULT_MAX);
+        self.drain_timeout.unwrap_or(default)
+    }
+
+    /// Returns the same for a [watched](crate::object::Replica::is_watched) replica. The grace period is unrelated to the delay
+    /// of a proxy, so the default is at least 15 s, unless it is zero.
+    #[must_use]
+    pub fn watched_drain_timeout(&self) -> DurationMs {
+        let timeout = self.drain_timeout();
+        if self.drain_timeout.is_some() || timeout == DurationMs::ZERO {
+            return timeout;
+        }
+        timeout.max(WATCHED_DRAIN_TIMEOUT_DEFAULT_MIN)
+    }
+
     /// Returns the first of `containers`, or an empty container if the template is invalid and has none.
     #[must_use]
     pub fn first(&self) -> &Container {

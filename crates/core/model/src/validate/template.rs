@@ -22,6 +22,7 @@ const JOINS_MAX: usize = 64;
 
 pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     check_labels(at.key("labels"), &template.labels);
+    at.key("drain_timeout").duration(template.drain_timeout);
     if let Some(pod) = &template.pod {
         super::pod::check_pod(at.key("pod"), pod, template);
     }

@@ -457,6 +457,7 @@ pub(crate) const X_GANTRY: &[Key] = &[
     ("ingress", Supported),
     ("traefik_labels", Supported),
     ("balance", Supported),
+    ("drain_timeout", Supported),
 ];
 /// An auxiliary container: Compose's service keys, except those that apply to the whole replica.
 pub(crate) const AUXILIARY: &[Key] = &[

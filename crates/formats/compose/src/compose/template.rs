@@ -25,6 +25,7 @@ pub(crate) fn template(service: &Cursor<'_>, name: &Name, context: &Context<'_>)
 
 fn add_extension(extension: &Cursor<'_>, template: &mut ReplicaTemplate, context: &Context<'_>) {
     extend(extension, template.first_mut());
+    template.drain_timeout = extension.read("drain_timeout", parsed);
     if let Some(volumes) = extension.get("shared_volumes") {
         *template.volumes = volumes.all_entries().iter().filter_map(shared_volume).collect();
     }

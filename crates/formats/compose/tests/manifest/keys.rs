@@ -156,7 +156,7 @@ services:
     image: a
     gpus: [{count: 1}, {device_ids: ['3']}]
     deploy: {resources: {reservations: {devices: [{capabilities: [gpu], count: 2}]}}}
-    x-gantry: {rollout: {history: 3}}
+    x-gantry: {rollout: {history: 3}, drain_timeout: 2m}
 "]);
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
@@ -164,4 +164,5 @@ services:
     assert_eq!(spec.template.containers[0].spec.cdi_devices, ["nvidia.com/gpu=3"]);
     assert_eq!(spec.reserved_generic(), [("nvidia.com/gpu", 3)].into());
     assert_eq!(spec.revisions_kept, 3.try_into().ok());
+    assert_eq!(spec.template.drain_timeout().to_string(), "2m");
 }

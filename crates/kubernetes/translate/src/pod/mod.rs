@@ -16,7 +16,7 @@ mod volumes;
 use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::limits::SPEC_BYTES_MAX;
+use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
 use gantry_model::spec::{DataKind, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
@@ -29,6 +29,9 @@ pub(crate) use container::amount;
 /// `ReduceDefaultCrashLoopBackOffDecay`.
 const RESTART_DELAY: DurationMs = DurationMs::secs(1);
 const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(60);
+
+/// The annotation of a pod that sets how long its stop signal waits for requests in flight.
+const ANNOTATION_DRAIN_TIMEOUT: &str = "gantry.io/drain-timeout";
 
 /// A pod template and the object that has it.
 #[derive(Debug, Clone)]
@@ -143,6 +146,7 @@ impl<'a> Translation<'a> {
         translation.spec.restart = restart_policy(pod).into();
         translation.spec.template.containers = translation.containers("containers");
         translation.spec.template.init_containers = translation.containers("initContainers");
+        translation.spec.template.drain_timeout = translation.drain_timeout();
         translation.share_namespaces();
         translation.pull_secrets(account);
         translation
@@ -150,6 +154,20 @@ impl<'a> Translation<'a> {
 
     fn settings(&mut self) -> &mut PodSettings {
         self.spec.template.pod.get_or_insert_default()
+    }
+
+    fn drain_timeout(&mut self) -> Option<DurationMs> {
+        let annotations = self.input.template.at("metadata.annotations");
+        let value = annotations.get(ANNOTATION_DRAIN_TIMEOUT)?;
+        let reason = match value.as_str()?.parse::<DurationMs>() {
+            Ok(timeout) if timeout <= DURATION_MAX => return Some(timeout),
+            Ok(_) => format!("must be at most {DURATION_MAX}"),
+            Err(error) => error.to_string(),
+        };
+        let template_path = self.input.path.strip_suffix("spec").unwrap_or_default();
+        let path = format!("{template_path}metadata.annotations[{ANNOTATION_DRAIN_TIMEOUT}]");
+        self.errors.push(FieldError::invalid(path, value, reason));
+        None
     }
 
     /// As in Kubernetes, those of the service account apply only to a pod that has none.

@@ -241,3 +241,30 @@ fn translation_stops_when_the_copies_of_values_exceed_the_size_of_a_spec() {
         assert!(json!(spec).to_string().len() < 2 * SPEC_BYTES_MAX, "{errors:?}");
     }
 }
+
+#[test]
+fn an_annotation_sets_the_drain_timeout() {
+    let translate = |annotations: Value| {
+        let pod = json!({"terminationGracePeriodSeconds": 3600, "containers": [{"name": "a", "image": "app"}]});
+        let input = Input {
+            namespace: &Name::new("shop").unwrap(),
+            resource: ResourceType::named("Deployment"),
+            name: "web",
+            template: &json!({"metadata": {"annotations": annotations}, "spec": pod}),
+            path: "spec.template.spec",
+            naming: PodNaming::default(),
+            claim_templates: &[],
+        };
+        let translation = Translation::of(&input, &Value::Null);
+        match translation.errors.first() {
+            Some(error) => error.field.clone(),
+            None => translation.spec.template.drain_timeout().to_string(),
+        }
+    };
+    assert_eq!(translate(json!({})), "30s");
+    assert_eq!(translate(json!({"gantry.io/drain-timeout": "5m"})), "5m");
+    assert_eq!(
+        translate(json!({"gantry.io/drain-timeout": "soon"})),
+        "spec.template.metadata.annotations[gantry.io/drain-timeout]"
+    );
+}

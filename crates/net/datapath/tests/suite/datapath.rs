@@ -725,18 +725,20 @@ fn only_inbound_connections_are_counted() {
         (ports.reachable, ports.loopback),
         (BTreeSet::from([80]), BTreeSet::new())
     );
-    assert_eq!(count(server.id).map(|count| count.open), Some(0));
+    assert_eq!(count(server.id).map(|count| count.open.len()), Some(0));
 
     let (address, outward) = (at(server.address, 80), at(client.address, 80));
     let held = client.run(move || async move { std::net::TcpStream::connect(address) });
     let own = server.run(move || async move { std::net::TcpStream::connect(outward) });
     let (held, own) = (held.expect("the server accepts"), own.expect("the client accepts"));
-    eventually("the new connection is counted as busy", || {
-        count(server.id).is_some_and(|count| (count.open, count.idle) == (1, 0))
+    eventually("the new connection is listed and counted", || {
+        count(server.id).is_some_and(|count| {
+            count.accepted > 0 && matches!(count.open[..], [connection] if connection.remote == client.address)
+        })
     });
     drop(held);
     eventually("the closed connection is no longer counted", || {
-        count(server.id).is_some_and(|count| count.open == 0)
+        count(server.id).is_some_and(|count| count.open.is_empty())
     });
     drop(own);
 }

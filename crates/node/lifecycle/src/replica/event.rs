@@ -11,7 +11,9 @@ pub enum Event {
     /// The leader's desired state for the replica. Only the first value and higher ones have an effect. A stop waits for
     /// active connections.
     Desired(Desired),
-    /// Replaces the grace period for the stop that follows. Zero also cuts short a stop in progress.
+    /// Replaces the limit of the drain that follows.
+    DrainTimeout(DurationMs),
+    /// Replaces the grace period for the stop that follows, and limits its drain. Zero also cuts short a stop in progress.
     StopTimeout(DurationMs),
     /// The replica is no longer assigned to the node. It is removed without draining.
     Unassigned,

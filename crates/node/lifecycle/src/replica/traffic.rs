@@ -2,7 +2,7 @@
 //!
 //! A replica without a readiness check is ready once it listens on its published ports. When a replica is asked to stop,
 //! it is no longer an endpoint on any node, because the leader waits for their acknowledgements. Existing connections
-//! continue, and the stop is delayed for them by up to the grace period.
+//! continue, and the stop is delayed for them by up to the drain timeout. The grace period begins afterwards.
 
 use std::collections::BTreeSet;
 

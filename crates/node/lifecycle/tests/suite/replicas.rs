@@ -384,10 +384,27 @@ fn stop_waits_for_connections_unless_the_lease_is_lost() {
 }
 
 #[test]
+fn the_whole_grace_period_follows_the_drain() {
+    let policy = policy_for(Role::Service);
+    let grace = policy.stop_grace;
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    assert_eq!(fixture.step(Event::DrainTimeout(DurationMs::secs(90))), "");
+    assert_eq!(fixture.step(STOP), "D");
+    fixture.now = fixture.now.after(DurationMs::secs(90));
+    assert_eq!(fixture.machine.drains_until(), Some(fixture.now));
+    assert_eq!(fixture.step(Event::Drained), "G0");
+    assert_eq!(fixture.machine.wake_at(), Some(fixture.now.after(grace)));
+}
+
+#[test]
 fn a_stop_timeout_replaces_the_grace_period_and_zero_ends_a_stop_in_progress() {
     let kill = Event::StopTimeout(DurationMs::ZERO);
     for is_drained in [false, true] {
-        let mut fixture = Fixture::new(replica(vec![policy_for(Role::Service)]));
+        let mut fixture = Fixture::new(Policy {
+            drain_timeout: DurationMs::secs(600),
+            ..replica(vec![policy_for(Role::Service)])
+        });
         fixture.start(0);
         assert_eq!(fixture.step(Event::StopTimeout(DurationMs::secs(60))), "");
         assert_eq!(fixture.step(STOP), "D");

@@ -211,6 +211,8 @@ impl<'a> Checker<'a> {
             pod,
             // Selectors match only within the namespace.
             labels: _,
+            // It only delays the replica's own stop, as its grace period does.
+            drain_timeout: _,
         } = template;
         // A shared volume starts empty and belongs to one replica.
         for SharedVolume {

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::Replica;
 use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_reconcile::{Acks, ServicePlan, View, reconcile};
+use gantry_reconcile::{Acks, ServicePlan, View, WatchStatus, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Key, Op, Outcome, State, Transaction};
 
@@ -55,12 +55,18 @@ pub struct FakeAcks {
     pub drained: BTreeSet<ReplicaId>,
     /// When each node's last lease expired, as far as the leader knows.
     pub lease_ended: BTreeMap<NodeId, Timestamp>,
+    /// What watchers have been sent, if there are any.
+    pub watch_status: Option<WatchStatus>,
     now: Timestamp,
 }
 
 impl Acks for FakeAcks {
     fn drained(&self, replica: &Replica) -> bool {
         self.drained.contains(&replica.id)
+    }
+
+    fn watch_status(&self, _: &Replica) -> WatchStatus {
+        self.watch_status.unwrap_or(WatchStatus::Unwatched)
     }
 
     fn since_lease_expiry(&self, node: NodeId) -> Option<DurationMs> {

@@ -1,0 +1,80 @@
+//! The watches of endpoints through the Kubernetes API: those that are open on this server, and what it knows of the whole cluster.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use arc_swap::ArcSwap;
+use gantry_leader::watchers::{Watch, Watchers};
+use gantry_model::ServerId;
+use gantry_proto::internal::{EndpointWatch, EndpointWatches};
+
+/// The watches that a drain waits for.
+#[derive(Default)]
+pub struct Watches {
+    /// Those of all servers. The leader collects them, and the others keep its table in case they succeed it.
+    pub cluster: ArcSwap<Watchers>,
+    open: Mutex<Vec<Weak<OpenWatch>>>,
+}
+
+/// A watch on this server. It counts until it is dropped.
+pub struct OpenWatch {
+    /// The ID of the client's credential.
+    pub client: String,
+    /// The namespace that it covers; empty for all.
+    pub namespace: String,
+    /// Returns the state revision up to which the client has been sent every change.
+    pub revision: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+impl Watches {
+    /// Lists a watch for as long as the result is kept.
+    pub fn register(&self, watch: OpenWatch) -> Arc<OpenWatch> {
+        let watch = Arc::new(watch);
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|other| other.strong_count() > 0);
+        open.push(Arc::downgrade(&watch));
+        watch
+    }
+
+    /// Returns the watches on this server, whose ID is `server`: the slowest for each client and namespace.
+    pub fn local(&self, server: ServerId) -> Vec<Watch> {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut revisions = BTreeMap::new();
+        for watch in open.iter().filter_map(Weak::upgrade) {
+            let key = (watch.client.clone(), watch.namespace.clone());
+            let lowest = revisions.entry(key).or_insert(u64::MAX);
+            *lowest = (watch.revision)().min(*lowest);
+        }
+        let watch = |((client, namespace), revision)| Watch {
+            server,
+            client,
+            namespace,
+            revision,
+        };
+        revisions.into_iter().map(watch).collect()
+    }
+
+    /// Encodes watches for another server.
+    pub fn encode(watches: impl IntoIterator<Item = Watch>) -> EndpointWatches {
+        let encode = |watch: Watch| EndpointWatch {
+            server: watch.server.0,
+            client: watch.client,
+            namespace: watch.namespace,
+            revision: watch.revision,
+        };
+        EndpointWatches {
+            watches: watches.into_iter().map(encode).collect(),
+        }
+    }
+
+    /// Decodes the watches of another server.
+    pub fn decode(message: EndpointWatches) -> Vec<Watch> {
+        let decode = |watch: EndpointWatch| Watch {
+            server: ServerId(watch.server),
+            client: watch.client,
+            namespace: watch.namespace,
+            revision: watch.revision,
+        };
+        message.watches.into_iter().map(decode).collect()
+    }
+}

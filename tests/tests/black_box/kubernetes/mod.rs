@@ -1,6 +1,7 @@
 //! Unmodified Kubernetes clients against real clusters.
 
 mod accounts;
+mod drains;
 mod example;
 mod k9s;
 mod kubeconfig;

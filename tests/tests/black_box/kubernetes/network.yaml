@@ -19,7 +19,7 @@ spec:
   template:
     metadata: { labels: { app: web } }
     spec:
-      # Also how long an idle keep-alive connection delays the stop.
+      # Also the default drain timeout.
       terminationGracePeriodSeconds: 2
       volumes: [{ name: config, configMap: { name: web } }]
       containers:

@@ -1,5 +1,7 @@
 //! The frontends and ingress rules that lead to a service. Those of a Kubernetes workload are objects of their own.
 
+use std::collections::BTreeSet;
+
 use gantry_model::object::Service;
 use gantry_model::resource::Kind;
 use gantry_model::spec::EndpointMode;
@@ -58,9 +60,10 @@ impl<'a> Exposure<'a> {
 
 pub fn frontend_summary(frontend: Frontend<'_>) -> FrontendSummary {
     let addresses = frontend.networks.values().filter_map(|network| network.vip);
+    let addresses: BTreeSet<_> = addresses.collect();
     FrontendSummary {
         name: frontend.name.to_string(),
-        addresses: addresses.map(|address| address.to_string()).collect(),
+        addresses: addresses.iter().map(ToString::to_string).collect(),
         ports: frontend.vip_ports.iter().map(Convert::to_proto).collect(),
         published: frontend.published.iter().map(Convert::to_proto).collect(),
     }

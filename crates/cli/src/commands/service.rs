@@ -3,7 +3,7 @@
 mod create;
 mod options;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
@@ -258,7 +258,7 @@ fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Tab
     ]);
     for (service, status) in services {
         let ports: Vec<String> = service.ports.iter().map(ToString::to_string).collect();
-        let vips: Vec<String> = service
+        let vips: BTreeSet<String> = service
             .networks
             .values()
             .filter_map(|network| network.vip)
@@ -277,7 +277,7 @@ fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Tab
             rollout::format_state(&service),
             service.id.to_string(),
             service.revision.to_string(),
-            vips.join(","),
+            Vec::from_iter(vips).join(","),
             age::ago(now, service.updated_at),
         ];
         table.push(name, cells, with_status(&service, status.as_ref()));

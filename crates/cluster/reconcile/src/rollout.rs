@@ -28,7 +28,7 @@ use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
 use crate::rollback::{rollback_to, rollback_warning};
 use crate::strategy::{self, config_of};
-use crate::{budget, exposure, failures, fence, overlap, stage, stateful, surplus};
+use crate::{budget, failures, fence, overlap, stage, stateful, surplus};
 
 /// Returns the goal of each slot, and advances the stored rollout.
 pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots: &[Slot]) -> Vec<(Slot, Goal)> {
@@ -379,7 +379,6 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
 pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
     rollout.state = RolloutState::Completed;
     rollout.retained.clear();
-    exposure::release_networks(builder.edit_service());
     rollout.ended_at = Some(builder.view.now);
     let message = match rollout.failures() {
         0 => format!("revision {} is rolled out", rollout.to),

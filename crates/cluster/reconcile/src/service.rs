@@ -10,7 +10,7 @@ use crate::builder::PlanBuilder;
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
-use crate::{cron, delete, drain, fence, job, placement_status, reap, replicated, stage, suspend};
+use crate::{cron, delete, drain, exposure, fence, job, placement_status, reap, replicated, stage, suspend};
 
 /// Plans the next steps of a service. `ids` generates new IDs. A nonexistent service has an empty plan.
 ///
@@ -36,6 +36,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         suspend::advance(&mut builder, suspension);
         drain::finish_drained(&mut builder, &wanted);
         reap::reap(&mut builder, &wanted);
+        exposure::release_networks(&mut builder);
         return builder.finish_plan();
     }
     placement_status::stop_for_moves(&mut builder);
@@ -52,6 +53,7 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
     replicated::scale_in(&mut builder, &wanted);
     drain::finish_drained(&mut builder, &wanted);
     reap::reap(&mut builder, &wanted);
+    exposure::release_networks(&mut builder);
     place_pending(&mut builder);
     builder.finish_plan()
 }

@@ -393,6 +393,7 @@ impl NodeDatapath {
             desired.clone_from(&plan.routes);
         }
         let unreachable = self.set_routes(plan, &desired).await?;
+        self.reconfigure_replicas(&before.plan, plan).await?;
         self.commit_rules(&change, plan).await?;
         conntrack::delete_stale(&self.netfilter, change.stale_flows.clone()).await?;
         if !change.endpoints_removed.is_empty() {
@@ -404,6 +405,23 @@ impl NodeDatapath {
             firewall: self.firewall.report(),
             warnings: plan.warnings.clone(),
         })
+    }
+
+    /// Gives IPv6 to the running replicas whose service has joined a network that has it.
+    async fn reconfigure_replicas(&self, before: &Plan, plan: &Plan) -> Result<(), NetworkError> {
+        for (replica, address) in &plan.replicas {
+            let ipv6 = plan.replicas_ipv6.contains(replica);
+            let is_outdated = ipv6 && !before.replicas_ipv6.contains(replica);
+            if !is_outdated || !before.replicas.contains_key(replica) {
+                continue;
+            }
+            let link_settings = self.link_settings.load_full().ok_or(NetworkError::NotApplied)?;
+            let _exclusive = self.replicas.write().await;
+            if namespace::exists(&self.names.namespace(*replica)) {
+                self.attach_at(&link_settings, *replica, (*address, ipv6)).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Redirects the clients of removed endpoints to other endpoints, except for established TCP connections.

@@ -129,6 +129,7 @@ impl NodeNetwork {
             peers,
             services: _,
             replicas: _,
+            transitional,
             attached,
             user_defined,
             internal,
@@ -139,6 +140,7 @@ impl NodeNetwork {
             && pools == (other.subnet, other.gateway, other.replica_pool, other.service_pool)
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
+            && *transitional == other.transitional
             && *peers == other.peers
             && *host == other.host
     }
@@ -160,6 +162,7 @@ impl NodeNetwork {
             peers: peers.map(|(id, peer)| (*id, peer.clone())).collect(),
             replicas: replicas.map(|(id, replica)| (*id, replica.clone())).collect(),
             services,
+            transitional: self.transitional.clone(),
             attached: self.attached.clone(),
             user_defined: self.user_defined.clone(),
             internal: self.internal.clone(),

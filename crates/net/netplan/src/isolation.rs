@@ -266,7 +266,7 @@ impl<'a, T: Table> Isolation<'a, T> {
         let host = u32::from(replica.address);
         let (from, to) = (format!("from_{host:08x}"), format!("to_{host:08x}"));
         let is_internal = |name: &String| self.facts.get(name.as_str()).is_some_and(|facts| facts.internal);
-        let is_confined = replica.networks.iter().all(is_internal);
+        let is_confined = self.network.own_networks(replica).all(is_internal);
         let mut egress = Vec::new();
         if !is_confined {
             egress.push(format!("{} return", published(self.network)));

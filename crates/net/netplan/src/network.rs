@@ -43,6 +43,8 @@ pub struct NodeNetwork {
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// Local replicas and attached standalone containers.
     pub replicas: BTreeMap<ReplicaId, LocalReplica>,
+    /// The networks that a local replica, given by its address, is on only while a rollout changes those of its service.
+    pub transitional: BTreeMap<Ipv4Addr, BTreeSet<String>>,
     /// The attached standalone containers, with their names.
     pub attached: BTreeSet<AttachedContainer>,
     /// User-defined networks that have standalone containers attached.
@@ -119,6 +121,7 @@ impl NodeNetwork {
             peers: OrdMap::new(),
             services: OrdMap::new(),
             replicas: BTreeMap::new(),
+            transitional: BTreeMap::new(),
             attached: BTreeSet::new(),
             user_defined: node.user_defined.clone(),
             internal: node.internal.clone(),
@@ -126,9 +129,29 @@ impl NodeNetwork {
         }
     }
 
-    /// Adds or replaces a replica of this node.
+    /// Adds a replica of this node. Services must be added first: unless the replica has no network, it is on all networks of its
+    /// service, which during a rollout include those of other revisions.
     pub fn add_replica(&mut self, replica: &ReplicaAssignment) {
-        self.replicas.insert(replica.id, LocalReplica::from(replica));
+        let mut local = LocalReplica::from(replica);
+        if let Some(service) = self.services.get(&replica.service)
+            && !local.networks.is_empty()
+        {
+            for (name, network) in service.networks.iter() {
+                local.ipv6 |= network.ipv6;
+                if !local.networks.contains(name) {
+                    local.networks.insert(name.clone());
+                    self.transitional.entry(local.address).or_default().insert(name.clone());
+                }
+            }
+        }
+        self.replicas.insert(replica.id, local);
+    }
+
+    /// Returns the networks of the replica's own revision. Only those give it external access.
+    pub(crate) fn own_networks<'a>(&'a self, replica: &'a LocalReplica) -> impl Iterator<Item = &'a String> {
+        let transitional = self.transitional.get(&replica.address);
+        let names = replica.networks.iter();
+        names.filter(move |name| transitional.is_none_or(|transitional| !transitional.contains(*name)))
     }
 
     /// Adds or replaces a service.

@@ -138,8 +138,7 @@ impl Rules {
             }
             let members: BTreeSet<Ipv4Addr> = isolation::members(service, name).collect();
             let targets: Vec<Ipv4Addr> = all.iter().copied().filter(|one| members.contains(one)).collect();
-            // While a rollout adds or removes the network, clients that share another network are still served.
-            // Isolation rejects the rest.
+            // Clients that share another network with the replicas of a selector are still served. Isolation rejects the rest.
             let targets = if targets.is_empty() { all.clone() } else { targets };
             if targets.is_empty() {
                 continue;

@@ -229,7 +229,9 @@ impl Zone {
         };
         let internal = isolation::internal_networks(network);
         for replica in network.replicas.values() {
-            let confined = replica.networks.iter().all(|name| internal.contains(name.as_str()));
+            let confined = network
+                .own_networks(replica)
+                .all(|name| internal.contains(name.as_str()));
             let client = Client {
                 namespace: replica.namespace.clone(),
                 networks: replica.networks.clone(),
@@ -337,10 +339,6 @@ impl Zone {
             return;
         }
         self.add_hostnames(service, &named);
-        // A rollout has removed the last replica from this network and withdrawn the names.
-        if attached.names.is_empty() && members.is_empty() && !service.members.is_empty() {
-            return;
-        }
         let qualified = format!("{}.{}", service.name, service.namespace);
         let own = [service.name.to_string(), qualified.clone()];
         let names: BTreeSet<String> = attached.names.iter().cloned().chain(own).map(lowercase).collect();

@@ -494,7 +494,7 @@ pub(super) fn update_service(
     }
     service.set_spec(Arc::new(spec));
     service.quarantine = Default::default();
-    service.updated_at = builder.env.now();
+    service.updated_at = builder.now;
     if rollout {
         begin_rollout(builder, existing, &mut service, cause);
     }

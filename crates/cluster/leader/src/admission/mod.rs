@@ -36,10 +36,10 @@ mod workload;
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
-use gantry_model::Name;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
+use gantry_model::{Name, Timestamp};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
@@ -149,6 +149,8 @@ fn service_positions(changes: &[Change]) -> BTreeMap<String, usize> {
 pub(crate) struct TransactionBuilder<'a> {
     pub(crate) state: &'a State,
     pub(crate) env: &'a dyn Env,
+    /// The time of all updates of services, so that the rollouts of one write start together.
+    pub(crate) now: Timestamp,
     pub(crate) require: Vec<Precondition>,
     pub(crate) ops: Vec<Op>,
     pub(crate) changes: Vec<Change>,
@@ -169,6 +171,7 @@ impl<'a> TransactionBuilder<'a> {
         Self {
             state,
             env,
+            now: env.now(),
             require: Vec::new(),
             ops: Vec::new(),
             changes: Vec::new(),

@@ -3,15 +3,15 @@
 //! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state, except for frontends that include
 //! unready replicas until their stop is requested. An acknowledged state revision therefore covers every frontend of a draining replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use gantry_model::assignment::{Endpoint, FrontendAssignment, PodPolicy, ReplicaHost};
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::object::{Node, Replica, Rollout, Service};
+use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{PortSpec, ServiceSpec};
-use gantry_model::{LONG_NAME_LENGTH_MAX, Name, ServiceId};
+use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
 use gantry_state::{Backend, Frontend, State};
 
 use super::{ingress, network_policy, node_access, targets};
@@ -27,30 +27,19 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
     let mut endpoints = Vec::with_capacity(replicas.iter().filter(|one| one.is_endpoint()).count());
     endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, frontend, replica)));
     let (vip_ports, target_overrides) = targets::mappings(state, frontend, &endpoints);
-    let mut members = members(state, frontend.namespace, &replicas);
+    let mut members = members(state, frontend, &replicas);
     let mut networks = frontend.networks.clone();
-    match owner {
-        Some(service) if service.rollout.as_deref().is_some_and(Rollout::is_open) => {
-            // On a network that the service has left, remove its names before its VIP, which clients may have cached.
-            let is_attached = |name: &String| service.spec.networks.values().any(|one| one.network == *name);
-            let left = networks
-                .iter_mut()
-                .filter(|(name, _)| !is_attached(name) && !members.contains_key(*name));
-            left.for_each(|(_, network)| network.names.clear());
+    if owner.is_none() {
+        members.retain(|name, _| networks.contains_key(name));
+        if let Some(addresses) = members.get_mut(POD_NETWORK) {
+            // Pods on the host network are endpoints without being members.
+            addresses.extend(endpoints.iter().map(|one| one.address));
+            addresses.sort_unstable();
+            addresses.dedup();
         }
-        Some(_) => {}
-        None => {
-            members.retain(|name, _| networks.contains_key(name));
-            if let Some(addresses) = members.get_mut(POD_NETWORK) {
-                // Pods on the host network are endpoints without being members.
-                addresses.extend(endpoints.iter().map(|one| one.address));
-                addresses.sort_unstable();
-                addresses.dedup();
-            }
-            for (name, network) in networks.iter_mut() {
-                let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
-                network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|one| one.ipv6));
-            }
+        for (name, network) in networks.iter_mut() {
+            let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
+            network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|one| one.ipv6));
         }
     }
     FrontendAssignment {
@@ -79,8 +68,9 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
     }
 }
 
-/// Returns the addresses of the non-terminated replicas, by the networks of their own revision.
-fn members(state: &State, namespace: &Name, replicas: &[&Replica]) -> BTreeMap<String, Vec<Ipv4Addr>> {
+/// Returns the addresses of the non-terminated replicas, by network. While a rollout changes the networks of a service, all its replicas
+/// are on the old and the new ones. Nodes derive the same for their own replicas (`NodeNetwork::add_replica`).
+fn members(state: &State, frontend: Frontend<'_>, replicas: &[&Replica]) -> BTreeMap<String, Vec<Ipv4Addr>> {
     let mut by_revision: BTreeMap<(ServiceId, u32), Vec<Ipv4Addr>> = BTreeMap::new();
     for replica in replicas.iter().filter(|replica| !replica.observed.phase.is_terminal()) {
         by_revision
@@ -91,8 +81,14 @@ fn members(state: &State, namespace: &Name, replicas: &[&Replica]) -> BTreeMap<S
     let mut members: BTreeMap<String, Vec<Ipv4Addr>> = BTreeMap::new();
     for ((service, revision), addresses) in by_revision {
         let record = state.revision_of(service, revision);
-        for (key, attachment) in record.iter().flat_map(|record| &record.spec.networks) {
-            let name = attachment.name_in(namespace, key);
+        let attachments = record.iter().flat_map(|record| &record.spec.networks);
+        let mut names: BTreeSet<String> = attachments
+            .map(|(key, attachment)| attachment.name_in(frontend.namespace, key))
+            .collect();
+        if frontend.owner().is_some() && !names.is_empty() {
+            names.extend(frontend.networks.keys().cloned());
+        }
+        for name in names {
             members.entry(name).or_default().extend(&addresses);
         }
     }

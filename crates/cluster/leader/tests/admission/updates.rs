@@ -56,8 +56,13 @@ impl Site {
     }
 
     /// Runs controller and agent until the service has converged, and calls `check` after every write.
-    fn settle(&mut self, mut check: impl FnMut(&Self)) {
-        let id = self.cluster.service("web").id;
+    fn settle(&mut self, check: impl FnMut(&Self)) {
+        self.settle_service("web", check);
+    }
+
+    /// Like [`Site::settle`]. No other service makes progress.
+    fn settle_service(&mut self, service: &str, mut check: impl FnMut(&Self)) {
+        let id = self.cluster.service(service).id;
         for _ in 0..100 {
             check(self);
             let (state, now, acks) = (&self.cluster.state, self.now, &Acknowledged);
@@ -327,6 +332,63 @@ fn assert_no_drop(site: &mut Site, case: &str, change: impl FnOnce(&mut Cluster)
         (0, 2 * service.spec.networks.len()),
         "{case}"
     );
+}
+
+/// Returns a spec with one network and alias, whose replicas are replaced when `version` changes.
+fn on_network(key: &str, alias: &str, version: u64) -> ServiceSpec {
+    let mut spec = spec();
+    spec.template.containers[0].spec.hostname = Some(format!("v{version}"));
+    attach(&mut spec, key, alias);
+    spec
+}
+
+#[test]
+fn former_networks_and_aliases_last_until_the_old_clients_are_replaced() {
+    // The network is renamed; the client and the server part; only the alias changes, which replaces no replica of the server.
+    for (web_network, client_network, web_version) in [("b", "b", 2), ("b", "c", 2), ("a", "a", 1)] {
+        let mut site = Site::new(&on_network("a", "old", 1));
+        let client = on_network("a", "client", 1);
+        site.cluster.apply(&application(&[("client", client)]));
+        site.settle_service("client", |_| {});
+        let vip = site.assignment().networks["shop_a"].vip;
+
+        let web = on_network(web_network, "new", web_version);
+        let client = on_network(client_network, "client", 2);
+        site.cluster.apply(&application(&[("client", client), ("web", web)]));
+        site.settle(|site| {
+            let assignment = site.assignment();
+            assert!(assignment.networks["shop_a"].names.contains(&"old".to_string()));
+            for (name, network) in assignment.networks.iter() {
+                assert_eq!(network.vip, vip, "{name}");
+                for endpoint in &assignment.endpoints {
+                    assert!(assignment.members[name].contains(&endpoint.address), "{name}");
+                }
+            }
+        });
+
+        site.settle_service("client", |_| {});
+        site.settle(|_| {});
+        let assignment = site.assignment();
+        let current = format!("shop_{web_network}");
+        assert_eq!(Vec::from_iter(assignment.members.keys()), [&current]);
+        assert_eq!(assignment.networks.len(), 1);
+        assert_eq!(assignment.networks[current.as_str()].names, ["web", "new"]);
+    }
+}
+
+#[test]
+fn an_earlier_rollout_of_a_client_keeps_no_service_on_a_network() {
+    let mut site = Site::new(&on_network("a", "www", 1));
+    let client = |version| application(&[("client", on_network("a", "client", version))]);
+    site.cluster.apply(&client(1));
+    site.settle_service("client", |_| {});
+    site.cluster.apply(&client(2));
+    site.cluster.edit("client", |client| {
+        client.rollout.as_mut().expect("it has a rollout").started_at = Timestamp(1);
+    });
+    site.cluster.apply(&application(&[("web", on_network("b", "www", 1))]));
+    site.settle(|_| {});
+    assert_eq!(Vec::from_iter(site.assignment().networks.keys()), ["shop_b"]);
 }
 
 #[test]

@@ -19,6 +19,15 @@ use super::reserved::ReservedPorts;
 
 type PortKey = (Protocol, u16, Option<IpAddr>);
 
+/// What gets a VIP of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum VipScope {
+    /// A service, whose replicas are on all its networks.
+    Service,
+    /// Each network of a frontend, whose selector may match other replicas on each.
+    Network,
+}
+
 /// Tracks the addresses and ports of stored services and of services being admitted.
 pub struct AddressAllocator<'a> {
     state: &'a State,
@@ -221,8 +230,8 @@ impl<'a> AddressAllocator<'a> {
         Ok(())
     }
 
-    /// Assigns a service's names and VIPs on its networks. Existing VIPs are preserved unless the manifest sets another
-    /// address.
+    /// Assigns a service's names and VIPs on its networks. It has the same VIP on all of them unless the manifest sets
+    /// an address, so the VIP that a client has cached outlives a change of networks.
     ///
     /// # Errors
     /// Fails if the VIP pool is exhausted or a static address is in use.
@@ -234,7 +243,13 @@ impl<'a> AddressAllocator<'a> {
         existing: Option<&Service>,
     ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
         let existing = existing.and_then(|service| Claimant::from(service).frontend());
-        self.attach_all(object, (name, spec.endpoint_mode), spec.networks.values(), existing)
+        let attachments = spec.networks.values();
+        self.attach_all(
+            object,
+            (name, spec.endpoint_mode),
+            attachments,
+            (existing, VipScope::Service),
+        )
     }
 
     /// Assigns the names, VIPs and published ports of a stored frontend, like [`Self::attach`] and [`Self::ports`].
@@ -251,7 +266,7 @@ impl<'a> AddressAllocator<'a> {
                 &object,
                 (claimant.name, spec.endpoint_mode),
                 attachments.iter(),
-                existing,
+                (existing, VipScope::Network),
             )?,
         })
     }
@@ -261,10 +276,20 @@ impl<'a> AddressAllocator<'a> {
         object: &str,
         (name, mode): (&Name, EndpointMode),
         attachments: impl Iterator<Item = &'b NetworkAttachment>,
-        existing: Option<Frontend<'_>>,
+        (existing, vips): (Option<Frontend<'_>>, VipScope),
     ) -> Result<SmallMap<String, ServiceNetwork>, ApiError> {
+        let attachments: Vec<&NetworkAttachment> = attachments.collect();
+        let is_static = |vip: &Ipv4Addr| {
+            attachments
+                .iter()
+                .any(|attachment| attachment.ipv4_address == Some(*vip))
+        };
+        let stored = existing.into_iter().flat_map(|frontend| frontend.networks.values());
+        let mut shared_vip = stored
+            .filter_map(|network| network.vip)
+            .find(|vip| self.is_in_pool(*vip) && !is_static(vip));
         let mut networks = SmallMap::new();
-        for attachment in attachments {
+        for attachment in attachments.iter().copied() {
             let mut names = vec![name.to_string()];
             names.extend(attachment.aliases.iter().cloned());
             names.dedup();
@@ -272,14 +297,15 @@ impl<'a> AddressAllocator<'a> {
             let kept = existing
                 .and_then(|frontend| frontend.networks.get(&attachment.network))
                 .and_then(|one| one.vip)
-                .filter(|vip| self.pool.is_some_and(|pool| pool.contains(*vip)));
+                .filter(|vip| self.is_in_pool(*vip))
+                .or(shared_vip.filter(|_| vips == VipScope::Service));
             let vip = match mode {
                 // Clients may have cached the address from before the mode changed.
                 EndpointMode::Dnsrr => kept,
                 EndpointMode::None => None,
                 EndpointMode::Vip => Some(match attachment.ipv4_address.or(kept) {
                     Some(vip) => vip,
-                    None => self.allocate_vip(object)?,
+                    None => *shared_vip.insert(self.allocate_vip(object)?),
                 }),
             };
             let network = ServiceNetwork {
@@ -294,6 +320,10 @@ impl<'a> AddressAllocator<'a> {
             networks.insert(attachment.network.clone(), network);
         }
         Ok(networks)
+    }
+
+    fn is_in_pool(&self, address: Ipv4Addr) -> bool {
+        self.pool.is_some_and(|pool| pool.contains(address))
     }
 
     /// Claims the service's static addresses on a network.

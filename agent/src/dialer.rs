@@ -20,7 +20,7 @@ pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, local_run_dir
             virtual_ips.extend(network.vip.map(IpAddr::V4));
             virtual_ips.extend(network.vip_ipv6.map(IpAddr::V6));
         }
-        let mut pools = vec![node.replica_pool, node.service_pool];
+        let mut pools = node.pools();
         pools.extend(LocalNetwork::chosen_pool(&local_run_dir));
         Some(AddressPolicy {
             pools,

@@ -1,11 +1,12 @@
-//! Node information that changes while the agent runs: tunnel keys, volumes, devices, and standalone containers on
-//! cluster networks. The session reports every change to the leader.
+//! Node information that changes while the agent runs: tunnel keys, volumes, devices, routes, and standalone
+//! containers on cluster networks. The session reports every change to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileTypeExt;
 
 use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
+use gantry_model::net::Ipv4Net;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
 use gantry_model::spec::DOCKER_SOCKET;
 use gantry_model::volume_copy::VolumeCopy;
@@ -14,7 +15,8 @@ use gantry_model::{ByteSize, MoveId, ReplicaId, Timestamp};
 use tokio::sync::watch;
 
 use crate::drivers::{blocking, cdi};
-use crate::limits::DEVICES_POLL_INTERVAL;
+use crate::limits::{DEVICES_POLL_INTERVAL, ROUTES_POLL_INTERVAL};
+use crate::shared::Shared;
 
 /// Returns the CDI device names, and the Docker socket if the node has one.
 pub(crate) fn device_names() -> Vec<String> {
@@ -34,6 +36,26 @@ pub(crate) async fn monitor_devices(dynamic_info: &watch::Sender<NodeDynamicInfo
         dynamic_info.send_if_modified(|dynamic_info| {
             std::mem::replace(&mut dynamic_info.devices, devices) != dynamic_info.devices
         });
+    }
+}
+
+/// Records the networks that the machine routes. Keeps the previous ones if the routes cannot be read.
+pub(crate) async fn scan_routes(shared: &Shared) {
+    match shared.drivers.network.routed_networks().await {
+        Ok(networks) => {
+            shared.dynamic_info.send_if_modified(|dynamic_info| {
+                std::mem::replace(&mut dynamic_info.routed_networks, networks) != dynamic_info.routed_networks
+            });
+        }
+        Err(error) => tracing::warn!(%error, "failed to list the node's routes"),
+    }
+}
+
+/// Keeps the routed networks up to date. Never returns.
+pub(crate) async fn monitor_routes(shared: &Shared) {
+    loop {
+        tokio::time::sleep(ROUTES_POLL_INTERVAL.to_std()).await;
+        scan_routes(shared).await;
     }
 }
 
@@ -59,6 +81,8 @@ pub struct NodeDynamicInfo {
     pub volume_moves: BTreeMap<MoveId, MoveReport>,
     /// CDI device names, and the Docker socket.
     pub devices: Vec<String>,
+    /// The destinations of the machine's own routes.
+    pub routed_networks: Vec<Ipv4Net>,
     /// Current problems of the host.
     pub conditions: BTreeSet<NodeCondition>,
 }
@@ -103,6 +127,7 @@ impl NodeDynamicInfo {
             copies: self.copies.clone(),
             reclaimed_copies: self.reclaimed_copies.clone(),
             volume_moves: self.volume_moves.values().take(MOVE_REPORTS_MAX).cloned().collect(),
+            routed_networks: self.routed_networks.clone(),
             devices: Some(self.devices.clone()),
             conditions: self.conditions.iter().copied().take(NODE_CONDITIONS_MAX).collect(),
             ..facts.clone()

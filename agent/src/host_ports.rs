@@ -102,6 +102,7 @@ impl HostPorts {
                 .collect(),
             control: self.custom_control_addresses(shared),
             api_server: self.api_server(shared, network),
+            routed_networks: shared.dynamic_info.borrow().routed_networks.clone(),
         };
         let conflicts: BTreeSet<PortConflict> = claims
             .iter()

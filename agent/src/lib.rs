@@ -164,6 +164,7 @@ struct Agent {
     usage: Arc<usage::Recorder>,
     upgrader: Upgrader,
     data_dir: PathBuf,
+    local_run_dir: PathBuf,
     shutdown: CancellationToken,
 }
 
@@ -228,6 +229,8 @@ impl Agent {
                 ..NodeDynamicInfo::default()
             }),
         });
+        // The first session may allocate the node's subnet.
+        dynamic_info::scan_routes(&shared).await;
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
@@ -283,6 +286,7 @@ impl Agent {
             socket,
             pressure,
             upgrader,
+            local_run_dir: local_run_dir(&config),
             data_dir: config.data_dir,
             shutdown,
         })
@@ -322,8 +326,9 @@ impl Agent {
         });
         let (shared, stop) = (Arc::clone(&self.shared), scope.clone());
         tasks.spawn_boxed(async move {
-            stop.run_until_cancelled(dynamic_info::monitor_devices(&shared.dynamic_info))
-                .await;
+            let devices = dynamic_info::monitor_devices(&shared.dynamic_info);
+            let monitors = futures::future::join(devices, dynamic_info::monitor_routes(&shared));
+            stop.run_until_cancelled(monitors).await;
             Ok(())
         });
         self.spawn_monitors(&mut tasks, &scope);
@@ -449,6 +454,7 @@ impl Agent {
                 credentials: self.credentials.clone(),
                 servers: self.servers.clone(),
                 data_dir: self.data_dir.clone(),
+                local_run_dir: self.local_run_dir.clone(),
             },
             node: self.node_info.name,
             shutdown: scope.clone(),

@@ -16,6 +16,8 @@ pub const COALESCE_DELAY: DurationMs = DurationMs(5);
 /// After a boot, saved replicas wait this long for a server to confirm that the host is not a clone. They start anyway
 /// if none responds.
 pub const VERIFY_TIMEOUT: DurationMs = DurationMs(10_000);
+/// Interval between scans of the host's routes.
+pub const ROUTES_POLL_INTERVAL: DurationMs = DurationMs(3_000);
 /// Interval between scans of the host's CDI specs.
 pub const DEVICES_POLL_INTERVAL: DurationMs = DurationMs(5_000);
 /// Interval between checks of the host's listening sockets. A check costs up to four `sock_diag` requests.

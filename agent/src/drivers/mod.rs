@@ -366,6 +366,11 @@ pub trait Network: Send + Sync + 'static {
         TunnelStatus::default()
     }
 
+    /// Returns the destinations of the machine's own routes.
+    fn routed_networks(&self) -> BoxFuture<'_, Result<Vec<Ipv4Net>, ApiError>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
     /// Returns the known problems of the host firewall and of the paths to other nodes.
     fn problems(&self) -> NetworkProblems {
         NetworkProblems::default()

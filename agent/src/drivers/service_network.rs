@@ -11,6 +11,7 @@ use gantry_datapath::{
     Connections, DnsServer, DnsSocketHolder, Drift, ListeningPorts, NetworkError, NetworkProblems, NodeDatapath,
     Report, TunnelStatus, Upstreams,
 };
+use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_netplan::{Plan, Zone};
 use gantry_rpc::task;
@@ -140,6 +141,13 @@ impl Network for ServiceNetwork {
 
     fn tunnels(&self) -> TunnelStatus {
         self.datapath.tunnels()
+    }
+
+    fn routed_networks(&self) -> BoxFuture<'_, Result<Vec<Ipv4Net>, ApiError>> {
+        let networks = self.datapath.routed_networks();
+        networks
+            .map(|networks| networks.map_err(|error| problem(&error)))
+            .boxed()
     }
 
     fn problems(&self) -> NetworkProblems {

@@ -213,8 +213,7 @@ impl EngineContext {
     pub(crate) fn cluster_pools(&self) -> Vec<Ipv4Net> {
         let cluster_view = self.shared.cluster_view.load();
         let node = cluster_view.node.as_ref();
-        node.map(|node| vec![node.replica_pool, node.service_pool])
-            .unwrap_or_default()
+        node.map(|node| node.pools()).unwrap_or_default()
     }
 
     /// Returns the PID of the init process of a running container or replica.

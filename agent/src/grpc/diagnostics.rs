@@ -29,6 +29,8 @@ pub(crate) struct Diagnostics {
     pub(crate) credentials: Credentials,
     pub(crate) servers: ServerPool,
     pub(crate) data_dir: PathBuf,
+    /// The run directory of the network of standalone containers.
+    pub(crate) local_run_dir: PathBuf,
 }
 
 impl Diagnostics {
@@ -59,6 +61,7 @@ impl Diagnostics {
             finished_at_ms: System.now().0,
             has_session: shared.has_session.load(Ordering::Relaxed),
             failed_connections,
+            pool_overlaps: super::pool_overlaps::find(shared, &self.local_run_dir),
             degraded_paths,
             unencrypted_paths: problems.unencrypted_paths as u64,
             lacks_kernel_wireguard: is_auto && !shared.drivers.network.tunnels().is_in_kernel,

@@ -14,6 +14,7 @@ pub(crate) mod local;
 mod logs;
 pub(crate) mod names;
 mod permits;
+mod pool_overlaps;
 mod port_forward;
 pub(crate) mod registry;
 mod streams;

@@ -15,7 +15,7 @@ impl Context {
             let nodes = state.nodes().filter_map(|node| host_of(&node.address).parse().ok());
             let servers = raft.members().servers.into_iter().map(|server| server.address);
             Some(AddressPolicy {
-                pools: vec![config.replica_pool, config.service_pool],
+                pools: config.pools().map(|(pool, _)| pool).collect(),
                 virtual_ips: Vec::new(),
                 nodes: nodes.collect(),
                 servers: servers.collect(),

@@ -1,10 +1,14 @@
 //! Updates of the cluster record and its settings.
 
 use std::fmt::Display;
+use std::net::Ipv4Addr;
 
+use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::net::AddressRange;
+use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
+use gantry_model::pools::POOLS_MAX;
+use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::Convert;
@@ -26,11 +30,22 @@ pub async fn update(context: &Context, request: &UpdateClusterRequest) -> Result
         )),
         None => None,
     };
+    let pool_changes = PoolChanges {
+        add_replica_pools: parse_pools(&request.add_replica_pools)?,
+        add_service_pools: parse_pools(&request.add_service_pools)?,
+        remove_pools: parse_pools(&request.remove_pools)?,
+    };
+    let servers = context.raft.members().servers;
+    let addresses = servers
+        .iter()
+        .filter_map(|server| host_of(&server.address).parse().ok());
+    let server_addresses: Vec<Ipv4Addr> = addresses.collect();
     let edit_record = |cluster: &mut ClusterRecord, state: &State| {
         if let Some((target, servers)) = &raise {
             version::check_change(state, servers, cluster.config.version, *target)?;
             cluster.config.version = *target;
         }
+        pool_changes.apply(&mut cluster.config, state, &server_addresses)?;
         edit_timing(&mut cluster.config, request)?;
         edit(&mut cluster.config, request)
     };
@@ -75,6 +90,13 @@ fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<()
     }
     config.image_copies = request.image_copies.unwrap_or(config.image_copies);
     edit_allowed_addresses(&mut config.allowed_addresses, request)
+}
+
+fn parse_pools(texts: &[String]) -> Result<Vec<Ipv4Net>, ApiError> {
+    if texts.len() > 2 * POOLS_MAX {
+        return Err(invalid(format!("a cluster has at most {POOLS_MAX} pools of each kind")));
+    }
+    texts.iter().map(|text| text.parse().map_err(invalid)).collect()
 }
 
 fn edit_allowed_addresses(allowed: &mut Vec<AddressRange>, request: &UpdateClusterRequest) -> Result<(), ApiError> {

@@ -34,6 +34,7 @@ mod nodes;
 mod operations;
 mod options;
 mod outbound;
+mod pools;
 mod power;
 mod probes;
 mod pulls;

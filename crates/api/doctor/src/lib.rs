@@ -10,6 +10,7 @@ mod findings;
 mod machines;
 mod members;
 mod network;
+mod pools;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         network::mtu(survey),
         network::firewall(survey),
         network::encryption(survey),
+        pools::pools(survey),
         members::backup(survey),
         volumes::volumes(survey),
     ]

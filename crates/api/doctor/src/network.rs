@@ -22,7 +22,7 @@ fn responding_nodes(survey: &Survey) -> BTreeMap<&str, String> {
 }
 
 /// Without nodes there is nothing to check, whereas without reports nothing is known.
-fn nodes_checked(survey: &Survey) -> Option<String> {
+pub fn nodes_checked(survey: &Survey) -> Option<String> {
     let count = survey.node_reports().len();
     let has_none = survey.best().is_some() && survey.nodes_failure.is_none() && survey.nodes().is_empty();
     (count > 0 || has_none).then(|| format!("nodes checked: {count}"))

@@ -104,6 +104,16 @@ fn after(change: impl FnOnce(&mut DiagnoseReply)) -> String {
 }
 
 #[test]
+fn a_route_that_overlaps_a_pool_is_a_warning() {
+    let overlap = gantry_proto::api::PoolOverlap {
+        route: "10.130.0.0/24".to_string(),
+        pool: "10.128.0.0/10".to_string(),
+        ..Default::default()
+    };
+    assert_eq!(after(|reply| alpha(reply).pool_overlaps.push(overlap)), "pools warning");
+}
+
+#[test]
 fn problems_of_one_member_are_found() {
     assert_eq!(after(|_| {}), "");
     assert_eq!(after(|reply| alpha(reply).has_session = false), "nodes error");

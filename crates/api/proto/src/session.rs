@@ -244,8 +244,8 @@ mod tests {
         let moved = json!([{ "published": 80, "protocol": "tcp", "target": 81, "mode": "ingress" }]);
         let items = [
             json!({
-                "item": "node", "id": 1, "name": "a", "subnet": "10.1.1.0/24", "replica_pool": "10.0.0.0/8",
-                "service_pool": "172.16.0.0/12", "encryption": "always", "key_epoch": { "number": 3 }, "attached": ["x"],
+                "item": "node", "id": 1, "name": "a", "subnet": "10.1.1.0/24", "replica_pools": ["10.0.0.0/8"],
+                "service_pools": ["172.16.0.0/12"], "encryption": "always", "key_epoch": { "number": 3 }, "attached": ["x"],
             }),
             json!({ "item": "peer", "id": 2, "name": "b", "subnet": "10.1.2.0/24", "address": "192.0.2.2", "port": 7601 }),
             json!({ "item": "peer", "id": 3, "name": "c", "subnet": "10.1.3.0/24", "address": "2001:db8::3", "port": 1 }),

@@ -149,6 +149,15 @@ pub struct UpdateArgs {
     /// Remove an entry that --allow-address has added
     #[arg(long, value_name = "ADDRESS")]
     disallow_address: Vec<AddressRange>,
+    /// Add an address pool for the subnets of new nodes
+    #[arg(long, value_name = "CIDR")]
+    add_replica_pool: Vec<Ipv4Net>,
+    /// Add an address pool for the virtual IPs of new services
+    #[arg(long, value_name = "CIDR")]
+    add_service_pool: Vec<Ipv4Net>,
+    /// Remove an address pool that no node or service uses
+    #[arg(long, value_name = "CIDR")]
+    remove_pool: Vec<Ipv4Net>,
     /// Agent heartbeat interval
     #[arg(long, value_name = "DURATION")]
     heartbeat: Option<DurationMs>,
@@ -241,7 +250,7 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
             "the node prefix must be longer than the pool's /{prefix} and at most 30 bits"
         ));
     }
-    if pools.replicas.contains(pools.services.base()) || pools.services.contains(pools.replicas.base()) {
+    if pools.replicas.overlaps(pools.services) {
         errors.push("the replica and service pools overlap".to_string());
     }
     let timing = ClusterConfig {
@@ -263,13 +272,24 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
 }
 
 fn initialize(global: &Global, args: InitArgs) -> Outcome {
-    let pools = Pools::choose(args.replica_pool, args.service_pool, &pools::routes())?;
+    let routes = pools::routes();
+    let pools = Pools::choose(args.replica_pool, args.service_pool, &routes)?;
     check(&args, pools)?;
     Config::from(global).check_overwrite(None)?;
-    let defaults = ClusterConfig::default();
+    pools.warnings(&routes).iter().for_each(|warning| output::note(warning));
     for (requested, chosen, defaults, kind) in [
-        (args.replica_pool, pools.replicas, defaults.replica_pool, "replicas"),
-        (args.service_pool, pools.services, defaults.service_pool, "services"),
+        (
+            args.replica_pool,
+            pools.replicas,
+            ClusterConfig::REPLICA_POOL,
+            "replicas",
+        ),
+        (
+            args.service_pool,
+            pools.services,
+            ClusterConfig::SERVICE_POOL,
+            "services",
+        ),
     ] {
         if requested.is_none() && chosen != defaults {
             output::note(&format!(
@@ -288,9 +308,9 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
         name: args.name.clone(),
         config: ClusterConfig {
             version: gantry_rpc::supported_versions()?.max,
-            replica_pool: pools.replicas,
+            replica_pools: vec![pools.replicas],
             node_prefix: args.node_prefix,
-            service_pool: pools.services,
+            service_pools: vec![pools.services],
             heartbeat: args.heartbeat,
             lease: args.lease,
             certificate_lifetime: args.certificate_lifetime,
@@ -433,6 +453,9 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         ingress_nodes: args.ingress_nodes.as_ref().map(Convert::to_proto),
         allow_addresses: args.allow_address.iter().map(ToString::to_string).collect(),
         disallow_addresses: args.disallow_address.iter().map(ToString::to_string).collect(),
+        add_replica_pools: args.add_replica_pool.iter().map(ToString::to_string).collect(),
+        add_service_pools: args.add_service_pool.iter().map(ToString::to_string).collect(),
+        remove_pools: args.remove_pool.iter().map(ToString::to_string).collect(),
     };
     // A repeated removal fails.
     let idempotency = match args.disallow_address.is_empty() {

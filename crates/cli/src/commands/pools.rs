@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ClusterConfig;
+use gantry_model::pools::check_unreserved;
 use gantry_model::{ApiError, ErrorCode};
 
 /// Fallback replica pools. The last is the carrier-grade NAT range (RFC 6598).
@@ -16,14 +17,6 @@ const SERVICE_POOLS: [Ipv4Net; 3] = [
     net([10, 80, 0, 0], 12),
     net([172, 16, 0, 0], 12),
     net([198, 18, 0, 0], 15),
-];
-/// Ranges whose addresses cannot be routed to a replica or a service (RFC 6890).
-const RESERVED: [(Ipv4Net, &str); 5] = [
-    (net([0, 0, 0, 0], 8), "unspecified"),
-    (net([127, 0, 0, 0], 8), "loopback"),
-    (net([169, 254, 0, 0], 16), "link-local"),
-    (net([224, 0, 0, 0], 4), "multicast"),
-    (net([255, 255, 255, 255], 32), "broadcast"),
 ];
 
 const fn net([a, b, c, d]: [u8; 4], prefix: u8) -> Ipv4Net {
@@ -54,17 +47,15 @@ impl Pools {
     /// # Errors
     /// Fails if a requested pool overlaps a reserved range or a directly connected network.
     pub fn choose(replicas: Option<Ipv4Net>, services: Option<Ipv4Net>, routes: &[Route]) -> Result<Self, ApiError> {
-        let default = ClusterConfig::default();
         let requested = [("--replica-pool", replicas), ("--service-pool", services)];
         for (option, pool) in requested.iter().filter_map(|(option, pool)| Some((option, (*pool)?))) {
-            if let Some((range, kind)) = RESERVED.iter().find(|(range, _)| overlap(*range, pool)) {
-                let reason = format!("overlaps the {kind} range {range}");
-                return Err(ApiError::new(ErrorCode::Invalid, format!("{option} {pool}"), reason)
-                    .hint("choose a private range, or omit the option"));
-            }
+            check_unreserved(pool).map_err(|reason| {
+                ApiError::new(ErrorCode::Invalid, format!("{option} {pool}"), reason)
+                    .hint("choose a private range, or omit the option")
+            })?;
             if let Some(route) = routes
                 .iter()
-                .find(|route| route.is_direct && overlap(route.destination, pool))
+                .find(|route| route.is_direct && route.destination.overlaps(pool))
             {
                 let reason = format!(
                     "overlaps the network of local interface {} ({}), which would become unreachable",
@@ -74,10 +65,25 @@ impl Pools {
                     .hint("choose a range that no machine uses, or omit the option"));
             }
         }
-        let replicas = replicas.unwrap_or_else(|| first_free(default.replica_pool, &REPLICA_POOLS, routes, services));
+        let replicas =
+            replicas.unwrap_or_else(|| first_free(ClusterConfig::REPLICA_POOL, &REPLICA_POOLS, routes, services));
         let services =
-            services.unwrap_or_else(|| first_free(default.service_pool, &SERVICE_POOLS, routes, Some(replicas)));
+            services.unwrap_or_else(|| first_free(ClusterConfig::SERVICE_POOL, &SERVICE_POOLS, routes, Some(replicas)));
         Ok(Self { replicas, services })
+    }
+
+    /// Returns a warning for each pool that overlaps a route.
+    #[must_use]
+    pub fn warnings(self, routes: &[Route]) -> Vec<String> {
+        let warning = |(option, pool): (&str, Ipv4Net)| {
+            let route = routes.iter().find(|route| route.destination.overlaps(pool))?;
+            Some(format!(
+                "warning: the pool {pool} overlaps the route to {} on {}; choose another with {option} if machines use these addresses",
+                route.destination, route.interface
+            ))
+        };
+        let pools = [("--replica-pool", self.replicas), ("--service-pool", self.services)];
+        pools.into_iter().filter_map(warning).collect()
     }
 }
 
@@ -86,19 +92,15 @@ impl Pools {
 fn first_free(default: Ipv4Net, others: &[Ipv4Net], routes: &[Route], taken: Option<Ipv4Net>) -> Ipv4Net {
     let candidates = || std::iter::once(default).chain(others.iter().copied());
     let fits = |pool: &Ipv4Net, is_relevant: &dyn Fn(&Route) -> bool| {
-        let is_taken = taken.is_some_and(|taken| overlap(taken, *pool));
+        let is_taken = taken.is_some_and(|taken| taken.overlaps(*pool));
         !is_taken
             && !routes
                 .iter()
-                .any(|route| is_relevant(route) && overlap(route.destination, *pool))
+                .any(|route| is_relevant(route) && route.destination.overlaps(*pool))
     };
     let unused = candidates().find(|pool| fits(pool, &|_| true));
     let reachable = || candidates().find(|pool| fits(pool, &|route| route.is_direct));
     unused.or_else(reachable).unwrap_or(default)
-}
-
-fn overlap(item: Ipv4Net, other: Ipv4Net) -> bool {
-    item.contains(other.base()) || other.contains(item.base())
 }
 
 /// Returns this machine's routes, excluding those installed by a current or former cluster.
@@ -183,6 +185,9 @@ mod tests {
             choose("10.2.0.0/16").map(|pools| pools.replicas),
             Ok(net("10.2.0.0/16"))
         );
+        let warnings = |pool: &str| choose(pool).expect("the pool is accepted").warnings(&routes);
+        assert!(warnings("10.2.0.0/16").concat().contains("the route to 10.2.0.0/16"));
+        assert!(warnings("10.3.0.0/16").is_empty());
         let to_error = choose("10.0.0.0/10").expect_err("pool overlaps a local network");
         assert!(
             to_error.reason.contains("eth0") && to_error.reason.contains("10.1.0.0/16"),

@@ -8,7 +8,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
     Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeFacts, NodeStatus,
 };
-use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp, pools};
 use gantry_state::{Claimant, Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::declared::{self, record_once};
@@ -45,6 +45,8 @@ struct Registration<'a> {
     /// The cluster record with its subnet counter updated, if this batch has allocated a subnet.
     counted: Option<ClusterRecord>,
     joined: BTreeMap<NodeId, Ipv4Net>,
+    /// The routed networks of the nodes in `joined`.
+    joined_routes: BTreeSet<Ipv4Net>,
     names: BTreeMap<&'a str, NodeId>,
     /// The result of [`withholds_ingress_keys`].
     withholds_keys: OnceCell<bool>,
@@ -55,19 +57,14 @@ fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), Api
     let Ok(SocketAddr::V4(address)) = node_info.address.parse() else {
         return Ok(());
     };
-    let pools = [
-        (config.replica_pool, "replicas", "--replica-pool"),
-        (config.service_pool, "services", "--service-pool"),
-    ];
-    let Some((pool, purpose, option)) = pools.iter().find(|(pool, ..)| pool.contains(*address.ip())) else {
+    let Some((pool, kind)) = config.pools().find(|(pool, _)| pool.contains(*address.ip())) else {
         return Ok(());
     };
-    let reason = format!(
-        "its address {} is in the cluster's address pool for {purpose}, {pool}",
-        address.ip()
+    let reason = format!("its address {} is in the cluster's {kind} {pool}", address.ip());
+    let hint = format!(
+        "start the agent with another --advertise address, or replace the pool: `gantry cluster update --add-{} CIDR --remove-pool {pool}`",
+        kind.replace(' ', "-")
     );
-    let hint =
-        format!("start the agent with another --advertise address, or recreate the cluster with another {option}");
     Err(ApiError::new(ErrorCode::Conflict, format!("node {}", node_info.name), reason).hint(hint))
 }
 
@@ -101,6 +98,7 @@ impl<'a> Registration<'a> {
             transaction: Transaction::new(now, Vec::new()),
             counted: None,
             joined: BTreeMap::new(),
+            joined_routes: BTreeSet::new(),
             names: BTreeMap::new(),
             withholds_keys: OnceCell::new(),
         }
@@ -179,18 +177,26 @@ impl<'a> Registration<'a> {
     fn join(&mut self, node_info: &NodeInfo) -> Result<(), ApiError> {
         let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
         check_address(&cluster.config, node_info)?;
-        let subnet = free_subnet(cluster, self.state, &self.joined).ok_or_else(|| {
+        let stored = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
+        let routed = stored
+            .chain(&self.joined_routes)
+            .chain(&node_info.facts.routed_networks);
+        let ranges = pools::allocatable(&cluster.config.replica_pools, routed);
+        let subnet = free_subnet(cluster, &ranges, self.state, &self.joined).ok_or_else(|| {
             let reason = format!(
-                "no /{} is left in {}",
-                cluster.config.node_prefix, cluster.config.replica_pool
+                "no /{} is left in {} outside the networks that nodes route",
+                cluster.config.node_prefix,
+                pools::list(&cluster.config.replica_pools)
             );
-            ApiError::new(ErrorCode::Exhausted, format!("node {}", node_info.name), reason)
-                .hint("remove unused nodes with `gantry node rm`")
+            ApiError::new(ErrorCode::Exhausted, format!("node {}", node_info.name), reason).hint(
+                "add a pool with `gantry cluster update --add-replica-pool CIDR`, or remove unused nodes with `gantry node rm`",
+            )
         })?;
         let mut counted = cluster.clone();
         counted.subnets_allocated += 1;
         self.counted = Some(counted);
         self.joined.insert(node_info.id, subnet);
+        self.joined_routes.extend(&node_info.facts.routed_networks);
         let at = self.transaction.at;
         let absent = Precondition::Absent(Key::Node(node_info.id));
         self.transaction.require.push(absent);
@@ -277,20 +283,20 @@ fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
     }
 }
 
-/// Returns the next never-used subnet, or else a freed one. Routes to a removed node linger for a while.
-fn free_subnet(cluster: &ClusterRecord, state: &State, joined: &BTreeMap<NodeId, Ipv4Net>) -> Option<Ipv4Net> {
-    let config = &cluster.config;
-    let count = 1u64 << config.node_prefix.saturating_sub(config.replica_pool.prefix());
-    let nth = |offset| {
-        let number = (cluster.subnets_allocated + offset) % count;
-        config.replica_pool.subnet(config.node_prefix, number)
-    };
+/// Returns the next never-used subnet of the ranges, or else a freed one. Routes to a removed node linger for a while.
+fn free_subnet(
+    cluster: &ClusterRecord,
+    ranges: &[Ipv4Net],
+    state: &State,
+    joined: &BTreeMap<NodeId, Ipv4Net>,
+) -> Option<Ipv4Net> {
+    let mut candidates = pools::subnets(ranges, cluster.config.node_prefix, cluster.subnets_allocated);
     let taken = || state.nodes().map(|node| node.subnet).chain(joined.values().copied());
     // The next subnet is usually free, and scanning the nodes is cheaper than collecting their subnets.
-    let next = nth(0).filter(|next| taken().all(|subnet| subnet != *next));
+    let next = candidates.next().filter(|next| taken().all(|subnet| subnet != *next));
     next.or_else(|| {
         let taken: BTreeSet<Ipv4Net> = taken().collect();
-        (1..count).filter_map(nth).find(|subnet| !taken.contains(subnet))
+        candidates.find(|subnet| !taken.contains(subnet))
     })
 }
 
@@ -321,7 +327,7 @@ mod tests {
                 key_pem: String::new(),
             },
             config: ClusterConfig {
-                replica_pool: "10.128.0.0/22".parse().expect("a network"),
+                replica_pools: vec!["10.128.0.0/22".parse().expect("a network")],
                 node_prefix: 24,
                 ..ClusterConfig::default()
             },
@@ -482,9 +488,32 @@ mod tests {
         inside.address = "10.128.1.7:7601".to_string();
         let refused = register(&state(), Timestamp(2), &inside).expect_err("it would be unreachable");
         assert!(
-            refused.reason.contains("10.128.1.7") && refused.hint.contains("--replica-pool"),
+            refused.reason.contains("10.128.1.7") && refused.hint.contains("--add-replica-pool"),
             "{refused}"
         );
+    }
+
+    #[test]
+    fn subnets_avoid_routed_networks_and_continue_in_an_added_pool() {
+        let mut state = state();
+        let mut first = node_info(1, "a");
+        first.facts.routed_networks = ["10.128.0.0/24", "10.128.2.128/25"]
+            .map(|route| route.parse().expect("a network"))
+            .to_vec();
+        assert_eq!(registered(&mut state, &first).subnet.to_string(), "10.128.1.0/24");
+        let second = registered(&mut state, &node_info(2, "b"));
+        assert_eq!(second.subnet.to_string(), "10.128.3.0/24");
+        let refused = register(&state, Timestamp(2), &node_info(3, "c")).expect_err("the rest is routed");
+        assert!(refused.hint.contains("--add-replica-pool"), "{refused}");
+
+        let mut record = state.cluster().expect("it is initialised").clone();
+        let added: Ipv4Net = "172.20.0.0/24".parse().expect("a network");
+        record.config.replica_pools.push(added);
+        write(
+            &mut state,
+            &Transaction::new(Timestamp(2), vec![Op::put(Object::from(record))]),
+        );
+        assert_eq!(registered(&mut state, &node_info(3, "c")).subnet, added);
     }
 
     #[test]

@@ -79,10 +79,10 @@ pub struct NodeAssignment {
     pub name: String,
     /// The subnet of the node's replicas; the first usable address is the gateway and DNS server.
     pub subnet: Ipv4Net,
-    /// The cluster-wide replica address pool; traffic within it is not masqueraded.
-    pub replica_pool: Ipv4Net,
-    /// The virtual IP pool.
-    pub service_pool: Ipv4Net,
+    /// The pools of the nodes' subnets.
+    pub replica_pools: Vec<Ipv4Net>,
+    /// The pools of virtual IPs.
+    pub service_pools: Vec<Ipv4Net>,
     /// Which traffic to other nodes is encrypted.
     #[serde(default)]
     pub encryption: Encryption,
@@ -121,6 +121,14 @@ pub struct NodeAssignment {
     /// See [`crate::object::ClusterConfig::allowed_addresses`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_addresses: Vec<crate::net::AddressRange>,
+}
+
+impl NodeAssignment {
+    /// Returns the pools of both kinds.
+    #[must_use]
+    pub fn pools(&self) -> Vec<Ipv4Net> {
+        [self.replica_pools.as_slice(), self.service_pools.as_slice()].concat()
+    }
 }
 
 /// A replica assigned to this node.

@@ -32,6 +32,7 @@ pub mod panic;
 pub mod phase;
 pub mod placeholder;
 mod plural;
+pub mod pools;
 pub mod resource;
 pub mod signal;
 mod small_map;

@@ -92,6 +92,39 @@ impl Ipv4Net {
         self.0.contains(&address)
     }
 
+    /// Returns whether the networks have an address in common.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.contains(other.base()) || other.contains(self.base())
+    }
+
+    /// Returns the fewest networks that cover this one except for `excluded`, in ascending order.
+    #[must_use]
+    pub fn without(self, excluded: &[Self]) -> Vec<Self> {
+        let excluded: Vec<Self> = excluded.iter().copied().filter(|net| net.overlaps(self)).collect();
+        if excluded.is_empty() {
+            return vec![self];
+        }
+        if excluded.iter().any(|net| net.prefix() <= self.prefix()) {
+            return Vec::new();
+        }
+        let halves = (0..2).filter_map(|index| self.subnet(self.prefix() + 1, index));
+        halves.flat_map(|half| half.without(&excluded)).collect()
+    }
+
+    /// Returns the fewest networks that cover exactly the given ones, in ascending order.
+    #[must_use]
+    pub fn aggregate(networks: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let networks: Vec<ipnet::Ipv4Net> = networks.into_iter().map(|net| net.0).collect();
+        ipnet::Ipv4Net::aggregate(&networks).into_iter().map(Self).collect()
+    }
+
+    /// Returns the netmask, such as 255.255.255.0.
+    #[must_use]
+    pub fn netmask(self) -> Ipv4Addr {
+        self.0.netmask()
+    }
+
     /// Returns the address at `index` (0 is the network address), or `None` if out of range.
     #[must_use]
     pub fn address(self, index: u64) -> Option<Ipv4Addr> {

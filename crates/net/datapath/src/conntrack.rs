@@ -27,19 +27,21 @@ use crate::conntrack_cleaner::RemovedEndpoints;
 use crate::host_ports::local_addresses;
 use crate::netfilter::Netfilter;
 
-/// Deletes the UDP entries whose reply source is a removed endpoint. Returns the other addresses in `pool` that have
-/// UDP entries. TCP is left to [`delete_unreplied`], which runs slightly later because a just-removed endpoint may be
+/// Deletes the UDP entries whose reply source is a removed endpoint. Returns the other addresses in `subnets`, those
+/// of the replicas, that have UDP entries. TCP is left to [`delete_unreplied`], which runs slightly later because a just-removed endpoint may be
 /// about to reply to new connections.
 pub(crate) async fn delete_udp(
     netfilter: &Arc<Netfilter>,
-    pool: Option<Ipv4Net>,
+    subnets: Vec<Ipv4Net>,
     removed: Arc<RemovedEndpoints>,
 ) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
     run_blocking(netfilter, move |socket| {
         let mut others = BTreeSet::new();
+        let is_replica = |entry: &Entry| subnets.iter().any(|subnet| subnet.contains(entry.reply_source));
         let found = entries(socket, |entry| match entry.protocol {
-            Protocol::Udp if removed.contains(entry.reply_source) => true,
-            Protocol::Udp if pool.is_some_and(|pool| pool.contains(entry.reply_source)) => {
+            // Machines outside the cluster may use addresses of a pool.
+            Protocol::Udp if removed.contains(entry.reply_source) => entry.is_translated_udp || is_replica(entry),
+            Protocol::Udp if is_replica(entry) => {
                 others.insert(entry.reply_source);
                 false
             }
@@ -174,17 +176,21 @@ struct Entry {
     /// Source of the reply direction. For an IPv6 connection, the replica's IPv4 address.
     reply_source: Ipv4Addr,
     is_replied: bool,
+    /// Whether this is a UDP flow whose destination address was translated.
+    is_translated_udp: bool,
 }
 
 /// Returns the original tuples of the entries that match. Dumps the whole table once for both families, which takes the
 /// kernel 20 ms.
 fn entries(socket: &Socket, mut is_wanted: impl FnMut(&Entry) -> bool) -> io::Result<Vec<Vec<Tuple>>> {
-    dump(socket, |_, reply, is_replied| {
+    dump(socket, |original, reply, is_replied| {
+        let flow = udp_flow(original).zip(udp_flow(reply));
         reply_source(reply).is_some_and(|(protocol, reply_origin)| {
             is_wanted(&Entry {
                 protocol,
                 reply_source: reply_origin,
                 is_replied,
+                is_translated_udp: flow.is_some_and(|((_, destination), (source, _))| destination.ip() != source),
             })
         })
     })

@@ -26,15 +26,17 @@ const REPLY_GRACE: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) enum RemovedEndpoints {
     Only(BTreeSet<Ipv4Addr>),
-    /// All addresses of a pool except the given ones.
-    AllExcept(Ipv4Net, BTreeSet<Ipv4Addr>),
+    /// All addresses of the pools except the given ones.
+    AllExcept(Vec<Ipv4Net>, BTreeSet<Ipv4Addr>),
 }
 
 impl RemovedEndpoints {
     pub(crate) fn contains(&self, address: Ipv4Addr) -> bool {
         match self {
             Self::Only(addresses) => addresses.contains(&address),
-            Self::AllExcept(pool, remaining) => pool.contains(address) && !remaining.contains(&address),
+            Self::AllExcept(pools, remaining) => {
+                pools.iter().any(|pool| pool.contains(address)) && !remaining.contains(&address)
+            }
         }
     }
 }

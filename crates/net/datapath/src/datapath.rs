@@ -126,8 +126,8 @@ struct AppliedPlan {
 struct LinkSettings {
     gateway: Gateway,
     mtu: u32,
-    /// The replica pool and the VIP pool.
-    pools: [Ipv4Net; 2],
+    /// The replica pools and the VIP pools.
+    pools: Vec<Ipv4Net>,
 }
 
 impl NodeDatapath {
@@ -169,6 +169,15 @@ impl NodeDatapath {
     /// Returns the status of the node's WireGuard links, which may change on every apply.
     pub fn tunnels(&self) -> TunnelStatus {
         self.tunnels.status()
+    }
+
+    /// Returns the destinations of the machine's routes, except default routes and those of the cluster, in ascending order. If there are
+    /// too many to report, the smallest networks are left out.
+    ///
+    /// # Errors
+    /// Fails if the kernel query fails.
+    pub async fn routed_networks(&self) -> Result<Vec<Ipv4Net>, NetworkError> {
+        self.links.routed_networks().await
     }
 
     /// Returns the current results of the probes and of the firewall inspection.
@@ -363,9 +372,11 @@ impl NodeDatapath {
     /// Deletes the conntrack entries that may contradict the plan, after a time in which other rules or none applied.
     async fn delete_stale_flows(&self, plan: &Plan) -> Result<(), NetworkError> {
         conntrack::delete_stale(&self.netfilter, StaleFlows::of(plan)).await?;
-        let removed = Arc::new(RemovedEndpoints::AllExcept(plan.replica_pool, plan.endpoints()));
-        let udp_endpoints =
-            conntrack::delete_udp(&self.netfilter, Some(plan.replica_pool), Arc::clone(&removed)).await?;
+        let removed = Arc::new(RemovedEndpoints::AllExcept(
+            plan.replica_pools.clone(),
+            plan.endpoints(),
+        ));
+        let udp_endpoints = conntrack::delete_udp(&self.netfilter, plan.subnets(), Arc::clone(&removed)).await?;
         self.udp_endpoints.set_existing(udp_endpoints);
         self.conntrack_cleaner.schedule(&self.netfilter, removed);
         Ok(())
@@ -407,11 +418,13 @@ impl NodeDatapath {
         })
     }
 
-    /// Gives IPv6 to the running replicas whose service has joined a network that has it.
+    /// Gives IPv6 to the running replicas whose service has joined a network that has it, and routes to new pools to the containers that
+    /// have a second link.
     async fn reconfigure_replicas(&self, before: &Plan, plan: &Plan) -> Result<(), NetworkError> {
+        let has_other_pools = before.replica_pools != plan.replica_pools || before.service_pools != plan.service_pools;
         for (replica, address) in &plan.replicas {
             let ipv6 = plan.replicas_ipv6.contains(replica);
-            let is_outdated = ipv6 && !before.replicas_ipv6.contains(replica);
+            let is_outdated = has_other_pools || (ipv6 && !before.replicas_ipv6.contains(replica));
             if !is_outdated || !before.replicas.contains_key(replica) {
                 continue;
             }
@@ -433,7 +446,7 @@ impl NodeDatapath {
             .may_include_any((&self.netfilter, table), removed_addresses)
             .await?
         {
-            let others = conntrack::delete_udp(&self.netfilter, Some(plan.replica_pool), Arc::clone(&removed)).await?;
+            let others = conntrack::delete_udp(&self.netfilter, plan.subnets(), Arc::clone(&removed)).await?;
             self.udp_endpoints.set_existing(others);
         }
         self.conntrack_cleaner.schedule(&self.netfilter, removed);
@@ -500,7 +513,7 @@ impl NodeDatapath {
     async fn ensure_links(&self, plan: &Plan) -> Result<(), NetworkError> {
         let mtu = node::ensure(&self.links, &self.names, plan).await?;
         let gateway = plan.gateway;
-        let pools = [plan.replica_pool, plan.service_pool];
+        let pools = [plan.replica_pools.as_slice(), plan.service_pools.as_slice()].concat();
         self.link_settings
             .store(Some(Arc::new(LinkSettings { gateway, mtu, pools })));
         Ok(())
@@ -512,7 +525,7 @@ impl NodeDatapath {
             // Routes to local replicas are deleted with their links.
             let is_replica = subnet.prefix() == 32 && own.contains(subnet.base());
             let is_fixed = subnet.prefix() == 32 && plan.fixed.contains(&subnet.base());
-            let is_known = plan.routes.contains_key(&subnet) || [own, plan.service_pool].contains(&subnet);
+            let is_known = plan.routes.contains_key(&subnet) || subnet == own || plan.vip_ranges.contains(&subnet);
             if !is_known && !is_replica && !is_fixed {
                 self.links.delete_route(subnet).await?;
             }
@@ -687,7 +700,7 @@ impl NodeDatapath {
 
 fn firewall_needs(plan: &Plan) -> Requirements {
     Requirements {
-        pool: plan.replica_pool,
+        pool: plan.replica_pools.first().copied().unwrap_or(plan.gateway.subnet),
         ipv6: plan.has_ipv6(),
         tunnels: !plan.routes.is_empty(),
     }

@@ -50,9 +50,11 @@ pub(crate) async fn ensure_gateway(links: &Links, plan: &Plan, name: &str) -> Re
     enable(name)?;
     links.add_mapped_address(&link, plan.gateway.address).await?;
     let present = links.ipv6_routes().await?;
-    let services = route(plan.service_pool).output_interface(link.index);
-    let services = services.pref_source(mapped_ipv6(plan.gateway.address));
-    links.ensure_ipv6_route(services.build(), &present).await?;
+    for pool in &plan.service_pools {
+        let services = route(*pool).output_interface(link.index);
+        let services = services.pref_source(mapped_ipv6(plan.gateway.address));
+        links.ensure_ipv6_route(services.build(), &present).await?;
+    }
     let unreachable = route(plan.gateway.subnet).kind(RouteType::Unreachable);
     links.ensure_ipv6_route(unreachable.build(), &present).await
 }

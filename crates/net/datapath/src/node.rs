@@ -126,17 +126,15 @@ pub(crate) async fn ensure(links: &Links, names: &Names, plan: &Plan) -> Result<
     } else {
         sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", names.link), "1")?;
     }
-    let desired = [
-        // Gives the node, as a client of a VIP, a source address that replicas on all nodes can reply to.
-        (plan.service_pool, Target::Link(link.index, gateway.address)),
-        // Reject traffic to removed replicas immediately, instead of sending it to the default route.
-        (gateway.subnet, Target::Unreachable),
-    ];
+    // Reject traffic to removed replicas immediately, instead of sending it to the default route.
+    let own = (gateway.subnet, Target::Unreachable);
     let fixed = plan.fixed.iter().map(|address| Ipv4Net::new(*address, 32));
-    let fixed = fixed.map(|address| (address, Target::Link(link.index, gateway.address)));
+    // Gives the node, as a client of a VIP, a source address that replicas on all nodes can reply to.
+    let vips = plan.vip_ranges.iter().copied().chain(fixed);
+    let vips = vips.map(|range| (range, Target::Link(link.index, gateway.address)));
     // Setting an existing route again would notify route watchers, including this node's.
     let present = links.own_routes().await?;
-    for (subnet, target) in desired.into_iter().chain(fixed) {
+    for (subnet, target) in vips.chain([own]) {
         if present.get(&subnet) != Some(&target) {
             links.set_route(subnet, target).await?;
         }

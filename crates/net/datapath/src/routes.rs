@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
+use gantry_model::pools::ROUTED_NETWORKS_MAX;
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{
@@ -24,6 +25,9 @@ use crate::mtu::PathMtus;
 pub(crate) const SERVICE_PROTOCOL: RouteProtocol = RouteProtocol::Other(103);
 /// Route protocol of the standalone container network, so that neither network treats the other's routes as stale.
 pub(crate) const LOCAL_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
+
+/// Routes with a shorter prefix stand for a default route, such as the two halves that VPN clients add.
+const ROUTED_PREFIX_MIN: u8 = 8;
 
 /// Routing table for replies through a replica's first link; the second link uses the next number. In a dedicated
 /// namespace any number works except 253 to 255 (linux/rtnetlink.h).
@@ -189,14 +193,30 @@ impl Links {
         let is_foreign = |route: &&RouteMessage| {
             route.header.protocol != self.protocol && route.header.destination_prefix_length > 0
         };
-        let destination = |route: &RouteMessage| {
-            let base = route.attributes.iter().find_map(|attribute| match attribute {
-                RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(*address),
-                _ => None,
-            })?;
-            Some(Ipv4Net::new(base, route.header.destination_prefix_length))
-        };
         Ok(routes.iter().filter(is_foreign).filter_map(destination).collect())
+    }
+
+    /// See [`NodeDatapath::routed_networks`](crate::NodeDatapath::routed_networks). Includes the pool of standalone containers.
+    pub(crate) async fn routed_networks(&self) -> Result<Vec<Ipv4Net>, NetworkError> {
+        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
+        let routes = routes.context(|| "list routes".to_string())?;
+        let is_routed = |route: &&RouteMessage| {
+            let header = &route.header;
+            let kind = match header.protocol == LOCAL_PROTOCOL {
+                true => RouteType::Unreachable,
+                false => RouteType::Unicast,
+            };
+            header.kind == kind
+                && header.protocol != SERVICE_PROTOCOL
+                && header.destination_prefix_length >= ROUTED_PREFIX_MIN
+        };
+        let mut networks: Vec<Ipv4Net> = routes.iter().filter(is_routed).filter_map(destination).collect();
+        networks.sort_unstable_by_key(|network| (network.prefix(), *network));
+        networks.dedup();
+        networks.truncate(ROUTED_NETWORKS_MAX);
+        networks.sort_unstable();
+        Ok(networks)
     }
 
     /// Returns the output links of the default routes.
@@ -228,6 +248,14 @@ impl Links {
             Target::Unreachable => route.kind(RouteType::Unreachable).build(),
         }
     }
+}
+
+fn destination(route: &RouteMessage) -> Option<Ipv4Net> {
+    let base = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(*address),
+        _ => None,
+    })?;
+    Some(Ipv4Net::new(base, route.header.destination_prefix_length))
 }
 
 fn parse(route: &RouteMessage) -> Option<(Ipv4Net, Target)> {

@@ -114,8 +114,9 @@ pub fn diff(old: &Plan, new: &Plan) -> Change {
         .iter()
         .filter(|(subnet, via)| old.routes.get(*subnet) != Some(*via));
     let removed_routes = old.routes.keys().filter(|subnet| !new.routes.contains_key(*subnet));
-    let links = (old.gateway, old.service_pool, old.replica_pool, old.loopback_ports)
-        != (new.gateway, new.service_pool, new.replica_pool, new.loopback_ports)
+    let links = (old.gateway, old.loopback_ports) != (new.gateway, new.loopback_ports)
+        || (&old.replica_pools, &old.service_pools) != (&new.replica_pools, &new.service_pools)
+        || old.vip_ranges != new.vip_ranges
         || (old.encryption, old.key_epoch, &old.keys) != (new.encryption, new.key_epoch, &new.keys)
         || old.kernel_wireguard != new.kernel_wireguard
         || old.fixed != new.fixed

@@ -20,8 +20,9 @@
 //!
 //! Finally, it rate-limits DNS queries so that one client cannot starve the others.
 //!
-//! **Invariant:** connections that do not go to a replica keep the host's settings.
+//! **Invariant:** connections that do not go to a replica pool keep the host's settings.
 
+use crate::addresses::any_of;
 use crate::{Plan, ipv6};
 
 /// TCP idle timeout in seconds: the kernel default. Hosts that forward a lot often configure a shorter one, which drops
@@ -46,7 +47,9 @@ pub const UDP_ENDPOINTS_SET: &str = "udp_endpoints";
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
 pub fn render_flows(plan: &Plan, table: &str) -> String {
-    let (replicas, subnet, marker) = (plan.replica_pool, plan.gateway.subnet, flows_marker(plan));
+    let replicas = any_of(&plan.replica_pools);
+    let subnet = plan.gateway.subnet;
+    let marker = flows_marker(plan);
     // For the route lookup, the node itself counts as unroutable, like a removed replica.
     let gateway = plan.gateway.address;
     let text = format!(
@@ -80,6 +83,7 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
 #[must_use]
 pub fn flows_marker(plan: &Plan) -> String {
     let families = if plan.has_ipv6() { "both" } else { "ipv4" };
-    let name = format!("v8_{}_{}_{families}", plan.replica_pool, plan.gateway.subnet);
+    let pools: Vec<String> = plan.replica_pools.iter().map(ToString::to_string).collect();
+    let name = format!("v8_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
     name.replace(['.', '/'], "_")
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::net::{SocketAddr, SocketAddrV4};
 
 use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
+use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, AGENT_PORT, SERVER_PORT};
 
@@ -45,6 +46,8 @@ pub struct Host {
     pub control: BTreeSet<SocketAddr>,
     /// The server that the API address leads to. `None` on a node without pods.
     pub api_server: Option<SocketAddrV4>,
+    /// The destinations of the machine's own routes.
+    pub routed_networks: Vec<Ipv4Net>,
 }
 
 /// A listening socket in the host's network namespace. A dual-stack socket is two listeners.

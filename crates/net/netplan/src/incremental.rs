@@ -121,8 +121,8 @@ impl NodeNetwork {
             node,
             subnet,
             gateway,
-            replica_pool,
-            service_pool,
+            replica_pools,
+            service_pools,
             encryption,
             key_epoch,
             zone,
@@ -135,9 +135,9 @@ impl NodeNetwork {
             internal,
             host,
         } = self;
-        let pools = (*subnet, *gateway, *replica_pool, *service_pool);
         (*node, *encryption, *key_epoch) == (other.node, other.encryption, other.key_epoch)
-            && pools == (other.subnet, other.gateway, other.replica_pool, other.service_pool)
+            && (*subnet, *gateway) == (other.subnet, other.gateway)
+            && (replica_pools, service_pools) == (&other.replica_pools, &other.service_pools)
             && (zone, attached, user_defined, internal)
                 == (&other.zone, &other.attached, &other.user_defined, &other.internal)
             && *transitional == other.transitional
@@ -168,6 +168,8 @@ impl NodeNetwork {
             internal: self.internal.clone(),
             zone: self.zone.clone(),
             host: self.host.clone(),
+            replica_pools: self.replica_pools.clone(),
+            service_pools: self.service_pools.clone(),
             ..*self
         }
     }
@@ -427,8 +429,8 @@ mod tests {
             id: NodeId(1),
             name: "one".to_string(),
             subnet: "10.128.1.0/24".parse().expect("a network"),
-            replica_pool: "10.128.0.0/10".parse().expect("a network"),
-            service_pool: "10.192.0.0/16".parse().expect("a network"),
+            replica_pools: vec!["10.128.0.0/10".parse().expect("a network")],
+            service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
             allowed_addresses: Vec::new(),
             encryption: Default::default(),
             key_epoch: Default::default(),

@@ -144,7 +144,12 @@ fn translate_word(word: &str) -> Option<String> {
                 let (base, prefix) = mapped_ipv6_net(net);
                 return Some(format!("{base}/{prefix}"));
             }
-            return word.parse().ok().map(|address| ipv6_equivalent(address).to_string());
+            let address: Ipv4Addr = word.parse().ok()?;
+            // A netmask, which must also keep the prefix of mapped addresses.
+            if address.octets()[0] == u8::MAX {
+                return Some(Ipv6Addr::from((u128::MAX << 32) | u128::from(address.to_bits())).to_string());
+            }
+            return Some(ipv6_equivalent(address).to_string());
         }
     };
     Some(known.to_string())
@@ -174,6 +179,10 @@ mod tests {
                 "meta l4proto tcp dnat ip6 to numgen random mod 1 map { 0 : fd67:616e:7472:7900::a80:102 . 80 }",
             ),
             ("dnat to 10.128.1.2:80", "dnat to [fd67:616e:7472:7900::a80:102]:80"),
+            (
+                "ip saddr & 255.255.255.0 == @subnets",
+                "ip6 saddr & ffff:ffff:ffff:ffff:ffff:ffff:ffff:ff00 == @subnets",
+            ),
             ("ip saddr & 0.0.0.0 vmap @dropping", "ip6 saddr & :: vmap @dropping"),
             ("ip saddr @net_ip iifname \"gv*\"", "ip6 saddr @net_ip iifname \"gv*\""),
         ] {

@@ -25,6 +25,7 @@ use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::PolicyRule;
 
+use crate::addresses::{SUBNETS, any_of};
 use crate::network::LocalReplica;
 use crate::policy::{DIRECT, PEER_SET, Policies, Side};
 use crate::{Command, Key, NodeNetwork, Plan, SetKind, link_local, render_commands, tunnel};
@@ -43,7 +44,7 @@ pub(crate) const NODES: &str = "nodes";
 pub(crate) const INGRESS_NODES: &str = "ingress_nodes";
 /// Local replicas that are only on internal networks.
 pub(crate) const CONFINED: &str = "confined";
-/// Virtual IPs outside the service pool.
+/// Virtual IPs outside [`NodeNetwork::vip_ranges`].
 pub(crate) const FIXED: &str = "fixed";
 
 /// Maps 0.0.0.0 to the drop chain while the table is active. This is a verdict map because its elements disappear as
@@ -56,11 +57,12 @@ pub(crate) const ADDRESSES: SetKind = SetKind::Keys("ipv4_addr");
 const CHAINS: SetKind = SetKind::Verdicts("ipv4_addr");
 
 /// The sets that exist on every node.
-pub(crate) const BASE_SETS: [(&str, SetKind); 10] = [
+pub(crate) const BASE_SETS: [(&str, SetKind); 11] = [
     (FROM, CHAINS),
     (TO, CHAINS),
     (POLICED, CHAINS),
     (LIMITED, CHAINS),
+    (SUBNETS, ADDRESSES),
     (NODES, ADDRESSES),
     (INGRESS_NODES, ADDRESSES),
     (CONFINED, ADDRESSES),
@@ -116,23 +118,27 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> BTreeSet
 /// Returns the isolation chains that do not depend on replicas.
 pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>); 6] {
     let (subnet, gateway) = (network.subnet, network.gateway);
-    let (replicas, published) = (network.replica_pool, published(network));
+    let outside = network.outside_subnets();
+    let published = published(network);
     let egress = vec![
         format!("ip saddr vmap @{FROM}"),
         format!("ip saddr {subnet} goto ignore"),
     ];
-    let ingress = vec![
-        format!("ip daddr != {replicas} return"),
+    let mut ingress = vec![
+        format!("ip daddr {outside} return"),
         format!("{published} return"),
         // A node translates virtual IPs itself. If this one did it, the replica would take the connection for this node's.
         format!("{DIRECT} ip saddr @{NODES} return"),
-        format!("ip saddr != {replicas} {} return", tunnel::arrived_by_tunnel(network)),
+    ];
+    let tunneled = tunnel::arrived_by_tunnel(network);
+    ingress.extend(tunneled.map(|tunneled| format!("ip saddr {outside} {tunneled} return")));
+    ingress.extend([
         // Also towards other nodes, which trust what arrives through the tunnel or from a node's address.
-        format!("ip saddr != {replicas} goto ignore"),
+        format!("ip saddr {outside} goto ignore"),
         format!("ip daddr != {subnet} return"),
         format!("ip daddr vmap @{TO}"),
         "goto ignore".to_string(),
-    ];
+    ]);
     // On the node itself, confined replicas may use only the DNS server and ping.
     let confined = vec![
         "ct state established,related return".to_string(),
@@ -155,8 +161,8 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
 
 /// Returns an expression that matches connections to a replica through a published port of this node.
 pub(crate) fn published(network: &NodeNetwork) -> String {
-    let pool = network.service_pool;
-    format!("ct status dnat ct original ip daddr != {pool} ct original ip daddr != @{FIXED}")
+    let vips = any_of(&network.vip_ranges());
+    format!("ct status dnat ct original ip daddr != {vips} ct original ip daddr != @{FIXED}")
 }
 
 /// Returns the assignments that own their replicas. Selecting a replica never makes it a member of a network or a peer of a policy.
@@ -216,6 +222,9 @@ pub(crate) fn all_members(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
 
 impl<'a, T: Table> Isolation<'a, T> {
     fn add_nodes(&mut self) {
+        for subnet in self.network.subnets() {
+            self.table.element(SUBNETS, Key::Address(subnet.base()), None);
+        }
         for peer in self.network.peers.values() {
             let underlay = match peer.address {
                 IpAddr::V4(address) => Some(address),
@@ -272,7 +281,7 @@ impl<'a, T: Table> Isolation<'a, T> {
             egress.push(format!("{} return", published(self.network)));
         }
         egress.extend(self.network_rules(replica, Side::Destination));
-        egress.push(format!("ip daddr {} goto forbid", self.network.replica_pool));
+        egress.push(format!("ip daddr {} goto forbid", self.network.in_subnets()));
         if is_confined {
             egress.push("goto forbid".to_string());
             self.table.element(CONFINED, Key::Address(replica.address), None);
@@ -306,7 +315,7 @@ impl<'a, T: Table> Isolation<'a, T> {
 
 /// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
 fn is_allow_list(name: &str) -> bool {
-    [NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
+    [SUBNETS, NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
         || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
 }
 

@@ -11,6 +11,7 @@
 //!
 //! Out of scope: netlink, processes, sockets and clocks (`gantry-datapath`), and address allocation (the leader).
 
+mod addresses;
 mod balance;
 mod cluster_names;
 mod diff;

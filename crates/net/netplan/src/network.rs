@@ -27,10 +27,10 @@ pub struct NodeNetwork {
     pub subnet: Ipv4Net,
     /// The node's address in its subnet, which is the gateway and DNS server of its replicas.
     pub gateway: Ipv4Addr,
-    /// Addresses of all replicas in the cluster.
-    pub replica_pool: Ipv4Net,
-    /// All virtual IPs in the cluster.
-    pub service_pool: Ipv4Net,
+    /// The pools of the nodes' subnets.
+    pub replica_pools: Vec<Ipv4Net>,
+    /// The pools of virtual IPs.
+    pub service_pools: Vec<Ipv4Net>,
     /// Which traffic to other nodes is encrypted.
     pub encryption: Encryption,
     /// The current key epoch.
@@ -113,8 +113,8 @@ impl NodeNetwork {
             node: node.id,
             subnet: node.subnet,
             gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
-            replica_pool: node.replica_pool,
-            service_pool: node.service_pool,
+            replica_pools: node.replica_pools.clone(),
+            service_pools: node.service_pools.clone(),
             encryption: node.encryption,
             key_epoch: node.key_epoch,
             zone: node.labels.get(LABEL_ZONE).cloned(),

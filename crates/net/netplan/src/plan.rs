@@ -17,10 +17,12 @@ use crate::{HostListener, NodeNetwork, Ruleset, Zone};
 pub struct Plan {
     /// Gateway and DNS server of the local replicas.
     pub gateway: Gateway,
-    /// The virtual IP pool. It is routed to the gateway's link so that the node itself can use it.
-    pub service_pool: Ipv4Net,
-    /// The replica address pool.
-    pub replica_pool: Ipv4Net,
+    /// The pools of virtual IPs.
+    pub service_pools: Vec<Ipv4Net>,
+    /// The parts of those pools that are routed to the gateway's link, so that the node itself can use virtual IPs.
+    pub vip_ranges: Vec<Ipv4Net>,
+    /// The pools of the nodes' subnets.
+    pub replica_pools: Vec<Ipv4Net>,
     /// The subnets of the other nodes, with their next hops.
     pub routes: BTreeMap<Ipv4Net, IpAddr>,
     /// WireGuard keys for those subnets, where available.
@@ -31,7 +33,7 @@ pub struct Plan {
     pub encryption: Encryption,
     /// The current key epoch.
     pub key_epoch: KeyEpoch,
-    /// Virtual IPs outside the pool, routed like the pool.
+    /// Virtual IPs outside `vip_ranges`, routed like those.
     pub fixed: BTreeSet<Ipv4Addr>,
     /// Addresses of the replicas that have a link on this node.
     pub replicas: BTreeMap<ReplicaId, Ipv4Addr>,
@@ -119,8 +121,9 @@ impl NodeNetwork {
                 address: self.gateway,
                 subnet: self.subnet,
             },
-            service_pool: self.service_pool,
-            replica_pool: self.replica_pool,
+            service_pools: self.service_pools.clone(),
+            vip_ranges: self.vip_ranges(),
+            replica_pools: self.replica_pools.clone(),
             keys: self.keys(&routes),
             kernel_wireguard: self
                 .peers

@@ -16,8 +16,10 @@ use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
+use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 
+use crate::addresses::any_of;
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
@@ -46,12 +48,12 @@ pub(crate) struct Rules {
     pub(crate) ruleset: Ruleset,
     pub(crate) loopback_ports: bool,
     pub(crate) warnings: Vec<Warning>,
-    /// Virtual IPs outside the service pool.
+    /// Virtual IPs outside `vip_ranges`.
     pub(crate) fixed: BTreeSet<Ipv4Addr>,
     /// The services on whose addresses the rules of policies depend.
     pub(crate) policy_peers: BTreeSet<ServiceId>,
     family: Family,
-    service_pool: Ipv4Net,
+    vip_ranges: Vec<Ipv4Net>,
     /// The subnet of the local replicas.
     subnet: Ipv4Net,
     /// The subnets of the nodes in this node's zone. All have the same prefix length.
@@ -73,7 +75,7 @@ impl Rules {
             fixed: BTreeSet::new(),
             policy_peers: BTreeSet::new(),
             family,
-            service_pool: network.service_pool,
+            vip_ranges: network.vip_ranges(),
             subnet: network.subnet,
             zone: zone(network),
             owners: BTreeMap::new(),
@@ -188,9 +190,11 @@ impl Rules {
         self.ruleset.lb_table.insert(key, Arc::new(entry));
     }
 
-    /// Returns a service's virtual IPs on one network, and records static ones because the rules match only the pool.
+    /// Returns a service's virtual IPs on one network, and records those outside the ranges that the rules match.
     fn virtual_addresses(&mut self, attached: &ServiceNetwork) -> Vec<Key> {
-        let static_vip = attached.vip.filter(|vip| !self.service_pool.contains(*vip));
+        let static_vip = attached
+            .vip
+            .filter(|vip| pools::containing(&self.vip_ranges, *vip).is_none());
         self.fixed.extend(static_vip);
         let ipv6 = attached.vip_ipv6.filter(|_| self.family == Family::Ipv6);
         for key in static_vip.map(Key::Address).into_iter().chain(ipv6.map(Key::Ipv6)) {
@@ -359,7 +363,9 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
 /// Returns the chains that depend only on the pools.
 fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Chain>> {
     let (subnet, gateway) = (network.subnet, network.gateway);
-    let (replicas, vips) = (network.replica_pool, network.service_pool);
+    let inside = network.in_subnets();
+    let outside = network.outside_subnets();
+    let vips = any_of(&network.vip_ranges());
     let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
     let chain = |name: &str, hook: Option<&'static str>, rules: &[String]| {
         let rules = rules.iter().cloned().map(Rule::Text).collect();
@@ -385,6 +391,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
             &[
                 lookup(MatchKey::Address),
                 format!("ip daddr {vips} {}", lookup(MatchKey::AddressPort)),
+                format!("ip daddr @{FIXED} {}", lookup(MatchKey::AddressPort)),
                 // The DNS server stays reachable for replicas when a service publishes port 53.
                 format!("ip daddr {gateway} meta l4proto {{ {tcp}, {udp} }} th dport 53 return"),
                 host::skip_wildcard_listeners(),
@@ -402,20 +409,20 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
             Some("type nat hook postrouting priority 100"),
             &[
                 // A port published on 127.0.0.1: the replica could not reply to that address.
-                format!("ip saddr 127.0.0.0/8 ip daddr {replicas} masquerade"),
+                format!("ip saddr 127.0.0.0/8 ip daddr {inside} masquerade"),
                 // Hairpin: a replica that connects to itself would otherwise see its own address and reply directly.
                 text("ip saddr . ip daddr @hairpin masquerade"),
                 // External client to a replica on another node: the reply must return through this node, which only a
                 // tunnel guarantees otherwise.
                 format!(
-                    "{unmarked} ct status dnat ip saddr != {replicas} ip daddr {replicas} ip daddr != {subnet} masquerade"
+                    "{unmarked} ct status dnat ip saddr {outside} ip daddr {inside} ip daddr != {subnet} masquerade"
                 ),
                 // Replica to a published port, which is open to all: the destination node cannot see that the port was
                 // used.
-                format!("{published} ip saddr {replicas} ip daddr {replicas} ip daddr != {subnet} masquerade"),
+                format!("{published} ip saddr {inside} ip daddr {inside} ip daddr != {subnet} masquerade"),
                 // The same for an endpoint on the host network of another node.
-                format!("ct status dnat ip daddr != {replicas} ip daddr @{NODES} masquerade"),
-                format!("ip saddr {subnet} ip daddr != {replicas} ip daddr != {vips} masquerade"),
+                format!("ct status dnat ip daddr {outside} ip daddr @{NODES} masquerade"),
+                format!("ip saddr {subnet} ip daddr {outside} ip daddr != {vips} masquerade"),
             ],
         ),
         chain(
@@ -475,11 +482,12 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 text("ct state established,related accept"),
                 // Standalone containers that are only on the node-local network may use published ports, like any
                 // external client.
-                format!("iifname \"gl*\" ct original ip daddr {{ {replicas}, {vips} }} goto refuse"),
+                format!("iifname \"gl*\" ct original ip daddr {inside} goto refuse"),
+                format!("iifname \"gl*\" ct original ip daddr {vips} goto refuse"),
                 format!("iifname \"gl*\" ct original ip daddr @{FIXED} goto refuse"),
                 // Containers may use the control port numbers among themselves.
-                format!("iifname \"gv*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
-                format!("iifname \"gl*\" oifname != \"gl*\" ip daddr != {replicas} jump control"),
+                format!("iifname \"gv*\" oifname != \"gl*\" ip daddr {outside} jump control"),
+                format!("iifname \"gl*\" oifname != \"gl*\" ip daddr {outside} jump control"),
                 text("jump egress"),
                 text("jump ingress"),
                 format!("ip daddr vmap @{POLICED}"),

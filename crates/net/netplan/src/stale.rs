@@ -38,9 +38,9 @@ impl StaleFlows {
         let mut stale = Self::of_listeners(&old.host_listeners, &new.host_listeners);
         for (before, after) in [(&old.ruleset, &new.ruleset), (&old.ruleset_ipv6, &new.ruleset_ipv6)] {
             for key in after.lb_table.rerouted_since(&before.lb_table) {
-                // Without a rule, packets to the service pool are refused, and refused packets leave no entry.
+                // Without a rule, packets to these ranges are refused, and refused packets leave no entry.
                 if let Key::Address(vip) | Key::AddressPort(IpAddr::V4(vip), ..) = key
-                    && new.service_pool.contains(vip)
+                    && new.vip_ranges.iter().any(|range| range.contains(vip))
                 {
                     continue;
                 }

@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_model::net::Ipv4Net;
+use gantry_model::pools;
 
 use crate::{NodeNetwork, Plan, ipv6, mapped_ipv6};
 
@@ -89,26 +90,23 @@ fn mark(address: Ipv4Addr) -> u32 {
     u32::from_ne_bytes(address.octets())
 }
 
-/// Returns the mask and value that match all tunnel marks.
-fn marks(pool: Ipv4Net) -> (u32, u32) {
-    (mark(netmask(pool)), mark(pool.base()))
-}
-
-fn netmask(net: Ipv4Net) -> Ipv4Addr {
-    let host_bits = u32::try_from(net.size() - 1).unwrap_or(u32::MAX);
-    Ipv4Addr::from(!host_bits)
+/// Returns, for each pool, the comparison of a mark with those of the tunnels to its subnets.
+fn marks<'a>(pools: &'a [Ipv4Net], operator: &'a str) -> impl Iterator<Item = String> + 'a {
+    pools.iter().map(move |pool| {
+        let mask = mark(pool.netmask());
+        format!("mark & {mask:#010x} {operator} {:#010x}", mark(pool.base()))
+    })
 }
 
 /// Matches packets that are not being tunneled with the client's address.
 pub(crate) fn unmarked(network: &NodeNetwork) -> String {
-    let (mask, value) = marks(network.replica_pool);
-    format!("meta mark & {mask:#010x} != {value:#010x}")
+    let conditions = marks(&network.replica_pools, "!=").map(|foreign| format!("meta {foreign}"));
+    conditions.collect::<Vec<_>>().join(" ")
 }
 
-/// Matches connections that another node translated and sent here through its tunnel, with the client's address.
-pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> String {
-    let (mask, value) = marks(network.replica_pool);
-    format!("ct status & dnat == 0 ct mark & {mask:#010x} == {value:#010x}")
+/// Returns alternatives that match connections that another node translated and sent here through its tunnel, with the client's address.
+pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> impl Iterator<Item = String> + '_ {
+    marks(&network.replica_pools, "==").map(|ours| format!("ct status & dnat == 0 ct {ours}"))
 }
 
 /// Renders the whole table, replacing any existing table of that name. `reachable` holds the subnets of nodes with a
@@ -119,12 +117,17 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         vxlan: link,
         wireguard: [first, second],
     } = links;
-    let (pool, gateway) = (plan.replica_pool, plan.gateway.address);
-    let (mask, value) = marks(pool);
-    let ours = format!("mark & {mask:#010x} == {value:#010x}");
+    let gateway = plan.gateway.address;
+    // Appends a rule for the marks of each pool.
+    let with_marks = |rules: Vec<String>, rule: &dyn Fn(String) -> String| -> Vec<String> {
+        rules
+            .into_iter()
+            .chain(marks(&plan.replica_pools, "==").map(rule))
+            .collect()
+    };
     // The entry node has DNAT state for the connection; the replica's node does not.
-    let mark_replies = format!("ct status & dnat == 0 ct {ours} meta mark set ct mark");
-    let node_mask = u32::from(netmask(plan.gateway.subnet));
+    let mark_replies = |ours: String| format!("ct status & dnat == 0 ct {ours} meta mark set ct mark");
+    let node_mask = u32::from(plan.gateway.subnet.netmask());
     let chains = [
         (
             "zones",
@@ -134,7 +137,7 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
                 // headers.
                 format!("udp dport {VXLAN_PORT} iifname \"gv*\" @th,96,24 {VXLAN_VNI} drop"),
                 format!("udp dport {VXLAN_PORT} iifname \"gl*\" @th,96,24 {VXLAN_VNI} drop"),
-                format!("iifname \"{link}\" ip saddr != {pool} ct original zone set @ll,72,16"),
+                format!("iifname \"{link}\" ip saddr != @subnets ct original zone set @ll,72,16"),
                 format!("ip saddr @nodes udp dport {VXLAN_PORT} notrack"),
             ],
         ),
@@ -146,37 +149,45 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         (
             "back",
             "filter hook prerouting priority -150",
-            vec![
-                format!("iifname \"{link}\" ip saddr != {pool} ct state new ct mark set @ll,64,32"),
-                // Probes from other nodes must test both directions of the tunnel.
-                format!("iifname \"{link}\" ip daddr {gateway} ct state new ct mark set @ll,64,32"),
-                // All probes of a node share one conntrack entry, which may be older than these rules and never expires.
-                format!("iifname \"{link}\" ip daddr {gateway} icmp type echo-request ct mark set @ll,64,32"),
-                mark_replies.clone(),
-            ],
+            with_marks(
+                vec![
+                    format!("iifname \"{link}\" ip saddr != @subnets ct state new ct mark set @ll,64,32"),
+                    // Probes from other nodes must test both directions of the tunnel.
+                    format!("iifname \"{link}\" ip daddr {gateway} ct state new ct mark set @ll,64,32"),
+                    // All probes of a node share one conntrack entry, which may be older than these rules and never expires.
+                    format!("iifname \"{link}\" ip daddr {gateway} icmp type echo-request ct mark set @ll,64,32"),
+                ],
+                &mark_replies,
+            ),
         ),
-        ("back_from_here", "route hook output priority -150", vec![mark_replies]),
+        (
+            "back_from_here",
+            "route hook output priority -150",
+            with_marks(Vec::new(), &mark_replies),
+        ),
         (
             "there",
             "filter hook prerouting priority -90",
-            vec![
-                // Applies only to the first packet of a connection.
-                format!(
-                    "ct status & (dnat | confirmed) == dnat ip daddr @reached ip saddr != {pool} ip saddr != @nodes ct mark set @nh,128,32 & {node_mask:#010x} | 0x1"
-                ),
-                format!("ct status dnat ct direction original ct {ours} meta mark set ct mark"),
-            ],
+            with_marks(
+                vec![
+                    // Applies only to the first packet of a connection.
+                    format!(
+                        "ct status & (dnat | confirmed) == dnat ip daddr @reached ip saddr != @subnets ip saddr != @nodes ct mark set @nh,128,32 & {node_mask:#010x} | 0x1"
+                    ),
+                ],
+                &|ours| format!("ct status dnat ct direction original ct {ours} meta mark set ct mark"),
+            ),
         ),
         (
             "wrap",
             "filter hook postrouting priority 110",
-            vec![
-                format!(
+            with_marks(
+                vec![format!(
                     "oifname {{ \"{link}\", \"{first}\", \"{second}\" }} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
-                ),
+                )],
                 // Clear the mark, or it would route the outer packet back into the tunnel.
-                format!("oifname \"{link}\" meta {ours} meta mark set 0"),
-            ],
+                &|ours| format!("oifname \"{link}\" meta {ours} meta mark set 0"),
+            ),
         ),
     ];
     let mut text = format!("add table ip {table}\ndelete table ip {table}\nadd table ip {table}\n");
@@ -190,6 +201,7 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
             " flags interval;",
             join(reachable.iter().map(Ipv4Net::to_string)),
         ),
+        ("subnets", " flags interval;", pools::list(&plan.subnets())),
         ("nodes", "", join(nodes)),
     ] {
         text.push_str(&format!("add set ip {table} {name} {{ type ipv4_addr;{flags} }}\n"));
@@ -215,17 +227,19 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
 #[must_use]
 pub fn render_tunnels_ipv6(plan: &Plan, table: &str, links: &TunnelLinks, reachable: &BTreeSet<Ipv4Net>) -> String {
     // The last four bytes of a destination are its IPv4 address.
-    let text = ipv6::translate(&render_tunnels(plan, table, links, reachable)).replace("@nh,128,32", "@nh,288,32");
+    let mut text = ipv6::translate(&render_tunnels(plan, table, links, reachable)).replace("@nh,128,32", "@nh,288,32");
     let ends = plan.tunnel_ends().into_iter();
     let gateways = join(ends.map(|end| format!("{:#010x} : {}", end.mark(), mapped_ipv6(end.gateway))));
     if gateways.is_empty() {
         return text;
     }
-    let (mask, value) = marks(plan.replica_pool);
-    format!(
-        "{text}add rule ip6 {table} there ct direction reply ct status & dnat == 0 ct mark & {mask:#010x} == {value:#010x} \
-         fib daddr type local dup to ct mark map {{ {gateways} }} drop\n"
-    )
+    for ours in marks(&plan.replica_pools, "==") {
+        text.push_str(&format!(
+            "add rule ip6 {table} there ct direction reply ct status & dnat == 0 ct {ours} \
+             fib daddr type local dup to ct mark map {{ {gateways} }} drop\n"
+        ));
+    }
+    text
 }
 
 fn join(elements: impl Iterator<Item = String>) -> String {

@@ -40,7 +40,7 @@ pub struct Zone {
     pub pod_gateway: Option<Ipv4Addr>,
     /// The owners of cluster addresses, for reverse lookups.
     pub owners: AddressOwners,
-    /// The cluster's pools. Reverse lookups inside them are never forwarded.
+    /// The parts of the cluster's pools that are in use. Reverse lookups inside them are never forwarded.
     pub pools: Vec<Ipv4Net>,
 }
 
@@ -223,7 +223,7 @@ impl AddressOwner {
 impl Zone {
     pub(crate) fn build(network: &NodeNetwork) -> Self {
         let mut zone = Self {
-            pools: vec![network.replica_pool, network.service_pool],
+            pools: Ipv4Net::aggregate(network.subnets().chain(network.vip_ranges())),
             pod_gateway: network.host.api_server.map(|_| network.gateway),
             ..Self::default()
         };
@@ -565,10 +565,10 @@ impl Zone {
         self.clients.get(&source).is_none_or(|client| !client.confined)
     }
 
-    /// Returns whether the address is in one of the cluster's pools.
+    /// Returns whether the address is one of the cluster's.
     #[must_use]
     pub fn owns(&self, address: Ipv4Addr) -> bool {
-        self.pools.iter().any(|pool| pool.contains(address))
+        self.pools.iter().any(|pool| pool.contains(address)) || self.owners.get(address).is_some()
     }
 }
 

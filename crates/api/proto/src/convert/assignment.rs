@@ -14,7 +14,7 @@ oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::a
 } }
 
 message! { assignment::NodeAssignment => internal::NodeAssignment {
-    id, name, subnet, replica_pool, service_pool, encryption, key_epoch, labels, attached, user_defined, internal,
+    id, name, subnet, replica_pools, service_pools, encryption, key_epoch, labels, attached, user_defined, internal,
     static_addresses, refused_addresses, volume_moves, recovery as recovery_ms, unverified_volumes, allowed_addresses,
 } }
 

@@ -19,7 +19,7 @@ message! { object::NodeFacts => api::NodeFacts {
     volume_backups as volume_backups_ms, runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
     volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
     volume_sizes as volume_sizes_bytes, volume_moves, copies, reclaimed_copies, unverified_copies, is_outdated,
-    has_kernel_wireguard,
+    has_kernel_wireguard, routed_networks,
 } }
 
 message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }

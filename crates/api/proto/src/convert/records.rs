@@ -41,7 +41,7 @@ message! { RegistryToken => api::RegistryToken {
 } except { secret_sha256: String::new() } }
 
 message! { ClusterConfig => api::ClusterConfig {
-    version, replica_pool, node_prefix, service_pool, heartbeat as heartbeat_ms, lease as lease_ms,
+    version, replica_pools, node_prefix, service_pools, heartbeat as heartbeat_ms, lease as lease_ms,
     max_token_ttl as max_token_ttl_ms,
     certificate_lifetime as certificate_lifetime_ms, placement, rebalance, image_copies, ingress_nodes, encryption,
     tunnel_key_lifetime as tunnel_key_lifetime_ms, election_timeout as election_timeout_ms, previous_lease as previous_lease_ms,

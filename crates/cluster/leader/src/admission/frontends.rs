@@ -1,5 +1,6 @@
 //! Admission of stored frontends and routes, with the allocators that services use.
 
+use gantry_model::pools;
 use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, RouteSpec, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, SERVER_USE};
@@ -40,13 +41,16 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
 
 /// Checks that the requested virtual IPs are in the service pool, the only addresses that have port mappings.
 fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -> Result<(), ApiError> {
-    let Some(pool) = state.cluster().map(|cluster| cluster.config.service_pool) else {
+    let Some(service_pools) = state.cluster().map(|cluster| &cluster.config.service_pools) else {
         return Ok(());
     };
     let mut requested = spec.networks.iter().filter_map(|one| one.address);
-    match requested.find(|address| !pool.contains(*address)) {
+    match requested.find(|address| pools::containing(service_pools, *address).is_none()) {
         Some(address) => {
-            let reason = format!("address {address} is not in the service pool {pool}");
+            let reason = format!(
+                "address {address} is not in the service pool {}",
+                pools::list(service_pools)
+            );
             Err(ApiError::new(ErrorCode::Invalid, frontend.object(), reason))
         }
         None => Ok(()),

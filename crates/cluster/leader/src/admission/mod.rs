@@ -18,6 +18,7 @@ pub mod networks;
 mod operate;
 pub mod owners;
 pub mod policy;
+pub mod pools;
 pub mod pulls;
 pub mod resources;
 mod rollout;

@@ -71,25 +71,25 @@ pub(super) fn check_subnet(state: &State, network: &Resource) -> Result<(), ApiE
     let Some(subnet) = subnet_of(network) else {
         return Ok(());
     };
-    let pools = state.cluster().into_iter().flat_map(|cluster| {
-        [
-            (cluster.config.replica_pool, "the replica pool".to_string()),
-            (cluster.config.service_pool, "the service pool".to_string()),
-        ]
-    });
-    let networks = state.resources(Kind::Network);
-    let networks = networks.filter_map(|other| Some((subnet_of(other)?, other.key().to_string())));
-    let nodes = state.nodes().filter_map(|node| {
-        let address: SocketAddrV4 = node.address.parse().ok()?;
-        Some((Ipv4Net::new(*address.ip(), 32), format!("node {}", node.name)))
-    });
-    let mut taken = pools.chain(networks).chain(nodes);
-    let overlapping = taken.find(|(other, _)| other.contains(subnet.base()) || subnet.contains(other.base()));
-    let Some((other, owner)) = overlapping else {
+    let pools = state.cluster().into_iter().flat_map(|cluster| cluster.config.pools());
+    let pools = pools.map(|(pool, kind)| (pool, format!("the {kind}")));
+    let mut taken = pools.chain(subnets_and_nodes(state));
+    let Some((other, owner)) = taken.find(|(other, _)| other.overlaps(subnet)) else {
         return Ok(());
     };
     let reason = format!("subnet {subnet} overlaps {other} of {owner}");
     Err(ApiError::new(ErrorCode::Conflict, network.key().to_string(), reason).hint("choose an unused subnet"))
+}
+
+/// Returns the subnets of the stored networks and the addresses of the nodes, each with its owner.
+pub(super) fn subnets_and_nodes(state: &State) -> impl Iterator<Item = (Ipv4Net, String)> + '_ {
+    let networks = state.resources(Kind::Network);
+    let networks = networks.filter_map(|network| Some((subnet_of(network)?, network.key().to_string())));
+    let nodes = state.nodes().filter_map(|node| {
+        let address: SocketAddrV4 = node.address.parse().ok()?;
+        Some((Ipv4Net::new(*address.ip(), 32), format!("node {}", node.name)))
+    });
+    networks.chain(nodes)
 }
 
 fn subnet_of(resource: &Resource) -> Option<Ipv4Net> {

@@ -10,6 +10,7 @@ mod moves;
 mod objects;
 mod pod_network;
 mod policy;
+mod pools;
 mod pulls;
 mod recovery;
 mod suspend;

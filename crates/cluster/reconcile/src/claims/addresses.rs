@@ -1,6 +1,6 @@
 //! Allocates virtual IPs and published ports to frontends.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -12,7 +12,7 @@ use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
 use gantry_model::spec::{
     EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
 };
-use gantry_model::{ApiError, ErrorCode, Name, ServiceId, SmallMap};
+use gantry_model::{ApiError, ErrorCode, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
 use super::reserved::ReservedPorts;
@@ -31,7 +31,10 @@ enum VipScope {
 /// Tracks the addresses and ports of stored services and of services being admitted.
 pub struct AddressAllocator<'a> {
     state: &'a State,
-    pool: Option<Ipv4Net>,
+    /// The service pools.
+    pools: Vec<Ipv4Net>,
+    /// The result of [`Self::find_vip_ranges`].
+    vip_ranges: OnceCell<[Vec<Ipv4Net>; 2]>,
     /// VIPs of the services being admitted.
     vips: BTreeSet<Ipv4Addr>,
     /// Static addresses from manifests, with their owners.
@@ -54,7 +57,11 @@ impl<'a> AddressAllocator<'a> {
     pub fn of(state: &'a State) -> Self {
         Self {
             state,
-            pool: state.cluster().map(|cluster| cluster.config.service_pool),
+            pools: state
+                .cluster()
+                .map(|cluster| cluster.config.service_pools.clone())
+                .unwrap_or_default(),
+            vip_ranges: OnceCell::new(),
             vips: BTreeSet::new(),
             static_addresses: BTreeMap::new(),
             ports: BTreeMap::new(),
@@ -323,7 +330,20 @@ impl<'a> AddressAllocator<'a> {
     }
 
     fn is_in_pool(&self, address: Ipv4Addr) -> bool {
-        self.pool.is_some_and(|pool| pool.contains(address))
+        pools::containing(&self.pools, address).is_some()
+    }
+
+    /// Returns the ranges to allocate VIPs from, in order: those in the block at the start of each pool, and all.
+    fn find_vip_ranges(&self) -> [Vec<Ipv4Net>; 2] {
+        let routed = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
+        let all = pools::allocatable(&self.pools, routed);
+        let in_block = |range: &Ipv4Net| {
+            let mut blocks = self.pools.iter().copied().map(pools::virtual_ip_block);
+            let block = blocks.find(|block| block.overlaps(*range))?;
+            Some(if block.size() < range.size() { block } else { *range })
+        };
+        let preferred = all.iter().filter_map(in_block).collect();
+        [preferred, all]
     }
 
     /// Claims the service's static addresses on a network.
@@ -342,9 +362,20 @@ impl<'a> AddressAllocator<'a> {
             .hint("choose an address from an unused subnet"))
         };
         if let Some(address) = attachment.ipv4_address {
-            let replicas = self.state.cluster().map(|cluster| cluster.config.replica_pool);
-            if let Some(pool) = replicas.filter(|pool| pool.contains(address)) {
+            let cluster = self.state.cluster();
+            if let Some(pool) = cluster.and_then(|cluster| pools::containing(&cluster.config.replica_pools, address)) {
                 return refused(address.into(), format!("it is in the replica pool {pool}"));
+            }
+            // Any editor may ask for an address of the service pool, which must not take the traffic for a machine.
+            let is_held = self
+                .state
+                .claimants_of_vip(address.into())
+                .any(|holder| Some(holder.id) == own);
+            if self.is_in_pool(address) && !is_held {
+                let [_, allocatable] = self.vip_ranges.get_or_init(|| self.find_vip_ranges());
+                if pools::containing(allocatable, address).is_none() {
+                    return refused(address.into(), "a node routes it to another network".to_string());
+                }
             }
             // Traffic for that node, or another host on its subnet, would reach the service instead.
             let is_on_subnet = |node: &&Node| {
@@ -375,7 +406,7 @@ impl<'a> AddressAllocator<'a> {
             }
             self.static_addresses.insert(address, object.to_string());
             if let IpAddr::V4(address) = address
-                && self.pool.is_some_and(|pool| pool.contains(address))
+                && self.is_in_pool(address)
             {
                 self.vips.insert(address);
             }
@@ -386,23 +417,32 @@ impl<'a> AddressAllocator<'a> {
     /// Returns the first free VIP from an offset derived from the service's name. Concurrently admitted services thus
     /// rarely collide, and a client's stale DNS response rarely leads to another service.
     fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
-        let pool = self
-            .pool
-            .ok_or_else(|| ApiError::new(ErrorCode::Internal, "cluster", "configuration not found"))?;
-        // Skip the network address.
-        let start = (BuildHasherDefault::<DefaultHasher>::new().hash_one(object) % pool.size()).max(1);
-        let vip = (start..pool.size())
-            .chain(1..start)
-            .filter_map(|index| pool.address(index))
+        if self.pools.is_empty() {
+            return Err(ApiError::new(ErrorCode::Internal, "cluster", "configuration not found"));
+        }
+        let start = BuildHasherDefault::<DefaultHasher>::new().hash_one(object);
+        let is_free = |vip: &Ipv4Addr| {
+            let is_network_address = self.pools.iter().any(|pool| pool.base() == *vip);
+            !is_network_address
+                && !self.vips.contains(vip)
+                && self.state.claimants_of_vip((*vip).into()).next().is_none()
+        };
+        let vip = self
+            .vip_ranges
+            .get_or_init(|| self.find_vip_ranges())
+            .iter()
+            .flat_map(|ranges| pools::subnets(ranges, 32, start))
+            .map(Ipv4Net::base)
             .inspect(|_| self.count_step())
-            .find(|one| !self.vips.contains(one) && self.state.claimants_of_vip((*one).into()).next().is_none())
+            .find(is_free)
             .ok_or_else(|| {
-                ApiError::new(
-                    ErrorCode::Exhausted,
-                    object,
-                    format!("no virtual address is left in {pool}"),
+                let reason = format!(
+                    "no virtual address is left in {} outside the networks that nodes route",
+                    pools::list(&self.pools)
+                );
+                ApiError::new(ErrorCode::Exhausted, object, reason).hint(
+                    "add a pool with `gantry cluster update --add-service-pool CIDR`, or use `endpoint_mode: dnsrr`",
                 )
-                .hint("use `endpoint_mode: dnsrr`, or delete services that are not needed")
             })?;
         self.check_steps(object)?;
         self.vips.insert(vip);
@@ -422,7 +462,7 @@ mod tests {
     fn empty(state: &State) -> AddressAllocator<'_> {
         let pool = "10.96.0.0/30".parse().expect("a valid network");
         AddressAllocator {
-            pool: Some(pool),
+            pools: vec![pool],
             ..AddressAllocator::of(state)
         }
     }

@@ -1,12 +1,14 @@
 //! Cluster-wide state and settings.
 
+use std::net::Ipv4Addr;
+
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterKeys, IngressNodes, KeyPolicy, Recovery, RootCertificate};
 use crate::net::{AddressRange, Ipv4Net};
 use crate::spec::{Rebalance, Strategy};
 use crate::version::ClusterVersion;
-use crate::{DurationMs, Encryption, KeyEpoch, Timestamp};
+use crate::{DurationMs, Encryption, KeyEpoch, Timestamp, pools};
 
 /// The cluster's singleton record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,12 +77,12 @@ pub struct TunnelRotation {
 pub struct ClusterConfig {
     /// The version of the stored formats and protocols. It never decreases.
     pub version: ClusterVersion,
-    /// The pool of replica addresses, split into one subnet per node.
-    pub replica_pool: Ipv4Net,
+    /// The pools of replica addresses, split into one subnet per node.
+    pub replica_pools: Vec<Ipv4Net>,
     /// Prefix length of a node's subnet.
     pub node_prefix: u8,
-    /// The pool of service virtual IPs.
-    pub service_pool: Ipv4Net,
+    /// The pools of service virtual IPs.
+    pub service_pools: Vec<Ipv4Net>,
     /// How often an agent sends a heartbeat.
     pub heartbeat: DurationMs,
     /// A node without a heartbeat for this long is marked down and its replicas are rescheduled.
@@ -126,6 +128,17 @@ pub const ELECTION_TIMEOUT_MIN: DurationMs = DurationMs(750);
 pub const ELECTION_TIMEOUT_MAX: DurationMs = DurationMs::secs(10);
 
 impl ClusterConfig {
+    /// The default pool of replica addresses.
+    pub const REPLICA_POOL: Ipv4Net = Ipv4Net::aligned(Ipv4Addr::new(10, 128, 0, 0), 10);
+    /// The default pool of virtual IPs, as in kubeadm.
+    pub const SERVICE_POOL: Ipv4Net = Ipv4Net::aligned(Ipv4Addr::new(10, 96, 0, 0), 12);
+
+    /// Iterates over all pools, each with its kind for messages.
+    pub fn pools(&self) -> impl Iterator<Item = (Ipv4Net, &'static str)> + '_ {
+        let replicas = self.replica_pools.iter().map(|pool| (*pool, "replica pool"));
+        replicas.chain(self.service_pools.iter().map(|pool| (*pool, "service pool")))
+    }
+
     /// Returns the time without a heartbeat after which servers may replace their leader.
     #[must_use]
     pub fn election_timeout(&self) -> DurationMs {
@@ -167,7 +180,7 @@ impl ClusterConfig {
 
     /// The settings that `cluster update` changes, by the names of its options.
     #[must_use]
-    pub fn changeable(&self) -> [(&'static str, String); 10] {
+    pub fn changeable(&self) -> [(&'static str, String); 12] {
         let allowed: Vec<String> = self.allowed_addresses.iter().map(ToString::to_string).collect();
         let allowed = if allowed.is_empty() {
             "none".to_string()
@@ -180,6 +193,8 @@ impl ClusterConfig {
             ("image-copies", self.image_copies.to_string()),
             ("ingress-nodes", self.ingress_nodes.to_string()),
             ("allow-address", allowed),
+            ("replica-pools", pools::list(&self.replica_pools)),
+            ("service-pools", pools::list(&self.service_pools)),
             ("heartbeat", self.heartbeat.to_string()),
             ("lease", self.lease.to_string()),
             ("election-timeout", self.election_timeout().to_string()),
@@ -208,12 +223,11 @@ impl Default for ClusterConfig {
     /// 10.128.0.0/10 in /24 per node, virtual addresses in 10.96.0.0/12, heartbeat 1 s, lease 5 s, certificates 90 days (as
     /// in Swarm), two copies of each image.
     fn default() -> Self {
-        use std::net::Ipv4Addr;
         Self {
             version: ClusterVersion::LATEST,
-            replica_pool: Ipv4Net::new(Ipv4Addr::new(10, 128, 0, 0), 10),
+            replica_pools: vec![Self::REPLICA_POOL],
             node_prefix: 24,
-            service_pool: Ipv4Net::new(Ipv4Addr::new(10, 96, 0, 0), 12),
+            service_pools: vec![Self::SERVICE_POOL],
             heartbeat: DurationMs::secs(1),
             lease: DurationMs::secs(5),
             certificate_lifetime: DurationMs::secs(90 * 24 * 3600),

@@ -111,6 +111,9 @@ pub struct NodeFacts {
     /// Current problems of the machine, at most [`NODE_CONDITIONS_MAX`](super::NODE_CONDITIONS_MAX).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub conditions: BTreeSet<NodeCondition>,
+    /// The destinations of the machine's routes, except default routes and those of the cluster. No address is allocated in them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routed_networks: Vec<Ipv4Net>,
     /// Ports on which the node's ingress listens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<u16>,

@@ -10,6 +10,7 @@ use crate::limits::{
     TOKEN_LIFETIME_MIN,
 };
 use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
+use crate::pools::{POOLS_MAX, ROUTED_NETWORKS_MAX};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
 use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
 use crate::{Digest, DurationMs};
@@ -54,6 +55,8 @@ impl ClusterRecord {
             at.key("max_token_ttl")
                 .within(config.max_token_ttl, TOKEN_LIFETIME_MIN..=DURATION_MAX);
             at.key("image_copies").within(config.image_copies, 1..=u32::MAX);
+            at.key("replica_pools").count(config.replica_pools.len(), POOLS_MAX);
+            at.key("service_pools").count(config.service_pools.len(), POOLS_MAX);
             at.key("allowed_addresses")
                 .list(&config.allowed_addresses, crate::limits::RULES_MAX, |_, _| {});
         })
@@ -83,6 +86,8 @@ impl NodeFacts {
             });
             check_labels(root.key("labels"), &self.labels);
             root.key("ingress").count(self.ingress.len(), RULES_MAX);
+            root.key("routed_networks")
+                .count(self.routed_networks.len(), ROUTED_NETWORKS_MAX);
             root.key("volume_moves")
                 .list(&self.volume_moves, MOVE_REPORTS_MAX, check_move_report);
             check_copies(root.key("copies"), self);

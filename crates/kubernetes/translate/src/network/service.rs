@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use gantry_env::FreshIds;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::pools;
 use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, Spec};
 use gantry_model::spec::{
     Balance, EndpointMode, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol,
@@ -326,14 +327,18 @@ fn allocate_address(
 }
 
 fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String> {
-    let pool = state.cluster().map(|cluster| cluster.config.service_pool);
-    let pool = pool.ok_or("the cluster is not initialized")?;
+    let service_pools = &state
+        .cluster()
+        .ok_or("the cluster is not initialized")?
+        .config
+        .service_pools;
     let address = text
         .parse::<Ipv4Addr>()
         .ok()
-        .filter(|one| pool.contains(*one) && *one != pool.base());
+        .filter(|address| pools::containing(service_pools, *address).is_some_and(|pool| *address != pool.base()));
+    let range = pools::list(service_pools);
     let address = address
-        .ok_or_else(|| format!("the provided IP is not in the valid range. The range of valid IPs is {pool}"))?;
+        .ok_or_else(|| format!("the provided IP is not in the valid range. The range of valid IPs is {range}"))?;
     let own = part.stored(state).map(|one| one.metadata.uid.0);
     if state
         .claimants_of_vip(address.into())

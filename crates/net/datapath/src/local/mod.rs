@@ -304,7 +304,7 @@ impl LocalNetwork {
         }
         let mut taken = self.links.foreign_routes().await?;
         taken.extend(avoid);
-        let conflict = |pool: Ipv4Net| taken.iter().copied().find(|route| overlap(*route, pool));
+        let conflict = |pool: Ipv4Net| taken.iter().copied().find(|route| route.overlaps(pool));
         let chosen = match wanted {
             Some(pool) => match conflict(pool) {
                 Some(route) => return Err(NetworkError::PoolOverlap { pool, route }),
@@ -497,8 +497,9 @@ impl LocalNetwork {
             return Err(error);
         }
         if removed.iter().any(LocalPort::is_udp) {
-            let to = removed.iter().map(|port| port.to).collect();
-            conntrack::delete_udp(&self.netfilter, None, Arc::new(RemovedEndpoints::Only(to))).await?;
+            let to: BTreeSet<Ipv4Addr> = removed.iter().map(|port| port.to).collect();
+            let containers = to.iter().map(|address| Ipv4Net::new(*address, 32)).collect();
+            conntrack::delete_udp(&self.netfilter, containers, Arc::new(RemovedEndpoints::Only(to))).await?;
         }
         Ok(())
     }
@@ -542,8 +543,4 @@ impl LocalNetwork {
         }
         node::restore(&self.names)
     }
-}
-
-fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
-    one.contains(other.base()) || other.contains(one.base())
 }

@@ -54,6 +54,8 @@ impl LocalPort {
 /// These published ports take precedence over those of cluster services (priority -100). A container cannot publish a
 /// port that a service has, so if both have it, the container was first and keeps its clients.
 ///
+/// Traffic for a part of the pool that the node has since routed elsewhere is masqueraded like any that leaves the pool.
+///
 /// A port that a host program listens on is not translated: see `gantry_netplan::Host`.
 pub(super) fn render(table: &str, pool: Ipv4Net, ports: &BTreeSet<LocalPort>, host: &BTreeSet<HostListener>) -> String {
     let gateway = pool.address(1).unwrap_or_else(|| pool.base());
@@ -78,6 +80,7 @@ table ip {table} {{
     ip saddr 127.0.0.0/8 ip daddr {pool} masquerade
     ip saddr {pool} ip daddr {pool} ct status dnat masquerade
     ip saddr {pool} ip daddr != {pool} masquerade
+    ip saddr {pool} oifname != "gl*" oifname != "lo" masquerade
   }}
   chain martians {{
     type filter hook prerouting priority -300;

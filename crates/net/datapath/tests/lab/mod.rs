@@ -373,8 +373,8 @@ impl Node {
             id: NodeId(u64::from(number)),
             name: machine.name.clone(),
             subnet: format!("10.128.{number}.0/24").parse().expect("valid CIDR"),
-            replica_pool: "10.128.0.0/10".parse().expect("valid CIDR"),
-            service_pool: "10.192.0.0/16".parse().expect("valid CIDR"),
+            replica_pools: vec!["10.128.0.0/10".parse().expect("valid CIDR")],
+            service_pools: vec!["10.192.0.0/16".parse().expect("valid CIDR")],
             allowed_addresses: Vec::new(),
             // Unlike the default, this does not depend on the kernel.
             encryption: gantry_model::Encryption::CrossSubnet,

@@ -30,8 +30,8 @@ fn network() -> NodeNetwork {
         id: LOCAL,
         name: "one".to_string(),
         subnet: "10.128.1.0/24".parse().expect("a network"),
-        replica_pool: "10.128.0.0/10".parse().expect("a network"),
-        service_pool: "10.192.0.0/16".parse().expect("a network"),
+        replica_pools: vec!["10.128.0.0/10".parse().expect("a network")],
+        service_pools: vec!["10.192.0.0/16".parse().expect("a network")],
         allowed_addresses: Vec::new(),
         encryption: Default::default(),
         key_epoch: Default::default(),
@@ -424,11 +424,11 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
         networks: BTreeSet::from(["front".to_string()]),
     };
     network.replicas.insert(ReplicaId(1), client_replica);
-    let pool = network.replica_pool;
+    let pool = network.replica_pools[0];
     for id in 1..=10_000 {
         let mut web = service(id, "shop", &format!("web{id}"), &["front"]);
         let attached = web.networks.get_mut("front").expect("service is attached");
-        attached.vip = network.service_pool.address(id + 1);
+        attached.vip = network.service_pools[0].address(id + 1);
         let endpoint = web.endpoints[0].clone();
         web.endpoints = (0..10)
             .map(|index| Endpoint {
@@ -445,7 +445,7 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
         let addresses = plan.zone.lookup(client, &format!("WEB{id}.shop."));
         assert_eq!(
             addresses,
-            network.service_pool.address(id + 1).map(|vip| vec![vip]),
+            network.service_pools[0].address(id + 1).map(|vip| vec![vip]),
             "web{id}"
         );
         let tasks = plan.zone.lookup(client, &format!("tasks.web{id}")).unwrap_or_default();
@@ -491,7 +491,8 @@ fn tunnels_cover_all_nodes_but_mark_only_reachable_ones() {
     for line in [
         "add element ip t reached { 10.128.3.0/24 }\n",
         "add element ip t nodes { 10.77.0.2, 10.77.0.3, 10.128.2.1, 10.128.3.1, 10.128.4.1 }\n",
-        "iifname \"link\" ip saddr != 10.128.0.0/10 ct original zone set",
+        "iifname \"link\" ip saddr != @subnets ct original zone set",
+        "add element ip t subnets { 10.128.1.0/24, 10.128.2.0/23, 10.128.4.0/24 }\n",
     ] {
         assert!(rules.contains(line), "{line}\nis not in\n{rules}");
     }

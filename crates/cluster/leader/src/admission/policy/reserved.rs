@@ -216,8 +216,11 @@ impl<'a> Finder<'a> {
             self.found.push(format!("network '{name}' outside the namespace"));
         }
         // A static virtual IP could capture traffic to an address outside the cluster.
-        let pool = self.state.cluster().map(|cluster| cluster.config.service_pool);
-        let is_harmless = |address| is_shared && pool.is_some_and(|pool| pool.contains(address));
+        let pools = self
+            .state
+            .cluster()
+            .map_or(&[][..], |cluster| cluster.config.service_pools.as_slice());
+        let is_harmless = |address| is_shared && pools.iter().any(|pool| pool.contains(address));
         let ipv4_address = ipv4_address.filter(|address| !is_harmless(*address));
         let addresses = [
             ipv4_address.as_ref().map(ToString::to_string),

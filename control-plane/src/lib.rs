@@ -42,6 +42,7 @@ mod recovery;
 mod registry;
 mod renewal;
 mod restore;
+mod retries;
 mod revocation;
 mod server;
 mod session;

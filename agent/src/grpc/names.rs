@@ -41,7 +41,8 @@ pub(crate) async fn sync(service: &NodeService, mut sessions: watch::Receiver<u6
             Some(Ok(())) => next,
             Some(Err(problem)) => {
                 tracing::debug!(%problem, "failed to synchronize image names");
-                NAME_SYNC_DELAY
+                // Doubles with each failure, except that a new session starts over.
+                next.min(delay + delay)
             }
             None => return,
         };

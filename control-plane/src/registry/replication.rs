@@ -28,12 +28,10 @@ use super::nodes::problem;
 use super::uploads::UPLOAD_RETENTION;
 use crate::agent_client::{AgentChannel, agent};
 use crate::context::Context;
+use crate::retries::Retries;
 
 /// Interval between checks for state changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Delay before a failed action is retried.
-const RETRY_AFTER: DurationMs = DurationMs::secs(15);
 
 /// Time after which the copies on a node that is down count as lost.
 const COPY_LOST_AFTER: DurationMs = DurationMs::secs(30);
@@ -226,7 +224,7 @@ pub(crate) async fn replicate_images(context: Arc<Context>, term: u64, ended: Ca
     let mut replicator = ImageReplicator {
         context,
         term,
-        failed: BTreeMap::new(),
+        retries: Retries::new(),
         planned_revision: 0,
     };
     let replicating = async {
@@ -241,8 +239,7 @@ pub(crate) async fn replicate_images(context: Arc<Context>, term: u64, ended: Ca
 struct ImageReplicator {
     context: Arc<Context>,
     term: u64,
-    /// Failed actions and their earliest retry times.
-    failed: BTreeMap<ReplicationAction, DurationMs>,
+    retries: Retries<ReplicationAction>,
     /// The revision of the last plan.
     planned_revision: u64,
 }
@@ -250,8 +247,7 @@ struct ImageReplicator {
 impl ImageReplicator {
     async fn reconcile(&mut self) {
         let state = self.context.raft.state();
-        let monotonic = self.context.env.monotonic();
-        let is_waiting = self.failed.values().any(|until| *until <= monotonic)
+        let is_waiting = self.retries.has_due(self.context.env.as_ref())
             || state.counts().nodes_down > 0
             || state.images().any(|image| image.removing_since.is_some());
         if state.revision() == self.planned_revision && !is_waiting {
@@ -266,12 +262,9 @@ impl ImageReplicator {
                 tracing::debug!(%error, "failed to delete expired registry records");
             }
         }
-        self.failed.retain(|_, until| *until > monotonic);
-        let mut due: Vec<ReplicationAction> = plan
-            .actions
-            .into_iter()
-            .filter(|action| !self.failed.contains_key(action))
-            .collect();
+        let mut due = self
+            .retries
+            .due(plan.actions, ReplicationAction::clone, self.context.env.as_ref());
         // A deletion that waited behind long transfers would act on an outdated plan.
         due.sort_by_key(|action| matches!(action, ReplicationAction::Pin(..)));
         self.perform_all(&state, due).await;
@@ -280,35 +273,31 @@ impl ImageReplicator {
     async fn perform_all(&mut self, state: &State, actions: Vec<ReplicationAction>) {
         // Actions start in order and run concurrently.
         let context = &self.context;
-        let results: Vec<(ReplicationAction, bool)> = futures::stream::iter(actions)
+        let attempted: Vec<ReplicationAction> = futures::stream::iter(actions)
             .map(|action| async move {
-                let done = perform(context, state, &action).await;
-                (action, done)
+                perform(context, state, &action).await;
+                action
             })
             .buffer_unordered(CONCURRENT_ACTIONS_MAX)
             .collect()
             .await;
-        let until = self.context.env.monotonic() + RETRY_AFTER;
-        // Back off failed actions. A successful action may be repeated until the node's inventory arrives.
-        self.failed.extend(
-            results
-                .into_iter()
-                .filter(|(_, done)| !done)
-                .map(|(action, _)| (action, until)),
-        );
+        // A successful action also stays in the plan, until the node's inventory shows its effect. That may never happen.
+        for action in attempted {
+            self.retries.postpone(action, context.env.as_ref());
+        }
     }
 }
 
-async fn perform(context: &Context, state: &State, action: &ReplicationAction) -> bool {
+async fn perform(context: &Context, state: &State, action: &ReplicationAction) {
     let (ReplicationAction::Pin(node, digest)
     | ReplicationAction::Unpin(node, digest)
     | ReplicationAction::Remove(node, digest)) = action;
-    let Some(node) = state.node(*node) else { return true };
+    let Some(node) = state.node(*node) else { return };
     let grant = match action {
         ReplicationAction::Pin(..) => grants::issue(context, node.id, vec![*digest]),
         ReplicationAction::Unpin(..) | ReplicationAction::Remove(..) => Ok(String::new()),
     };
-    let Ok(grant) = grant else { return false };
+    let Ok(grant) = grant else { return };
     let request = PinImageRequest {
         digest: digest.to_string(),
         grant,
@@ -322,10 +311,7 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) -
         }
     };
     match tokio::time::timeout(PIN_TIMEOUT, call).await {
-        Ok(Ok(())) => {
-            tracing::debug!(?action, "image replication action completed");
-            true
-        }
+        Ok(Ok(())) => tracing::debug!(?action, "image replication action completed"),
         Ok(Err(status)) => {
             let problem = problem(&status, node);
             if matches!(action, ReplicationAction::Unpin(..)) && problem.code == ErrorCode::Conflict {
@@ -333,9 +319,8 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) -
             } else {
                 tracing::info!(%problem, ?action, "image replication action failed");
             }
-            false
         }
-        Err(_) => false,
+        Err(_) => tracing::info!(?action, "image replication action timed out"),
     }
 }
 

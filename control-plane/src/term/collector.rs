@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_env::Backoff;
 use gantry_leader::admission::{Decision, owners};
 use gantry_state::State;
 
@@ -12,11 +13,15 @@ use crate::term_state::TermHandle;
 /// Interval between checks for missing owners. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// Delays after failed commits. A rejected transaction is a log entry too.
+const RETRY: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(10));
+
 /// Deletes objects whose owners are gone, until the term ends.
 pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
     let env = context.env.as_ref();
     let work = async {
         let mut cursor = owners::Cursor::default();
+        let mut retry = RETRY;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             loop {
@@ -34,8 +39,10 @@ pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
                 };
                 if let Err(problem) = context.commit_unchecked(decide).await {
                     tracing::warn!(%problem, "failed to delete objects without owners; retrying");
+                    tokio::time::sleep(retry.next_delay(env)).await;
                     break;
                 }
+                retry.reset();
             }
         }
     };

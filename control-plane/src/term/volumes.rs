@@ -17,6 +17,7 @@ use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
 
 use crate::context::Context;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::retries::Retries;
 use crate::term_state::TermHandle;
 
 /// Interval between checks for deleted volumes. A check reads one index entry unless there are any.
@@ -28,9 +29,6 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of copies that are removed after one such search.
 const PURGE_BATCH: usize = 32;
 
-/// Additional wait after a node has failed to remove a volume.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-
 /// Number of poll intervals for which a node's report of a removal is awaited.
 const REPORT_POLLS_MAX: usize = 50;
 
@@ -38,14 +36,17 @@ const REPORT_POLLS_MAX: usize = 50;
 pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
     let context: &Context = &context;
     let work = async {
+        let mut retries = Retries::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let results = futures::stream::iter(due(&context.raft.state()))
+            let needed = due_deletions(&context.raft.state());
+            let due = retries.due(needed, record_key, context.env.as_ref());
+            let results = futures::stream::iter(by_node(due))
                 .map(|(_, records)| advance_all(context, records))
                 .buffer_unordered(CONCURRENT_NODES_MAX);
-            let results: Vec<bool> = results.collect().await;
-            if results.contains(&false) {
-                tokio::time::sleep(RETRY_DELAY).await;
+            let failed: Vec<Vec<String>> = results.collect().await;
+            for key in failed.concat() {
+                retries.postpone(key, context.env.as_ref());
             }
         }
     };
@@ -55,20 +56,22 @@ pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
 
 /// Never returns.
 async fn rename_volumes(context: &Context) {
+    let mut retries = Retries::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let mut has_failed = false;
-        let due = due_renames(&context.raft.state());
+        let needed = due_renames(&context.raft.state());
+        let due = retries.due(needed, record_key, context.env.as_ref());
         for record in due {
             if let Err(error) = advance_rename(context, &record).await {
                 tracing::warn!(%error, volume = record.key, "failed to rename a retained volume; retrying");
-                has_failed = true;
+                retries.postpone(record.key, context.env.as_ref());
             }
         }
-        if has_failed {
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
     }
+}
+
+fn record_key(record: &VolumeRecord) -> String {
+    record.key.clone()
 }
 
 fn due_renames(state: &State) -> Vec<VolumeRecord> {
@@ -101,9 +104,11 @@ async fn advance_rename(context: &Context, record: &VolumeRecord) -> Result<(), 
 
 /// Never returns.
 async fn purge_copies(context: &Context) {
+    let mut retries = Retries::new();
     loop {
         tokio::time::sleep(PURGE_INTERVAL).await;
-        let due = retention::expendable(&context.raft.state(), context.env.now());
+        let needed = retention::expendable(&context.raft.state(), context.env.now());
+        let due = retries.due(needed, copy_key, context.env.as_ref());
         for batch in due.chunks(PURGE_BATCH) {
             let Ok(state) = context.raft.linearizable().await else {
                 break;
@@ -114,10 +119,15 @@ async fn purge_copies(context: &Context) {
             for copy in &current {
                 if let Err(problem) = purge(context, copy).await {
                     tracing::warn!(%problem, copy = copy.name, "failed to remove the copy of a volume; retrying");
+                    retries.postpone(copy_key(copy), context.env.as_ref());
                 }
             }
         }
     }
+}
+
+fn copy_key(copy: &Expendable) -> (NodeId, String) {
+    (copy.node, copy.name.clone())
 }
 
 async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
@@ -135,31 +145,36 @@ async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
         );
         let event = NewEvent::new(format!("node {}", node.name), EVENT_WARNING, message);
         let ops = Vec::from_iter(gantry_leader::record_once(&context.raft.state(), event));
-        context.raft.propose(Transaction::new(context.env.now(), ops)).await?;
+        if !ops.is_empty() {
+            context.raft.propose(Transaction::new(context.env.now(), ops)).await?;
+        }
     }
     Ok(())
 }
 
-fn due(state: &State) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
-    let mut due: BTreeMap<NodeId, Vec<VolumeRecord>> = BTreeMap::new();
-    for record in state.deleted_volumes() {
-        if volume_deletion::next_step(state, record) != Step::Wait {
-            due.entry(record.node).or_default().push(record.clone());
-        }
-    }
-    due
+fn due_deletions(state: &State) -> Vec<VolumeRecord> {
+    let is_due = |record: &&VolumeRecord| volume_deletion::next_step(state, record) != Step::Wait;
+    state.deleted_volumes().filter(is_due).cloned().collect()
 }
 
-/// Advances the deletions of one node, and returns whether all succeeded.
-async fn advance_all(context: &Context, records: Vec<VolumeRecord>) -> bool {
-    let mut has_succeeded = true;
+fn by_node(records: Vec<VolumeRecord>) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
+    let mut groups: BTreeMap<NodeId, Vec<VolumeRecord>> = BTreeMap::new();
     for record in records {
-        if let Err(problem) = advance(context, &record).await {
-            tracing::warn!(%problem, volume = record.key, "failed to remove a deleted volume; retrying");
-            has_succeeded = false;
+        groups.entry(record.node).or_default().push(record);
+    }
+    groups
+}
+
+/// Advances the deletions of one node, and returns the keys of those that failed.
+async fn advance_all(context: &Context, records: Vec<VolumeRecord>) -> Vec<String> {
+    let mut failed = Vec::new();
+    for record in records {
+        if let Err(error) = advance(context, &record).await {
+            tracing::warn!(%error, volume = record.key, "failed to remove a deleted volume; retrying");
+            failed.push(record.key);
         }
     }
-    has_succeeded
+    failed
 }
 
 async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {

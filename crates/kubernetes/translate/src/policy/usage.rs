@@ -20,6 +20,12 @@ use crate::{ObjectKey, Write, document};
 /// Maximum number of autoscalers that one transaction changes.
 const BATCH_MAX: usize = 64;
 
+/// A usage is stored again once it has changed by more than one part in this many. Each write is a log entry.
+const CHANGE_PARTS: u64 = 20;
+
+/// The smallest change of each resource that is stored, in thousandths of a CPU and in bytes. An idle pod varies by less.
+const CHANGES_MIN: [(&str, u64); 2] = [("cpu", 5), ("memory", ByteSize::mib(2).0)];
+
 /// Returns a transaction that stores the average usage of the pods of autoscaled services; without operations once all are current.
 #[must_use]
 pub fn record_usage(state: &State, env: &dyn Env, measured: &[(ServiceId, Option<Usage>)]) -> Transaction {
@@ -35,15 +41,23 @@ pub fn record_usage(state: &State, env: &dyn Env, measured: &[(ServiceId, Option
         .flat_map(|namespace| active(state, KIND, namespace));
     let changed = autoscalers.filter_map(|mut autoscaler| {
         let usage = measured.get(&service_of(state, &autoscaler)?.id)?;
-        // Whole mebibytes, so that an idle workload causes few writes.
         let mib = ByteSize::mib(1).0;
         let status = json!(usage.map(|one| json!({"cpu": one.cpu.0, "memory": one.memory.0 / mib * mib})));
-        (*autoscaler.at("status") != status).then_some(())?;
+        has_changed(autoscaler.at("status"), &status).then_some(())?;
         autoscaler.set_or_omit("status", status);
         document::put(&mut write, ResourceType::named(KIND), &autoscaler).ok()
     });
     changed.take(BATCH_MAX).for_each(drop);
     write.finish().0
+}
+
+fn has_changed(stored: &Value, measured: &Value) -> bool {
+    let differs = |(resource, change_min): (&str, u64)| match stored[resource].as_u64().zip(measured[resource].as_u64())
+    {
+        Some((before, after)) => before.abs_diff(after) >= change_min.max(before / CHANGE_PARTS),
+        None => stored[resource] != measured[resource],
+    };
+    CHANGES_MIN.into_iter().any(differs)
 }
 
 /// Returns the usage that is stored for an autoscaler.

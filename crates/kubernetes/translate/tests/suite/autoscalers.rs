@@ -56,6 +56,11 @@ fn the_status_shows_the_usage_while_it_is_measured() {
         {"type": "Resource", "resource": {"name": "memory", "current": {"averageValue": "30Mi"}}},
     ]);
     assert_eq!(*cluster.get(AUTOSCALER).at("status.currentMetrics"), expected);
+    cluster.run_with_usage(30, Some(cpu(82)));
+    let current = |cluster: &Cluster| cluster.get(AUTOSCALER).at("status.currentMetrics").clone();
+    assert_eq!(current(&cluster), expected, "a small change is not written");
+    cluster.run_with_usage(30, Some(cpu(60)));
+    assert_ne!(current(&cluster), expected);
     cluster.run_with_usage(30, None);
     assert!(!cluster.get(AUTOSCALER).has("status.currentMetrics"));
 }

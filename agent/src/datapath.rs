@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::host_ports::HostPorts;
 use crate::limits::{
     DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESTART,
-    INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD,
+    INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD, REKEY_CHECK,
 };
 use crate::shared::Shared;
 
@@ -45,6 +45,7 @@ pub(crate) struct Datapath {
     retry_at: Option<Timestamp>,
     retry: Backoff,
     check_all_at: Timestamp,
+    rekey_check: Backoff,
     /// The ingress does not use a saved set before this time.
     resume_at: Timestamp,
     ingress_restart: Backoff,
@@ -86,6 +87,7 @@ impl Datapath {
             retry_at: None,
             retry: DATAPATH_RETRY,
             check_all_at: now.after(DATAPATH_CHECK_INTERVAL),
+            rekey_check: REKEY_CHECK,
             resume_at: now.after(INGRESS_RESUME_DELAY),
             ingress_restart: INGRESS_RESTART,
             ingress_exited_at: now,
@@ -192,9 +194,28 @@ impl Datapath {
         if drift != Drift::default() {
             self.repair_after = now.after(DATAPATH_REPAIR_PAUSE);
         }
+        self.schedule_full_check(drift, now);
+    }
+
+    /// Schedules the next check of the whole datapath, after an update that has checked `drift`.
+    fn schedule_full_check(&mut self, drift: Drift, now: Timestamp) {
         if drift == Drift::ALL {
             self.check_all_at = now.after(DATAPATH_CHECK_INTERVAL);
         }
+        if !self.is_rekeying() {
+            self.rekey_check.reset();
+        } else if drift == Drift::ALL || self.rekey_check.failures() == 0 {
+            self.check_all_at = self.check_all_at.min(next_attempt(&mut self.rekey_check, now));
+        }
+    }
+
+    /// Returns whether the spare tunnel has a new key to which some nodes have not responded yet.
+    fn is_rekeying(&self) -> bool {
+        let tunnels = self.shared.drivers.network.tunnels();
+        self.planned.as_ref().is_some_and(|(_, plan)| {
+            let has_keys = tunnels.keys != [None; 2] && !plan.keys.is_empty();
+            has_keys && plan.key_epoch.is_settled && tunnels.rotated_in != Some(plan.key_epoch.number)
+        })
     }
 
     /// Plans a network, incrementally from the previous plan if they differ little.

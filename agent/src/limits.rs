@@ -53,6 +53,8 @@ const _: () = assert!(
 );
 /// Interval at which the whole datapath is checked for drift, because some changes cause no kernel event.
 pub const DATAPATH_CHECK_INTERVAL: DurationMs = DurationMs(60_000);
+/// The shorter intervals while other nodes have yet to respond to a new tunnel key, which causes no event either.
+pub const REKEY_CHECK: Backoff = Backoff::new(Duration::from_secs(2), DATAPATH_CHECK_INTERVAL.to_std());
 /// Interval at which expired logs of removed replicas are deleted.
 pub const LOG_EXPIRY_INTERVAL: DurationMs = DurationMs(60_000);
 /// Attempts to release a replica's network and rootfs before its address is freed regardless.

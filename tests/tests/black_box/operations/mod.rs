@@ -18,6 +18,7 @@ mod logs;
 mod monitoring;
 mod status;
 
-// Node pressure, and the soak test.
+// Node pressure, the idle test and the soak test.
+mod idle;
 mod pressure;
 mod soak;

@@ -10,6 +10,9 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Sleep;
 
+use crate::activity::InFlight;
+use crate::connection::Client;
+use crate::grpc::Position;
 use crate::http1::ResponseBody;
 use crate::request::AccessRecord;
 use crate::upstream::Lease;
@@ -30,6 +33,27 @@ pub(crate) enum BodyError {
 pub(crate) struct BodyProgress {
     pub(crate) error: Cell<Option<BodyError>>,
     pub(crate) ended: Cell<bool>,
+    response: Cell<ResponseState>,
+    /// Whether the response has made progress since the idle timer last expired.
+    is_response_active: Cell<bool>,
+}
+
+/// How far the response to a request with a body is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum ResponseState {
+    #[default]
+    Awaited,
+    Open,
+    Ended,
+}
+
+/// The limits of a request body.
+#[derive(Clone, Copy)]
+pub(crate) struct BodyLimits {
+    pub(crate) bytes_max: u64,
+    pub(crate) idle_timeout: Duration,
+    /// Whether the body is that of a gRPC call to a replica that speaks HTTP/2.
+    pub(crate) is_grpc: bool,
 }
 
 /// The body of a request.
@@ -47,21 +71,31 @@ pub(crate) struct Streaming {
     idle_timeout: Duration,
     idle_timer: Option<Pin<Box<Sleep>>>,
     progress: Rc<BodyProgress>,
+    /// Set for a gRPC call.
+    position: Option<Position>,
+    _in_flight: InFlight,
 }
 
 impl ClientBody {
     /// Wraps a body with a size limit and an idle timeout.
-    pub(crate) fn new(inner: Incoming, bytes_max: u64, idle_timeout: Duration) -> Self {
+    pub(crate) fn new(inner: Incoming, limits: BodyLimits, client: &Rc<Client>) -> Self {
         if inner.is_end_stream() {
             return Self::Empty;
         }
         Self::Streaming(Box::new(Streaming {
             inner,
-            left: bytes_max,
-            idle_timeout,
+            left: limits.bytes_max,
+            idle_timeout: limits.idle_timeout,
             idle_timer: None,
             progress: Rc::default(),
+            position: limits.is_grpc.then_some(Position::BOUNDARY),
+            _in_flight: InFlight::new(client),
         }))
+    }
+
+    /// Returns whether the response has started and not ended.
+    pub(crate) fn is_response_open(&self) -> bool {
+        matches!(self, Self::Streaming(streaming) if streaming.progress.response.get() == ResponseState::Open)
     }
 
     /// Returns the body's progress, or `None` for an empty body.
@@ -79,11 +113,31 @@ impl Streaming {
         error
     }
 
+    /// Returns whether the body is a stream that may be idle, like a WebSocket, as opposed to an upload that has stalled. The client
+    /// must owe no bytes that it has announced. A gRPC server often sends its response head only with its first message.
+    fn may_be_idle(&self) -> bool {
+        match (self.progress.response.get(), self.position) {
+            (ResponseState::Awaited | ResponseState::Open, Some(position)) => position == Position::BOUNDARY,
+            (ResponseState::Open, None) => self.inner.size_hint().exact().is_none(),
+            (ResponseState::Awaited, None) | (ResponseState::Ended, _) => false,
+        }
+    }
+
+    /// Is ready after a whole idle timeout without progress in either direction, unless the body may be idle.
+    fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        loop {
+            let wait = || Box::pin(tokio::time::sleep(self.idle_timeout));
+            ready!(self.idle_timer.get_or_insert_with(wait).as_mut().poll(context));
+            self.idle_timer = None;
+            if !self.progress.is_response_active.take() && !self.may_be_idle() {
+                return Poll::Ready(());
+            }
+        }
+    }
+
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
-            let wait = || Box::pin(tokio::time::sleep(self.idle_timeout));
-            let idle_timer = self.idle_timer.get_or_insert_with(wait);
-            ready!(idle_timer.as_mut().poll(context));
+            ready!(self.poll_timeout(context));
             return Poll::Ready(Some(Err(self.fail(BodyError::TimedOut))));
         };
         self.idle_timer = None;
@@ -99,6 +153,9 @@ impl Streaming {
         match self.left.checked_sub(length) {
             Some(left) => self.left = left,
             None => return Poll::Ready(Some(Err(self.fail(BodyError::TooLarge)))),
+        }
+        if let (Some(position), Some(data)) = (&mut self.position, frame.data_ref()) {
+            position.advance(data);
         }
         if self.inner.is_end_stream() {
             self.progress.ended.set(true);
@@ -148,6 +205,9 @@ pub(crate) struct ServerBody {
     sent: u64,
     /// Written when the body completes or is dropped.
     record: Option<Box<AccessRecord>>,
+    /// The request's body, whose timeout depends on the response.
+    request_body: Option<Rc<BodyProgress>>,
+    in_flight: Option<InFlight>,
 }
 
 enum Kind {
@@ -166,6 +226,8 @@ impl ServerBody {
             kind,
             sent: 0,
             record: None,
+            request_body: None,
+            in_flight: None,
         }
     }
 
@@ -197,12 +259,29 @@ impl ServerBody {
     pub(crate) fn record(&mut self, record: Box<AccessRecord>) {
         self.record = Some(record);
     }
+
+    /// Reports the progress of this response to the body of its request.
+    pub(crate) fn report_to(&mut self, request_body: Rc<BodyProgress>) {
+        request_body.response.set(ResponseState::Open);
+        self.request_body = Some(request_body);
+    }
+
+    /// Keeps the request in flight until this body is dropped.
+    pub(crate) fn hold(&mut self, in_flight: InFlight) {
+        self.in_flight = Some(in_flight);
+    }
 }
 
 impl Drop for ServerBody {
     fn drop(&mut self) {
         if let Some(record) = self.record.take() {
             record.write(self.sent);
+        }
+        if let Some(request_body) = &self.request_body {
+            request_body.response.set(ResponseState::Ended);
+        }
+        if let Some(in_flight) = &self.in_flight {
+            in_flight.add_sent(self.sent);
         }
     }
 }
@@ -224,6 +303,9 @@ impl Body for ServerBody {
             && let Kind::Http1(reply, lease) = std::mem::replace(&mut self.kind, Kind::Buffered(Bytes::new()))
         {
             lease.finish(*reply);
+        }
+        if let Some(request_body) = &self.request_body {
+            request_body.is_response_active.set(true);
         }
         self.sent += frame
             .as_ref()

@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::TcpStream;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
+use crate::activity::Activity;
 use crate::body::ServerBody;
 use crate::headers::{self, Origin};
 use crate::limits::SHUTDOWN_READ_TIMEOUT;
@@ -52,6 +53,7 @@ pub(crate) struct Client {
     /// The pattern of the certificate presented to the client, or `None` without TLS.
     pub(crate) certificate: Option<HostPattern>,
     pub(crate) slot: Slot,
+    pub(crate) activity: Activity,
     close_state: Arc<CloseState>,
 }
 
@@ -61,6 +63,7 @@ pub(crate) async fn serve(worker: Rc<Worker>, stream: TcpStream, slot: Slot, is_
         origin: Origin::new(slot.client, is_https, &worker.common.trusted),
         certificate: None,
         slot,
+        activity: Activity::default(),
         close_state: Arc::default(),
     };
     let socket = Socket::new(stream, Arc::clone(&client.close_state));
@@ -134,7 +137,7 @@ where
     if limits.headers != HYPER_HEADERS_MAX {
         builder.max_headers(limits.headers);
     }
-    let connection = pin!(
+    let mut connection = pin!(
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(limits.head_timeout)
@@ -142,7 +145,13 @@ where
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades()
     );
-    drive(worker, connection, |connection| connection.graceful_shutdown()).await
+    // The connection is polled first, because hyper closes immediately if it has not read anything yet.
+    tokio::select! {
+        biased;
+        result = connection.as_mut() => return result.map_err(io::Error::other),
+        () = worker.closing.cancelled() => connection.as_mut().graceful_shutdown(),
+    }
+    connection.await.map_err(io::Error::other)
 }
 
 /// Returns whether the client will send nothing after this request head.
@@ -160,33 +169,27 @@ where
         let (mut request, body) = request.into_parts();
         async move { Ok::<_, Infallible>(request::handle(&worker, &client, &mut request, body).await) }
     });
-    let connection = pin!(
+    let mut connection = pin!(
         http2::Builder::new(LocalExecutor)
             .timer(TokioTimer::new())
             .max_concurrent_streams(limits.streams)
             .max_header_list_size(u32::try_from(limits.head_bytes).unwrap_or(u32::MAX))
             .initial_stream_window_size(WINDOWS_BYTES.0)
             .initial_connection_window_size(WINDOWS_BYTES.1)
-            .keep_alive_interval(limits.head_timeout)
-            .keep_alive_timeout(limits.head_timeout)
             .serve_connection(TokioIo::new(stream), service)
     );
-    drive(worker, connection, |connection| connection.graceful_shutdown()).await
-}
-
-/// Drives a connection, shutting it down gracefully when the worker closes. The connection is polled first, because
-/// hyper closes immediately if it has not read anything yet.
-async fn drive<C>(worker: &Worker, mut connection: Pin<&mut C>, shut_down: impl FnOnce(Pin<&mut C>)) -> io::Result<()>
-where
-    C: Future<Output = hyper::Result<()>>,
-{
-    let result = tokio::select! {
+    let activity = &client.activity;
+    tokio::select! {
         biased;
-        result = connection.as_mut() => result,
-        () = worker.closing.cancelled() => {
-            shut_down(connection.as_mut());
-            connection.await
-        }
-    };
-    result.map_err(io::Error::other)
+        result = connection.as_mut() => return result.map_err(io::Error::other),
+        () = worker.closing.cancelled() => {}
+        () = activity.until_idle(|| limits.head_timeout) => {}
+    }
+    // This completes only once the client has acknowledged it.
+    connection.as_mut().graceful_shutdown();
+    tokio::select! {
+        biased;
+        result = connection => result.map_err(io::Error::other),
+        () = activity.until_idle(|| limits.head_timeout + activity.read_time()) => Err(io::ErrorKind::TimedOut.into()),
+    }
 }

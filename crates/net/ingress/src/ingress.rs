@@ -310,7 +310,7 @@ impl Ingress {
         };
         if tokio::time::timeout(within, all).await.is_err() {
             let connections = self.common.connections.load(Relaxed);
-            tracing::warn!(connections, "ingress drain timed out with requests in flight");
+            tracing::info!(connections, "the draining ingress still has requests in flight");
         }
     }
 

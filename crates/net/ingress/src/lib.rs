@@ -13,15 +13,19 @@
 //!
 //! **Invariant:** client input is parsed by hyper and re-serialized. No byte of a request's framing is forwarded.
 //!
+//! **Invariant:** no timeout ends a stream that is active in either direction.
+//!
 //! The agent runs the ingress in a separate process ([`process`]) that survives agent restarts.
 //!
 //! Out of scope: the definition of rules (`model`, `leader`) and their delivery to the node (`agent`).
 
 mod access_log;
+mod activity;
 mod body;
 mod certificates;
 mod connection;
 mod forward;
+mod grpc;
 mod headers;
 mod http1;
 mod ingress;

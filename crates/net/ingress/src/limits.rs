@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use socket2::TcpKeepalive;
 
 /// Limits of an ingress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,7 +14,7 @@ pub struct Limits {
     pub connections_per_client: usize,
     /// Timeout of a TLS handshake or request head. Also the idle timeout of client connections.
     pub head_timeout: Duration,
-    /// Idle timeout while reading a request body.
+    /// Timeout of a request body while neither it nor the response makes progress. It does not apply to streams that may be idle.
     pub body_timeout: Duration,
     /// Timeout for connecting to a replica.
     pub connect_timeout: Duration,
@@ -55,6 +56,15 @@ impl Default for Limits {
 
 /// Listen backlog. The kernel caps it at `net.core.somaxconn` (4096).
 pub const BACKLOG: u32 = 4_096;
+/// Ends the idle streams of a client or a replica whose machine is gone, after two minutes. Go's servers take about as long.
+pub const TCP_KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(60))
+    .with_interval(Duration::from_secs(10))
+    .with_retries(6);
+/// What a client may not have read of the responses that have ended: Linux buffers up to 4 MiB at the sender and 6 MiB at the receiver.
+pub const BUFFERED_BYTES_MAX: u64 = 16 << 20;
+/// The lowest rate at which a client is assumed to read those bytes: that of a 32 kbit/s audio stream.
+pub const READ_BYTES_PER_SECOND_MIN: u64 = 4_000;
 /// Delay before accepting again after running out of file descriptors.
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a connected client may take to send its first bytes during shutdown.

@@ -6,16 +6,18 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use gantry_model::ReplicaId;
-use gantry_model::spec::{IngressRedirect, IngressRule};
+use gantry_model::spec::{IngressRedirect, IngressRule, UpstreamProtocol};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode, Uri, Version};
 
 use crate::access_log::LogEntry;
-use crate::body::{BodyError, ClientBody, ReplicaBody, ServerBody};
+use crate::activity::InFlight;
+use crate::body::{BodyError, BodyLimits, ClientBody, ReplicaBody, ServerBody};
 use crate::connection::Client;
 use crate::forward::{ForwardError, Forwarded, RequestContext, forward};
+use crate::grpc;
 use crate::headers::{self, ClientInfo, Outgoing};
 use crate::routing::Routing;
 use crate::stats::RouteStats;
@@ -104,6 +106,7 @@ pub(crate) async fn handle(
     request: &mut Parts,
     body: Incoming,
 ) -> Response<ServerBody> {
+    let in_flight = InFlight::new(client);
     let routing = Rc::clone(&worker.routing.borrow());
     let mut trace = RequestTrace {
         started_us: (worker.clock)(),
@@ -111,6 +114,7 @@ pub(crate) async fn handle(
     };
     let routed = route(worker, client, (request, body), &routing, &mut trace).await;
     let mut response = routed.unwrap_or_else(|error| bad_request(request, error));
+    response.body_mut().hold(in_flight);
     trace.first_byte_us = (worker.clock)();
     let status = response.status().as_u16();
     match trace.stats {
@@ -151,7 +155,13 @@ async fn route<'a>(
     if body.size_hint().lower() > body_max {
         return Ok(error_response(&ForwardError::Body(BodyError::TooLarge)));
     }
-    let body = ClientBody::new(body, body_max, worker.common.limits.body_timeout);
+    let limits = BodyLimits {
+        bytes_max: body_max,
+        idle_timeout: worker.common.limits.body_timeout,
+        is_grpc: rule.protocol == UpstreamProtocol::H2c && grpc::is_call(request),
+    };
+    let body = ClientBody::new(body, limits, client);
+    let progress = body.progress();
     let sticky = rule.sticky.as_deref();
     let context = RequestContext {
         host: &host,
@@ -166,7 +176,7 @@ async fn route<'a>(
         client_info,
         upgrade: upgrade_request.as_ref().map(|upgrade_request| &upgrade_request.to),
     };
-    Ok(match forward(worker, &context, &outgoing, body).await {
+    let mut response = match forward(worker, &context, &outgoing, body).await {
         Ok(handle) => {
             (trace.replica, trace.attempts) = (Some(handle.lease.replica()), handle.attempts);
             finish(client, client_info, handle, &context, upgrade_request)
@@ -176,7 +186,11 @@ async fn route<'a>(
             tracing::debug!(%error, host = context.host, path = context.path, "failed to proxy request");
             error_response(&error)
         }
-    })
+    };
+    if let Some(progress) = progress {
+        response.body_mut().report_to(progress);
+    }
+    Ok(response)
 }
 
 /// Returns a response that is generated without contacting a replica, if one applies.

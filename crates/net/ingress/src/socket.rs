@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
-use crate::limits::UNREGISTERED_MAX;
+use crate::limits::{TCP_KEEPALIVE, UNREGISTERED_MAX};
 
 /// A client socket with lazy reactor registration.
 pub(crate) struct Socket {
@@ -61,6 +61,7 @@ impl Socket {
     pub(crate) fn prepare(listener: &std::net::TcpListener) -> io::Result<()> {
         let listener = SockRef::from(listener);
         listener.set_tcp_nodelay(true)?;
+        listener.set_tcp_keepalive(&TCP_KEEPALIVE)?;
         listener.set_tcp_quickack(false)
     }
 
@@ -200,7 +201,7 @@ mod tests {
         let mut client = TcpStream::connect(bound.local_addr()?).await?;
         let (stream, _) = listener.accept().await?;
         assert!(
-            stream.nodelay()? && !SockRef::from(&stream).tcp_quickack()?,
+            stream.nodelay()? && SockRef::from(&stream).keepalive()? && !SockRef::from(&stream).tcp_quickack()?,
             "inherited"
         );
         client.write_all(first.as_bytes()).await?;

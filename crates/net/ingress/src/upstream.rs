@@ -11,11 +11,13 @@ use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use crate::body::ClientBody;
 use crate::connection::LocalExecutor;
 use crate::http1::{Connection, ResponseBody};
+use crate::limits::TCP_KEEPALIVE;
 use crate::table::Backend;
 
 /// A multiplexed HTTP/2 request sender.
@@ -151,6 +153,9 @@ impl Upstream {
             Ok(connected) => connected.map_err(ConnectError::Refused)?,
         };
         stream.set_nodelay(true).map_err(ConnectError::Refused)?;
+        SockRef::from(&stream)
+            .set_tcp_keepalive(&TCP_KEEPALIVE)
+            .map_err(ConnectError::Refused)?;
         Ok(stream)
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Upload {
     pub(super) pending: Vec<u8>,
     pub(super) encoder: Encoder,
     pub(super) body: ClientBody,
-    /// Maximum time that the replica may stop reading.
+    /// Maximum time that the replica may stop reading, unless it is sending its response.
     pub(super) stall_timeout: Duration,
 }
 
@@ -58,6 +58,9 @@ impl Upload {
         let mut all = self.pending.as_slice().chain(data).chain(after);
         while all.has_remaining() {
             let written = tokio::time::timeout(self.stall_timeout, self.writer.write_buf(&mut all)).await;
+            if written.is_err() && self.body.is_response_open() {
+                continue;
+            }
             if written.map_err(|_| ExchangeError::TimedOut)?? == 0 {
                 return Err(io::Error::from(io::ErrorKind::WriteZero).into());
             }

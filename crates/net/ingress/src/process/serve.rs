@@ -19,13 +19,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::ProcessError;
 use super::wire::{Identity, READY, REQUEST_BYTES_MAX, Request, Response, Start};
+use crate::certificates::Certificates;
 use crate::ingress::Ingress;
 use crate::snapshot::{IngressSnapshot, SnapshotDelta};
+use crate::table::Table;
 use crate::with_source;
 
-/// Maximum time that a process keeps serving open connections after handing over its sockets. Requests finish much
-/// sooner, but upgraded connections such as WebSocket may last for days.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long a process keeps its routes, which are no longer updated, after handing over its sockets. Only a client that ignores the
+/// shutdown of its HTTP/2 connection starts a request later.
+const ROUTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between checks for remaining connections.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -151,15 +153,15 @@ impl Server {
         }
     }
 
-    /// Drains the open connections.
+    /// Waits until the last connection has closed. There is no deadline, because streams may last for days.
     async fn drain(&self) {
-        self.ingress.drain(DRAIN_TIMEOUT).await;
-        let closed = async {
-            while self.ingress.report().connections > 0 {
-                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-            }
-        };
-        // Any remaining connections are closed when the process exits.
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, closed).await;
+        self.ingress.drain(ROUTING_TIMEOUT).await;
+        if let Err(error) = self.ingress.apply(Table::default(), Certificates::default()).await {
+            tracing::warn!(%error, "failed to remove the routes");
+            return;
+        }
+        while self.ingress.report().connections > 0 {
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        }
     }
 }

@@ -6,3 +6,4 @@ mod replicas;
 mod rig;
 mod secure;
 mod serving;
+mod streams;

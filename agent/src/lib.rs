@@ -67,7 +67,7 @@ use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -186,6 +186,7 @@ impl Agent {
         membership::load_revocations(&disk, credentials.revocations());
         let channels = Channels::new(credentials.clone());
         let servers = ServerPool::with_channels(member.servers, channels.clone());
+        let channels = channels.with_tunnels(servers.clone());
         let containers = containers(&config).await?;
         let store = {
             let dir = config.data_dir.join("images");
@@ -303,6 +304,7 @@ impl Agent {
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
         let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port));
         let (sessions, recovery) = (session.opened(), session.recovery_service());
+        let tunnel_requests = session.tunnel_requests();
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
         tasks.spawn_boxed(core.run());
@@ -332,7 +334,7 @@ impl Agent {
             Ok(())
         });
         self.spawn_monitors(&mut tasks, &scope);
-        self.spawn_services(&mut tasks, listener, sessions, recovery, &scope);
+        self.spawn_services(&mut tasks, listener, tunnel_requests, sessions, recovery, &scope);
         let mut outcome = Ok(());
         while let Some(ended) = tasks.join_next().await {
             let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
@@ -414,6 +416,7 @@ impl Agent {
         self,
         tasks: &mut JoinSet<Result<(), ApiError>>,
         listener: TcpListener,
+        tunnel_requests: broadcast::Receiver<String>,
         sessions: watch::Receiver<u64>,
         recovery: RecoveryService,
         scope: &CancellationToken,
@@ -428,6 +431,7 @@ impl Agent {
         let options = ServeOptions {
             paths: http::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
             accounts: Some(Box::new(http::Peers(Arc::clone(&self.shared)))),
+            tunnel_requests: Some(tunnel_requests),
             ..ServeOptions::default()
         };
         let upgrade = UpgradeService {

@@ -20,9 +20,9 @@ use gantry_proto::internal::Hello;
 use gantry_rpc::session::SessionDialer;
 use gantry_rpc::status::Rejection;
 use gantry_rpc::task;
-use gantry_rpc::{Remote, ServerPool, status};
+use gantry_rpc::{Remote, ServerPool, reverse_tunnel, status};
 use gantry_runtime::since_boot_ms;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -77,6 +77,7 @@ pub(crate) struct Session {
     shutdown: CancellationToken,
     epoch: u64,
     opened: watch::Sender<u64>,
+    tunnel_requests: broadcast::Sender<String>,
     announcements: Arc<LeaderAnnouncements>,
     /// While set, a session is closed as soon as it opens.
     verification: Option<Verification>,
@@ -100,6 +101,7 @@ impl Session {
             shutdown,
             epoch: 0,
             opened: watch::Sender::default(),
+            tunnel_requests: broadcast::Sender::new(reverse_tunnel::REQUESTS_MAX),
             announcements,
             verification: None,
             rejected: None,
@@ -118,6 +120,11 @@ impl Session {
     /// Subscribes to the session number, which increases with every session.
     pub(crate) fn opened(&self) -> watch::Receiver<u64> {
         self.opened.subscribe()
+    }
+
+    /// Subscribes to the addresses of the servers that ask for a reverse tunnel.
+    pub(crate) fn tunnel_requests(&self) -> broadcast::Receiver<String> {
+        self.tunnel_requests.subscribe()
     }
 
     /// Asks the leader whether this host may use the node's identity, and returns the rejection, if any. See [`Verification`]

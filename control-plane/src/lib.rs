@@ -43,6 +43,7 @@ mod registry;
 mod renewal;
 mod restore;
 mod retries;
+mod reverse_tunnel;
 mod revocation;
 mod server;
 mod session;

@@ -22,6 +22,7 @@ use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::api::usage_server::UsageServer;
 use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
+use gantry_proto::internal::reverse_tunnels_server::ReverseTunnelsServer;
 use gantry_raft::{Keyring, OpenError, Options, Replicated};
 use gantry_rpc::task;
 use gantry_rpc::{AgentRuntime, Channels, Credentials, PodListener, ServeOptions, WithLimits, systemd};
@@ -44,6 +45,7 @@ use crate::init::{delete_bootstrap, identity_dir, read_bootstrap};
 use crate::keys::{self, LocalKeys};
 use crate::peer::{FRAME_BYTES_MAX, GrpcTransport, RaftService};
 use crate::recovery::Fence;
+use crate::reverse_tunnel::{ReverseTunnelService, ServerTunnels};
 use crate::session::{self, RelayService, SessionService, UdpHeartbeats};
 use crate::{access, address, backup, join, leadership, memory, metrics, registry, renewal, restore, revocation};
 
@@ -101,22 +103,25 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let peer_addresses = Arc::<PeerAddresses>::default();
     let transport = GrpcTransport::new(channels.clone(), peer_builds.clone(), peer_addresses.clone());
     let raft = Replicated::open(options, Arc::new(transport)).await?;
-    let context = Arc::new(Context::from(Components {
-        server,
-        listen_port: config.listen.port(),
-        raft,
-        env,
-        channels,
-        term: ArcSwapOption::empty(),
-        term_started: Default::default(),
-        warmup: Default::default(),
-        pending_audit: Default::default(),
-        isolation: Default::default(),
-        instruments: Default::default(),
-        peer_addresses,
-        peer_builds,
-        watches: Default::default(),
-    }));
+    let context = Arc::new_cyclic(|context| {
+        Context::from(Components {
+            server,
+            listen_port: config.listen.port(),
+            raft,
+            env,
+            channels: channels.with_tunnels(ServerTunnels(context.clone())),
+            term: ArcSwapOption::empty(),
+            term_started: Default::default(),
+            warmup: Default::default(),
+            pending_audit: Default::default(),
+            isolation: Default::default(),
+            instruments: Default::default(),
+            peer_addresses,
+            peer_builds,
+            watches: Default::default(),
+            pending_tunnels: Default::default(),
+        })
+    });
 
     let udp_heartbeats = Arc::new(UdpHeartbeats::default());
     let stop = CancellationToken::new();
@@ -153,6 +158,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         ServeOptions {
             agent_runtime: Some(agent_runtime),
             has_access_layer: true,
+            tunnel_requests: None,
             accounts: Some(Box::new(ServerAccounts(context.clone()))),
             pods: Some(PodListener {
                 listener: pod_listener,
@@ -209,6 +215,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     tracing::info!("stopping");
     context.raft.clone().shutdown().await;
     stop.cancel();
+    context.pending_tunnels.stop.cancel();
     let _ = tokio::join!(
         serving, backing_up, heartbeats, leading, releasing, renewing, rotating, revoking, auditing
     );
@@ -256,6 +263,7 @@ fn routes(
         .add_service(EngineRelay::new(context.clone()))
         .add_service(RelayService::new(sessions.clone()))
         .add_service(sessions)
+        .add_service(ReverseTunnelsServer::new(ReverseTunnelService(context.clone())))
         .add_service(
             RaftServer::new(RaftService::new(context.clone()))
                 .max_decoding_message_size(FRAME_BYTES_MAX)

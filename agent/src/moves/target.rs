@@ -296,7 +296,9 @@ impl<'a> Round<'a> {
         let unknown = || ApiError::new(ErrorCode::Unavailable, "source", "the address of the source is unknown");
         let peer = view.peers.get(&source).ok_or_else(unknown)?;
         let address = SocketAddr::new(peer.address, peer.port).to_string();
-        Ok(NodeAgentClient::new(self.moves.channels.channel(&address, Remote::Agent(source))).with_limits())
+        // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
+        let channel = self.moves.channels.uncached(&address, Remote::Agent(source));
+        Ok(NodeAgentClient::new(channel).with_limits())
     }
 
     pub(super) async fn call<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {

@@ -10,7 +10,7 @@ use gantry_proto::{Convert, internal};
 use gantry_rpc::session::{SessionLink, SessionLoss};
 use gantry_rpc::{Revocations, ServerPool};
 use gantry_runtime::since_boot_ms;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 
 use super::announcements::LeaderAnnouncements;
 use super::{NodeInfo, Session, SessionChannels};
@@ -38,6 +38,7 @@ pub(super) struct SessionStream<'a> {
     announcements: Arc<LeaderAnnouncements>,
     revocations: Revocations,
     servers: ServerPool,
+    tunnel_requests: broadcast::Sender<String>,
 }
 
 enum Wake {
@@ -77,6 +78,7 @@ impl<'a> SessionStream<'a> {
             announcements: Arc::clone(&session.announcements),
             revocations: session.servers.revocations().clone(),
             servers: session.servers.clone(),
+            tunnel_requests: session.tunnel_requests.clone(),
             link,
         }
     }
@@ -188,6 +190,12 @@ impl<'a> SessionStream<'a> {
             server_message::Message::Welcome(welcome) => {
                 self.link.update_servers(&self.servers, &welcome);
                 super::save_servers(&self.shared, &self.servers);
+            }
+            server_message::Message::TunnelRequests(requests) => {
+                for server in requests.servers {
+                    // Fails only if the listener has stopped.
+                    drop(self.tunnel_requests.send(self.link.address_of(server)));
+                }
             }
             server_message::Message::UdpHeartbeatStatus(_) | server_message::Message::Part(_) => {}
         }

@@ -84,7 +84,10 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.internal.v1.Relay", "Open") | ("gantry.internal.v1.Recovery", "Announce") => {
             unary(Rule::Member(Role::Server), Audit::Read)
         }
-        ("gantry.internal.v1.Session", _) => unary(Rule::Member(Role::Agent), Audit::Read),
+        ("gantry.internal.v1.ReverseTunnels", "RequestTunnel") => unary(Rule::Member(Role::Server), Audit::Read),
+        ("gantry.internal.v1.Session", _) | ("gantry.internal.v1.ReverseTunnels", "Offer" | "Forward") => {
+            unary(Rule::Member(Role::Agent), Audit::Read)
+        }
         ("gantry.api.v1.Enrollment", "Enroll") | ("grpc.health.v1.Health", "Check" | "Watch") => {
             unary(Rule::Public, Audit::Read)
         }

@@ -10,6 +10,7 @@ mod instruments;
 mod isolation;
 mod peer_addresses;
 mod peer_builds;
+mod pending_tunnels;
 mod watches;
 
 use std::borrow::Borrow;
@@ -31,6 +32,7 @@ pub(crate) use self::isolation::Cost;
 use self::isolation::Isolation;
 pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
+use self::pending_tunnels::PendingTunnels;
 pub use self::watches::{OpenWatch, Watches};
 use crate::term_state::{TermHandle, Warmup};
 
@@ -84,6 +86,8 @@ pub struct Components {
     pub peer_builds: Arc<PeerBuilds>,
     /// The clients that watch endpoints.
     pub watches: Watches,
+    /// The connections that wait for a reverse tunnel.
+    pub pending_tunnels: PendingTunnels,
 }
 
 /// Heartbeat interval and lease duration of nodes.

@@ -169,7 +169,7 @@ async fn probe(context: Arc<Context>, (remote, mut member): MemberTarget) -> Mem
     member
 }
 
-/// Uses a new connection: it proves that the port is open now, and no connection to every node is left behind.
+/// Uses a new connection: it proves that the member is reachable now, and no connection to every node is left behind.
 async fn fetch(context: &Context, remote: Remote, address: &str) -> Result<MemberReport, Status> {
     let channel = context.channels.uncached(address, remote);
     match remote {

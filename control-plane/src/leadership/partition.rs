@@ -114,6 +114,7 @@ impl Server {
         servers.insert(id, raft.clone());
         drop(servers);
         let context = Arc::new(Context::from(Components {
+            pending_tunnels: Default::default(),
             listen_port: 0,
             server: id,
             raft,

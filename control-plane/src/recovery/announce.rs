@@ -81,7 +81,7 @@ pub(super) async fn to_nodes(
             request.known = state.replicas_on(id).map(|replica| replica.id.0).collect();
         }
         let address = &state.node(id)?.address;
-        let channel = context.channels.uncached(address, Remote::Agent(id));
+        let channel = context.channels.direct_channel(address, Remote::Agent(id));
         let reply = call(channel, address, request).await?;
         Some((id, reply))
     };

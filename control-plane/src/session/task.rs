@@ -159,6 +159,7 @@ enum Wake {
     Revocations,
     CaGeneration,
     Servers,
+    TunnelRequests,
     TermEnded,
 }
 
@@ -245,6 +246,11 @@ impl SessionTask {
                     let message = self.welcome(None);
                     waiter.run_without_permit(self.send(message)).await?;
                 }
+                Wake::TunnelRequests => {
+                    let servers = std::mem::take(&mut *notifier.tunnel_requests());
+                    let message = server_message::Message::TunnelRequests(internal::TunnelRequests { servers });
+                    waiter.run_without_permit(self.send(message)).await?;
+                }
                 Wake::TermEnded => {
                     return Err(ApiError::new(
                         ErrorCode::Unavailable,
@@ -289,6 +295,7 @@ impl SessionTask {
             Ok(()) = revocations.changed() => Wake::Revocations,
             Ok(()) = ca_generation.changed() => Wake::CaGeneration,
             Ok(()) = servers.changed() => Wake::Servers,
+            () = notifier.tunnel_requested.notified() => Wake::TunnelRequests,
         }
     }
 

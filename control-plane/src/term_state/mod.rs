@@ -15,6 +15,7 @@ use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
 use gantry_model::{ApiError, NodeId};
+use gantry_rpc::reverse_tunnel;
 use gantry_state::{Change, Object, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -86,6 +87,17 @@ pub struct SessionNotifier {
     pub batched: Notify,
     /// Signals changes to the node's own replicas, or that the session was superseded.
     pub urgent: Notify,
+    /// Signals requests for reverse tunnels.
+    pub tunnel_requested: Notify,
+    /// The addresses of the servers that have made them.
+    tunnel_requests: Mutex<Vec<String>>,
+}
+
+impl SessionNotifier {
+    /// Locks the requests for reverse tunnels. Never hold the guard across an await.
+    pub fn tunnel_requests(&self) -> MutexGuard<'_, Vec<String>> {
+        self.tunnel_requests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Subscribers {
@@ -188,6 +200,19 @@ impl TermHandle {
         let mut subscribers = self.subscribers();
         session.check_current(&self.leases())?;
         Ok(subscribers.subscribe(node))
+    }
+
+    /// Asks a node's agent to open a reverse tunnel to a server. Returns whether the node has a session.
+    pub fn request_tunnel(&self, node: NodeId, server: &str) -> bool {
+        let Some(notifier) = self.subscribers().notifiers.get(&node).cloned() else {
+            return false;
+        };
+        let mut requests = notifier.tunnel_requests();
+        if requests.len() < reverse_tunnel::REQUESTS_MAX {
+            requests.push(server.to_string());
+        }
+        notifier.tunnel_requested.notify_one();
+        true
     }
 
     /// Evicts cached assignments that have not been used since the last call.

@@ -11,7 +11,8 @@ use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::{ByteSize, MilliCpu, ReplicaId};
 use gantry_pki::Identity;
 use gantry_proto::Convert;
-use gantry_proto::api::ImageInfo;
+use gantry_proto::api::{Chunk, ImageInfo};
+use gantry_proto::internal::reverse_tunnels_client::ReverseTunnelsClient;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{
     AgentMessage, Applied, Assignments, Heartbeat, Hello, Inventory, Status, Statuses, agent_message, server_message,
@@ -104,14 +105,13 @@ impl Session {
         let pool = ServerPool::new(self.servers.clone(), credentials);
         for attempt in 0.. {
             let address = self.servers[attempt % self.servers.len()].clone();
-            let _ = self
-                .session(SessionClient::new(pool.channel(&address)).with_limits())
-                .await;
+            let _ = self.session(&pool, &address).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn session(&self, mut client: SessionClient<tonic::transport::Channel>) -> Result<(), tonic::Status> {
+    async fn session(&self, pool: &ServerPool, address: &str) -> Result<(), tonic::Status> {
+        let mut client = SessionClient::new(pool.channel(address)).with_limits();
         let (sender, receiver) = mpsc::channel(16);
         let facts = NodeFacts {
             cpu: MilliCpu::cores(4),
@@ -157,6 +157,13 @@ impl Session {
                         }
                         Some(server_message::Message::Welcome(welcome)) => {
                             self.received.lock().expect("lock is not poisoned").servers = welcome.servers;
+                        }
+                        // It serves nothing, so calls should fail at once.
+                        Some(server_message::Message::TunnelRequests(requests)) => {
+                            for server in requests.servers {
+                                let mut tunnels = ReverseTunnelsClient::new(pool.channel(&server));
+                                tokio::spawn(async move { tunnels.offer(tokio_stream::empty::<Chunk>()).await.map(drop) });
+                            }
                         }
                         Some(_) | None => {}
                     }

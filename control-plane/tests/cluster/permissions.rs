@@ -138,6 +138,9 @@ fn members(table: &mut Table) {
     table.add_empty("Announce", NONE);
     table.service = "gantry.internal.v1.Relay";
     table.add_empty("Open", NONE);
+    table.service = "gantry.internal.v1.ReverseTunnels";
+    table.add_empty("RequestTunnel", NONE);
+    table.add_empty("Offer Forward", NODE);
     table.service = "gantry.internal.v1.Session";
     table.add_empty(
         "Open Ping LocateImage AuthorizeFetch RecordImages SyncImageNames AuthorizeScrape IssuePodToken",

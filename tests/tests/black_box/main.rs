@@ -28,6 +28,7 @@ mod isolation;
 mod kubernetes;
 mod leaks;
 mod moves;
+mod nat;
 mod network_changes;
 mod networks;
 mod nodes;

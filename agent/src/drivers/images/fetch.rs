@@ -20,6 +20,7 @@ use gantry_proto::internal::{GetBlobRequest, Holder, LocateImageRequest};
 use gantry_rpc::{Remote, WithLimits, status};
 use tokio::sync::mpsc;
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 use super::{ChunkReader, NodeImages, failure};
 use crate::drivers::blocking;
@@ -310,6 +311,10 @@ impl NodeImages {
     /// Fetches blobs in concurrent batches and removes the completed ones from the list. Stops at the first failed
     /// batch and returns its error.
     async fn fetch_from(&self, blobs: &mut Vec<Descriptor>, source: &Source, grant: &str) -> Result<(), FetchError> {
+        let remote = Remote::Agent(source.node);
+        let peer = remote.object(&source.address);
+        // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.
+        let channel = self.channels.uncached(&source.address, remote);
         let mut outcome = Ok(());
         let mut left = Vec::new();
         for batch in std::mem::take(blobs).chunks(FETCHES_MAX) {
@@ -317,7 +322,9 @@ impl NodeImages {
                 left.extend_from_slice(batch);
                 continue;
             }
-            let fetches = batch.iter().map(|blob| self.fetch_blob(blob.clone(), source, grant));
+            let fetches = batch
+                .iter()
+                .map(|blob| self.fetch_blob(blob.clone(), channel.clone(), peer.clone(), grant));
             for (blob, fetched) in batch.iter().zip(futures::future::join_all(fetches).await) {
                 if let Err(problem) = fetched {
                     left.push(blob.clone());
@@ -330,9 +337,13 @@ impl NodeImages {
     }
 
     /// Fetches and verifies a blob, resuming an interrupted transfer.
-    async fn fetch_blob(&self, blob: Descriptor, from: &Source, grant: &str) -> Result<(), FetchError> {
-        let remote = Remote::Agent(from.node);
-        let peer = remote.object(&from.address);
+    async fn fetch_blob(
+        &self,
+        blob: Descriptor,
+        channel: Channel,
+        peer: String,
+        grant: &str,
+    ) -> Result<(), FetchError> {
         let (store, digest) = (Arc::clone(&self.store), blob.digest);
         let offset = blocking(move || store.partial_len(digest)).await;
         let request = GetBlobRequest {
@@ -341,7 +352,7 @@ impl NodeImages {
             length: 0,
             grant: grant.to_string(),
         };
-        let mut client = NodeAgentClient::new(self.channels.channel(&from.address, remote)).with_limits();
+        let mut client = NodeAgentClient::new(channel).with_limits();
         let opened = tokio::time::timeout(BLOB_TIMEOUT.to_std(), client.get_blob(request)).await;
         let opened = opened.map_err(|_| ApiError::new(ErrorCode::Timeout, peer.clone(), "did not respond"))?;
         let mut stream = opened.map_err(|status| status::to_error(&status, &peer))?.into_inner();

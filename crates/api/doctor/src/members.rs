@@ -139,7 +139,7 @@ pub fn nodes(survey: &Survey) -> Check {
                 None => format!("its agent at {} does not respond: {}", node.address, node.error),
             };
             let remedy = "on its machine, run `systemctl start gantry-agent` and read `journalctl -u gantry-agent`; if it is running, \
-                          allow its TCP port from the servers; if it is lost for good, use `gantry node rm`";
+                          allow it to connect to every server; if it is lost for good, use `gantry node rm`";
             check.add(Status::Error, &name, reason, remedy);
         } else if accepts_sessions && (has_no_session || node.down_since_ms.is_some()) {
             let remedy = "see the check of ports, and read `journalctl -u gantry-agent` on its machine";

@@ -15,6 +15,9 @@ use super::survey::{Survey, object, server_object};
 const OPEN_TCP: &str =
     "allow this TCP port between the two machines in every firewall on the path, and check the routes";
 
+const OPEN_AGENT_PORT: &str = "images and volumes pass through a server instead, which is slower; unless the node is behind NAT, \
+                               allow this TCP port between the two machines";
+
 /// Returns the names of the nodes that respond, by ID.
 fn responding_nodes(survey: &Survey) -> BTreeMap<&str, String> {
     let nodes = survey.nodes().iter().filter(|node| node.error.is_empty());
@@ -65,12 +68,11 @@ pub fn ports(survey: &Survey) -> Check {
                 }
                 None => continue,
             };
-            check.add(
-                Status::Error,
-                name,
-                format!("cannot connect to {target}: {}", failed.error),
-                OPEN_TCP,
-            );
+            let reason = format!("cannot connect to {target}: {}", failed.error);
+            match failed.node.is_empty() {
+                true => check.add(Status::Error, name, reason, OPEN_TCP),
+                false => check.add(Status::Warning, name, reason, OPEN_AGENT_PORT),
+            }
         }
         for path in report.degraded_paths.iter().filter(|path| path.tunnel_down) {
             if let Some(target) = nodes.get(path.node.as_str()) {

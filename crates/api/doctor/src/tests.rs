@@ -180,6 +180,17 @@ fn paths_to_a_member_that_is_down_are_not_blamed() {
 }
 
 #[test]
+fn a_node_that_accepts_no_connections_is_a_warning() {
+    let found = after(|reply| {
+        alpha(reply).failed_connections.push(FailedConnection {
+            node: "2".to_string(),
+            ..FailedConnection::default()
+        });
+    });
+    assert_eq!(found, "ports warning");
+}
+
+#[test]
 fn a_blocked_port_for_pods_is_an_error() {
     let found = after(|reply| {
         let address = gantry_model::system_ports::pod_address(&reply.servers[0].address).expect("an address");

@@ -1,7 +1,11 @@
 //! Outgoing connections: one lazy channel per member, which reconnects after a failure.
+//!
+//! A connection to an agent that cannot be made directly goes through a [reverse tunnel](crate::reverse_tunnel).
 
 use std::collections::HashMap;
 use std::io;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -14,6 +18,7 @@ use rustls::{CertificateError, ClientConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::limits::{
@@ -22,6 +27,7 @@ use crate::limits::{
     USER_STREAM_WINDOW_BYTES,
 };
 use crate::liveness::MonitoredStream;
+use crate::reverse_tunnel::{DIRECT_HEAD_START, Fallback, ReverseTunnel, TunnelOpener};
 use crate::{Credentials, CredentialsError, Revocations, tls};
 
 /// Maximum number of cached channels, far above any cluster's size. Beyond it, all are dropped and recreated on demand.
@@ -86,6 +92,14 @@ pub enum ConnectFailure {
         /// The cause.
         source: io::Error,
     },
+    /// An agent is reachable neither directly nor through a reverse tunnel.
+    #[error("{direct}; a reverse tunnel failed too: {reason}")]
+    NoTunnel {
+        /// Why the direct connection failed.
+        direct: Box<ConnectFailure>,
+        /// Why the tunnel failed.
+        reason: String,
+    },
 }
 
 impl ConnectFailure {
@@ -106,6 +120,11 @@ impl ConnectFailure {
                      whatever missed a CA rotation must join again",
                 )
             }
+            Self::NoTunnel { direct, reason } => {
+                let mut error = direct.to_error(object);
+                error.reason = format!("{}; a reverse tunnel failed too: {reason}", error.reason);
+                error
+            }
         }
     }
 
@@ -119,6 +138,7 @@ impl ConnectFailure {
                 ))
             ),
             Self::Network { .. } | Self::Timeout { .. } => false,
+            Self::NoTunnel { direct, .. } => direct.is_foreign_ca(),
         }
     }
 }
@@ -164,13 +184,16 @@ fn describe_tls_error(error: &io::Error, expected: &str) -> String {
     }
 }
 
+/// Returns the TLS configuration for a new connection.
+type ConfigSource = Arc<dyn Fn() -> Arc<ClientConfig> + Send + Sync>;
+
 /// Channels to members, shared by the whole process. Creating a channel requires a tokio runtime.
 #[derive(Clone)]
 pub struct Channels {
-    /// Returns the TLS configuration for a new connection.
-    config: Arc<dyn Fn() -> Arc<ClientConfig> + Send + Sync>,
+    config: ConfigSource,
     revocations: Revocations,
     cached: Arc<Mutex<HashMap<(String, Remote), Channel>>>,
+    fallback: Option<Arc<Fallback>>,
 }
 
 impl Channels {
@@ -181,6 +204,7 @@ impl Channels {
             revocations: credentials.revocations().clone(),
             config: Arc::new(move || credentials.client_config()),
             cached: Arc::default(),
+            fallback: None,
         }
     }
 
@@ -194,7 +218,17 @@ impl Channels {
             config: Arc::new(move || config.clone()),
             revocations: Revocations::default(),
             cached: Arc::default(),
+            fallback: None,
         })
+    }
+
+    /// Makes the channels to agents use a reverse tunnel if a direct connection fails.
+    #[must_use]
+    pub fn with_tunnels(self, opener: impl TunnelOpener) -> Self {
+        Self {
+            fallback: Some(Arc::new(Fallback::new(Box::new(opener)))),
+            ..self
+        }
     }
 
     /// Returns the channel to a member at `host:port`. It connects on first use and reconnects after each failure.
@@ -213,14 +247,15 @@ impl Channels {
     /// Returns a channel with a connection of its own, which closes when the channel is dropped.
     #[must_use]
     pub fn uncached(&self, address: &str, remote: Remote) -> Channel {
-        let (config, revocations) = (self.config.clone(), self.revocations.clone());
-        lazy(
-            endpoint(),
-            address,
-            &remote.certificate_name(),
-            revocations,
-            move || config(),
-        )
+        self.target(address, remote).channel(endpoint())
+    }
+
+    /// Like [`Channels::uncached`], but never through a reverse tunnel, for a call to an agent that cannot have a session.
+    #[must_use]
+    pub fn direct_channel(&self, address: &str, remote: Remote) -> Channel {
+        let mut target = self.target(address, remote);
+        target.fallback = None;
+        target.channel(endpoint())
     }
 
     /// Like [`Channels::uncached`], for streams that are passed on to a user, who may stop reading them.
@@ -237,41 +272,44 @@ impl Channels {
 
     /// Returns a channel whose connection has room for the windows of this many streams.
     fn with_windows(&self, address: &str, remote: Remote, window_bytes: u32, streams: u32) -> Channel {
-        let config = self.config.clone();
         let endpoint = endpoint()
             .initial_stream_window_size(window_bytes)
             .initial_connection_window_size(streams * window_bytes);
-        let name = remote.certificate_name();
-        lazy(endpoint, address, &name, self.revocations.clone(), move || config())
+        self.target(address, remote).channel(endpoint)
     }
 
     /// Like [`Channels::uncached`], but accepts a revoked server, in order to report the revocation to it. Its replies must not be trusted.
     #[must_use]
     pub fn to_revoked(&self, address: &str, server: ServerId) -> Channel {
-        let (config, name) = (self.config.clone(), Remote::Server(server).certificate_name());
-        lazy(endpoint(), address, &name, Revocations::default(), move || config())
+        let mut target = self.target(address, Remote::Server(server));
+        target.revocations = Revocations::default();
+        target.channel(endpoint())
     }
 
     /// Returns a new channel for relayed agent sessions. It has its own connection, which the peer serves like that of an agent, so
     /// that Raft never queues behind it.
     #[must_use]
     pub fn relay_channel(&self, address: &str, remote: Remote) -> Channel {
-        let base = self.config.clone();
-        let config = move || {
-            let mut config = ClientConfig::clone(&base());
-            config.alpn_protocols.push(tls::ALPN_AGENT.to_vec());
-            Arc::new(config)
-        };
         let endpoint = endpoint()
             .initial_stream_window_size(RELAY_STREAM_WINDOW_BYTES)
             .initial_connection_window_size(RELAY_CONNECTION_WINDOW_BYTES);
-        lazy(
-            endpoint,
-            address,
-            &remote.certificate_name(),
-            self.revocations.clone(),
-            config,
-        )
+        self.target(address, remote).offering(tls::ALPN_AGENT).channel(endpoint)
+    }
+
+    /// Returns a new channel to a server for one reverse tunnel.
+    pub(crate) fn tunnel_channel(&self, address: &str) -> Channel {
+        let target = self.target(address, Remote::AnyServer);
+        target.offering(tls::ALPN_TUNNEL).channel(endpoint())
+    }
+
+    fn target(&self, address: &str, remote: Remote) -> Target {
+        Target {
+            address: address.to_string(),
+            remote,
+            config: self.config.clone(),
+            revocations: self.revocations.clone(),
+            fallback: self.fallback.clone(),
+        }
     }
 
     /// Returns the revocation list of this process.
@@ -286,39 +324,27 @@ impl Channels {
         cached.retain(|(known, _), _| known != address);
     }
 
-    /// Connects once and disconnects, to check whether the member is reachable.
+    /// Connects once and disconnects, to check whether the member is reachable directly.
     ///
     /// # Errors
     /// Returns the connection failure.
     pub async fn probe(&self, address: &str, remote: Remote) -> Result<(), ConnectFailure> {
-        open(address, &remote.certificate_name(), (self.config)(), self.revocations())
-            .await
-            .map(|_| ())
+        let target = self.target(address, remote);
+        target.connect_directly(&AtomicBool::new(false)).await.map(drop)
     }
 }
 
 /// Returns a channel without a client certificate, to a server whose CA is pinned.
 pub(crate) fn pinned(address: &str, ca_digest: gantry_pki::CaDigest) -> Result<Channel, rustls::Error> {
     let config = Arc::new(tls::pinned_config(&[ca_digest])?);
-    Ok(lazy(
-        endpoint(),
-        address,
-        SERVER_NAME,
-        Revocations::default(),
-        move || config.clone(),
-    ))
-}
-
-fn lazy<F>(endpoint: Endpoint, address: &str, name: &str, revocations: Revocations, config: F) -> Channel
-where
-    F: Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
-{
-    let target = Arc::new((address.to_string(), name.to_string(), revocations));
-    let connector = tower::service_fn(move |_: tonic::transport::Uri| {
-        let (target, config) = (target.clone(), config());
-        async move { open(&target.0, &target.1, config, &target.2).await.map(TokioIo::new) }
-    });
-    endpoint.connect_with_connector_lazy(connector)
+    let target = Target {
+        address: address.to_string(),
+        remote: Remote::AnyServer,
+        config: Arc::new(move || config.clone()),
+        revocations: Revocations::default(),
+        fallback: None,
+    };
+    Ok(target.channel(endpoint()))
 }
 
 fn endpoint() -> Endpoint {
@@ -331,35 +357,141 @@ fn endpoint() -> Endpoint {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
 }
 
-async fn open(
-    address: &str,
-    name: &str,
-    config: Arc<ClientConfig>,
-    revocations: &Revocations,
-) -> Result<TlsStream<MonitoredStream>, ConnectFailure> {
-    let network = |source| ConnectFailure::Network {
-        address: address.to_string(),
-        source,
-    };
-    let tls = |source| ConnectFailure::Tls {
-        address: address.to_string(),
-        expected: name.to_string(),
-        source,
-    };
-    let server_name = ServerName::try_from(name.to_string()).map_err(|error| tls(io::Error::other(error)))?;
-    let stream = within(CONNECT_TIMEOUT, address, TcpStream::connect(address))
-        .await?
-        .map_err(network)?;
-    stream.set_nodelay(true).map_err(network)?;
-    let stream = MonitoredStream::new(stream).map_err(network)?;
-    let handshake = TlsConnector::from(config).connect(server_name, stream);
-    let stream = within(CONNECT_TIMEOUT, address, handshake).await?.map_err(tls)?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let peer = certificate.and_then(|certificate| Peer::from_der(certificate).ok());
-    if peer.is_some_and(|peer| revocations.contains(&peer.id)) {
-        return Err(tls(io::Error::other(rustls::Error::from(CertificateError::Revoked))));
+type Transport = Either<MonitoredStream, ReverseTunnel>;
+
+/// Where and how a channel connects.
+struct Target {
+    address: String,
+    remote: Remote,
+    config: ConfigSource,
+    revocations: Revocations,
+    fallback: Option<Arc<Fallback>>,
+}
+
+impl Target {
+    /// Replaces the protocol by which the server recognizes the kind of connection.
+    fn offering(self, protocol: &'static [u8]) -> Self {
+        let base = self.config.clone();
+        let config = move || {
+            let mut config = ClientConfig::clone(&base());
+            config
+                .alpn_protocols
+                .retain(|offered| offered.as_slice() != tls::ALPN_AGENT);
+            config.alpn_protocols.push(protocol.to_vec());
+            Arc::new(config)
+        };
+        Self {
+            config: Arc::new(config),
+            ..self
+        }
     }
-    Ok(stream)
+
+    fn channel(self, endpoint: Endpoint) -> Channel {
+        let target = Arc::new(self);
+        let connector = tower::service_fn(move |_: tonic::transport::Uri| {
+            let target = target.clone();
+            async move { target.connect().await.map(TokioIo::new) }
+        });
+        endpoint.connect_with_connector_lazy(connector)
+    }
+
+    async fn connect(&self) -> Result<TlsStream<Transport>, ConnectFailure> {
+        match (self.remote, &self.fallback) {
+            (Remote::Agent(node), Some(fallback)) => Box::pin(self.connect_either_way(node, fallback)).await,
+            (Remote::Agent(_), None) | (Remote::AnyServer | Remote::Server(_), _) => {
+                self.connect_directly(&AtomicBool::new(false)).await
+            }
+        }
+    }
+
+    /// Starts with the way that has worked recently. A direct connection also fails if another machine has the node's private address.
+    async fn connect_either_way(
+        &self,
+        node: NodeId,
+        fallback: &Fallback,
+    ) -> Result<TlsStream<Transport>, ConnectFailure> {
+        let is_accepted = AtomicBool::new(false);
+        let mut direct = pin!(self.connect_directly(&is_accepted));
+        let mut tunneled = pin!(self.connect_through_tunnel(node, fallback));
+        let both_failed = |direct: ConnectFailure, reason: String| ConnectFailure::NoTunnel {
+            direct: Box::new(direct),
+            reason,
+        };
+        if fallback.is_preferred(node) {
+            let reason = match tunneled.await {
+                Ok(stream) => return Ok(stream),
+                Err(reason) => reason,
+            };
+            fallback.forget(node);
+            return direct.await.map_err(|failure| both_failed(failure, reason));
+        }
+        let delayed = async {
+            tokio::time::sleep(DIRECT_HEAD_START).await;
+            // A slow handshake is no sign of NAT.
+            if is_accepted.load(Ordering::Relaxed) {
+                std::future::pending::<()>().await;
+            }
+            tunneled.as_mut().await
+        };
+        let first = tokio::select! {
+            biased;
+            result = &mut direct => Either::Left(result),
+            result = delayed => Either::Right(result),
+        };
+        let stream = match first {
+            Either::Left(Ok(stream)) => return Ok(stream),
+            Either::Left(Err(failure)) => tunneled.await.map_err(|reason| both_failed(failure, reason))?,
+            Either::Right(Ok(stream)) => stream,
+            Either::Right(Err(reason)) => return direct.await.map_err(|failure| both_failed(failure, reason)),
+        };
+        tracing::debug!(%node, address = self.address, "the agent is reachable only through a reverse tunnel");
+        fallback.prefer(node);
+        Ok(stream)
+    }
+
+    /// Sets `is_accepted` once TCP has connected.
+    async fn connect_directly(&self, is_accepted: &AtomicBool) -> Result<TlsStream<Transport>, ConnectFailure> {
+        let network = |source| ConnectFailure::Network {
+            address: self.address.clone(),
+            source,
+        };
+        let connected = within(
+            CONNECT_TIMEOUT,
+            &self.address,
+            TcpStream::connect(self.address.as_str()),
+        )
+        .await?;
+        let stream = connected.map_err(network)?;
+        is_accepted.store(true, Ordering::Relaxed);
+        stream.set_nodelay(true).map_err(network)?;
+        let stream = MonitoredStream::new(stream).map_err(network)?;
+        self.handshake(Either::Left(stream)).await
+    }
+
+    /// Returns the reason for a failure.
+    async fn connect_through_tunnel(&self, node: NodeId, fallback: &Fallback) -> Result<TlsStream<Transport>, String> {
+        let tunnel = fallback.opener.open(node).await.map_err(|error| error.reason)?;
+        let secured = self.handshake(Either::Right(tunnel)).await;
+        secured.map_err(|failure| failure.to_error("").reason)
+    }
+
+    async fn handshake(&self, transport: Transport) -> Result<TlsStream<Transport>, ConnectFailure> {
+        let tls = |source| ConnectFailure::Tls {
+            address: self.address.clone(),
+            expected: self.remote.certificate_name(),
+            source,
+        };
+        let name =
+            ServerName::try_from(self.remote.certificate_name()).map_err(|error| tls(io::Error::other(error)))?;
+        let handshake = TlsConnector::from((self.config)()).connect(name, transport);
+        let stream = within(CONNECT_TIMEOUT, &self.address, handshake).await?.map_err(tls)?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let peer = certificate.and_then(|certificate| Peer::from_der(certificate).ok());
+        if peer.is_some_and(|peer| self.revocations.contains(&peer.id)) {
+            return Err(tls(io::Error::other(rustls::Error::from(CertificateError::Revoked))));
+        }
+        Ok(stream)
+    }
 }
 
 async fn within<F: Future>(limit: Duration, address: &str, future: F) -> Result<F::Output, ConnectFailure> {

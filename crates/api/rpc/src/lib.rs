@@ -25,6 +25,7 @@ mod paced;
 mod pool;
 pub mod renewal;
 mod retry;
+pub mod reverse_tunnel;
 mod revocations;
 mod server;
 pub mod session;

@@ -19,6 +19,16 @@ use crate::limits::{TCP_KEEPALIVE_IDLE, TCP_USER_TIMEOUT};
 /// The time that a peer has to acknowledge a write, however long it was silent before. It allows for one retransmission.
 const ACKNOWLEDGE_MIN: Duration = Duration::from_millis(500);
 
+/// Enables TCP keep-alive and the user timeout on a stream.
+pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+    let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
+    setsockopt(stream, sockopt::KeepAlive, &true)?;
+    setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
+    setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
+    setsockopt(stream, sockopt::TcpUserTimeout, &(seconds(TCP_USER_TIMEOUT) * 1000))?;
+    Ok(())
+}
+
 /// A connection whose reads fail once the peer has sent nothing, not even an acknowledgement, for [`TCP_USER_TIMEOUT`].
 ///
 /// One task must both read and write, as HTTP/2 connections do.
@@ -32,11 +42,7 @@ pub(crate) struct MonitoredStream {
 impl MonitoredStream {
     /// Enables TCP keep-alive and the user timeout on the stream.
     pub(crate) fn new(stream: TcpStream) -> io::Result<Self> {
-        let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
-        setsockopt(&stream, sockopt::KeepAlive, &true)?;
-        setsockopt(&stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
-        setsockopt(&stream, sockopt::TcpKeepInterval, &1)?;
-        setsockopt(&stream, sockopt::TcpUserTimeout, &(seconds(TCP_USER_TIMEOUT) * 1000))?;
+        enable_keepalive(&stream)?;
         Ok(Self { stream, check: None })
     }
 

@@ -73,6 +73,10 @@ impl ServerPool {
         self.inner.channels.revocations()
     }
 
+    pub(crate) fn channels(&self) -> &Channels {
+        &self.inner.channels
+    }
+
     /// Returns the current addresses.
     #[must_use]
     pub fn addresses(&self) -> Arc<Vec<String>> {

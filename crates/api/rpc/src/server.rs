@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,10 @@ use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -45,12 +47,16 @@ use crate::limits::{
     REVOKED_GRACE, SERVER_KEEPALIVE_INTERVAL, SHUTDOWN_GRACE, SMALL_BUFFER_BYTES, SMALL_STREAMS_MAX,
     SMALL_TLS_BUFFER_BYTES, STREAM_WINDOW_BYTES, STREAMS_MAX, WINDOWS_PER_CONNECTION,
 };
+use crate::liveness::enable_keepalive;
 use crate::paced::PacedStream;
-use crate::tls::{ALPN_AGENT, ALPN_HTTP2};
-use crate::{AgentRuntime, Caller, Credentials};
+use crate::reverse_tunnel::{self, ReverseTunnel};
+use crate::tls::{ALPN_AGENT, ALPN_HTTP2, ALPN_TUNNEL};
+use crate::{AgentRuntime, Caller, Channels, Credentials};
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted until others are closed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+type Transport = Either<TcpStream, ReverseTunnel>;
 
 /// How the listener of a server differs from that of an agent.
 #[derive(Default)]
@@ -65,6 +71,8 @@ pub struct ServeOptions {
     pub accounts: Option<Box<dyn Accounts>>,
     /// A second listener, under the same limits.
     pub pods: Option<PodListener>,
+    /// The addresses of the servers that ask this agent for a [reverse tunnel](crate::reverse_tunnel), which is served like a socket.
+    pub tunnel_requests: Option<broadcast::Receiver<String>>,
 }
 
 /// The listener that the API address of pods leads to.
@@ -106,7 +114,35 @@ impl Shared {
             let account = anonymous_account(kind, remote.ip());
             let slot = self.handshaking.insert(account, capacity, CancellationToken::new());
             let evicted = slot.evicted.clone();
-            self.spawn(&Handle::current(), evicted, receive(stream, remote, slot, self.clone()));
+            let receiving = receive(Either::Left(stream), remote, slot, self.clone());
+            self.spawn(&Handle::current(), evicted, receiving);
+        }
+    }
+
+    /// Opens the requested tunnels until shutdown.
+    async fn accept_tunnels(&self, requests: Option<broadcast::Receiver<String>>) {
+        let Some(mut requests) = requests else { return };
+        let channels = Channels::new(self.credentials.clone());
+        // The client's address is unknown.
+        let remote = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        while let Some(request) = self.shutdown.run_until_cancelled(requests.recv()).await {
+            let server = match request {
+                Ok(server) => server,
+                Err(RecvError::Lagged(_)) => continue,
+                Err(RecvError::Closed) => return,
+            };
+            let account = anonymous_account("reverse tunnel", remote.ip());
+            let slot = self
+                .handshaking
+                .insert(account, PENDING_HANDSHAKES_BASE, CancellationToken::new());
+            let evicted = slot.evicted.clone();
+            let channels = channels.clone();
+            let shared = self.clone();
+            self.spawn(&Handle::current(), evicted, async move {
+                let offered = reverse_tunnel::offer(&channels, &server).await;
+                let tunnel = offered.inspect_err(|error| tracing::debug!(%error, "failed to open a reverse tunnel"));
+                receive(Either::Right(tunnel.ok()?), remote, slot, shared).await
+            });
         }
     }
 
@@ -192,7 +228,13 @@ pub async fn serve_with_options(
         for_pods.accept_all(listener).await;
     };
     let maintaining = shared.shutdown.run_until_cancelled(shared.limiter.maintain());
-    tokio::join!(shared.accept_all(listener), accepting_pods, maintaining);
+    let accepting_tunnels = shared.accept_tunnels(options.tunnel_requests);
+    tokio::join!(
+        shared.accept_all(listener),
+        accepting_pods,
+        accepting_tunnels,
+        maintaining
+    );
     connections.close();
     if tokio::time::timeout(SHUTDOWN_GRACE, connections.wait()).await.is_err() {
         tracing::debug!(connections = connections.len(), "aborting connections");
@@ -222,27 +264,43 @@ async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 }
 
 /// Reads the ClientHello and continues the handshake on the appropriate runtime. Returns `None` if the handshake fails.
-async fn receive(stream: TcpStream, remote: SocketAddr, slot: Slot, shared: Shared) -> Option<()> {
+async fn receive(stream: Transport, remote: SocketAddr, slot: Slot, shared: Shared) -> Option<()> {
     let first = async {
-        stream.set_nodelay(true)?;
+        if let Either::Left(socket) = &stream {
+            socket.set_nodelay(true)?;
+        }
         LazyConfigAcceptor::new(Acceptor::default(), stream).await
     };
     let started = handshake(remote, first).await?;
-    let is_agent = started
-        .client_hello()
-        .alpn()
-        .is_some_and(|mut offers| offers.any(|one| one == ALPN_AGENT));
+    // Otherwise the connection inside a tunnel would outlast the agent's machine until its next ping.
+    if let Either::Left(socket) = &started.io
+        && is_offered(&started, ALPN_TUNNEL)
+    {
+        enable_keepalive(socket).ok()?;
+    }
+    let is_agent = is_offered(&started, ALPN_AGENT);
     let Some(agent_runtime) = shared.agent_runtime.as_ref().filter(|_| is_agent) else {
         return Box::pin(connection(Box::new(started), remote, (slot, None), shared)).await;
     };
     // A socket is registered with one runtime's reactor, so it must be re-registered with the other.
-    let (accepted, stream, task_shared) = (Box::new(started.accepted), started.io.into_std().ok()?, shared.clone());
+    let accepted = Box::new(started.accepted);
+    let Either::Left(socket) = started.io else { return None };
+    let socket = socket.into_std().ok()?;
+    let task_shared = shared.clone();
     let permits = agent_runtime.acquire_handshake_permits(slot.handshakes.clone()).await?;
     shared.spawn(agent_runtime.handle(), slot.evicted.clone(), async move {
-        let started = Box::new(StartHandshake::from_parts(*accepted, TcpStream::from_std(stream).ok()?));
+        let stream = Either::Left(TcpStream::from_std(socket).ok()?);
+        let started = Box::new(StartHandshake::from_parts(*accepted, stream));
         connection(started, remote, (slot, Some(permits)), task_shared).await
     });
     Some(())
+}
+
+fn is_offered(started: &StartHandshake<Transport>, protocol: &[u8]) -> bool {
+    let hello = started.client_hello();
+    hello
+        .alpn()
+        .is_some_and(|mut offers| offers.any(|offer| offer == protocol))
 }
 
 /// The resources that a connection holds until its handshake completes.
@@ -251,7 +309,7 @@ type HandshakeGuards = (Slot, Option<[OwnedSemaphorePermit; 2]>);
 /// Completes the handshake and serves the connection. The handshake and the stream are boxed: each takes over a kilobyte, and a future
 /// reserves space for everything it ever holds.
 async fn connection(
-    started: Box<StartHandshake<TcpStream>>,
+    started: Box<StartHandshake<Transport>>,
     remote: SocketAddr,
     (slot, permits): HandshakeGuards,
     shared: Shared,
@@ -342,7 +400,7 @@ async fn handshake<T>(remote: SocketAddr, step: impl Future<Output = io::Result<
 }
 
 /// Identifies the caller. Rejects a CA-signed certificate that names no member, since Gantry cannot have issued it.
-fn caller(stream: &TlsStream<TcpStream>, remote: SocketAddr, share: Share) -> Option<Caller> {
+fn caller(stream: &TlsStream<Transport>, remote: SocketAddr, share: Share) -> Option<Caller> {
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let peer = match certificate.map(|certificate| Peer::from_der(certificate)).transpose() {
         Ok(peer) => peer,
@@ -370,7 +428,7 @@ fn age_max(caller: &Caller) -> Duration {
 }
 
 async fn serve_connection(
-    mut stream: Box<TlsStream<TcpStream>>,
+    mut stream: Box<TlsStream<Transport>>,
     (caller, established): (Caller, Arc<Connection>),
     is_relay: bool,
     shared: Shared,

@@ -26,6 +26,8 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Offered by agents and by followers that relay their sessions, and never negotiated. It lets a server recognise them before the
 /// handshake.
 pub(crate) const ALPN_AGENT: &[u8] = b"gantry-agent";
+/// Offered instead on the connection of a reverse tunnel, and never negotiated. Its bytes must not queue with those of sessions.
+pub(crate) const ALPN_TUNNEL: &[u8] = b"gantry-tunnel";
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())

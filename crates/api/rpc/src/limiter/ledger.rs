@@ -47,6 +47,8 @@ pub enum Class {
     Admin,
     /// Nodes.
     Agent,
+    /// The reverse tunnels of nodes. Users and other nodes cause them, so they must take nothing from sessions.
+    Tunnel,
     /// Servers, and so Raft.
     Server,
 }
@@ -67,6 +69,10 @@ impl Account {
             name: name.into(),
         }
     }
+
+    pub(super) fn with_class(self, class: Class) -> Self {
+        Self { class, ..self }
+    }
 }
 
 /// The limits of a class in bytes.
@@ -81,13 +87,13 @@ impl Class {
     pub(super) const fn pool(self) -> Self {
         match self {
             Self::Namespace => Self::User,
-            Self::Anonymous | Self::User | Self::Admin | Self::Agent | Self::Server => self,
+            Self::Anonymous | Self::User | Self::Admin | Self::Agent | Self::Tunnel | Self::Server => self,
         }
     }
 
     /// Returns whether this is a class of members or admins, who are never evicted or throttled.
     pub(super) const fn is_reserved(self) -> bool {
-        matches!(self, Self::Admin | Self::Agent | Self::Server)
+        matches!(self, Self::Admin | Self::Agent | Self::Tunnel | Self::Server)
     }
 
     /// One user can send the largest message, which counts twice.
@@ -113,6 +119,10 @@ impl Class {
             Self::Agent => Limits {
                 pool: 1024 * mebibyte,
                 account: 128 << 20,
+            },
+            Self::Tunnel => Limits {
+                pool: 1024 * mebibyte,
+                account: 256 << 20,
             },
             Self::Server => Limits {
                 pool: usize::MAX,
@@ -141,7 +151,7 @@ struct Usage {
 pub(super) struct Ledger {
     scale: AtomicUsize,
     /// By class.
-    pools: [Usage; 6],
+    pools: [Usage; 7],
     balances: Mutex<HashMap<Account, Weak<Balance>>>,
     deadlines: Mutex<HashMap<u64, WriteDeadline>>,
     /// Numbers the deadlines and the requests.

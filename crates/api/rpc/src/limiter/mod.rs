@@ -43,7 +43,7 @@ use crate::limits::{
     ANONYMOUS_CONNECTIONS_MAX, CERTIFIED_STREAM_WINDOW_BYTES, NODES_PER_SCALE_STEP, SMALL_STREAM_WINDOW_BYTES,
     USER_CONNECTIONS_MAX,
 };
-use crate::{Caller, Revocations};
+use crate::{Caller, Revocations, reverse_tunnel};
 
 /// Interval at which write deadlines and the size of the cluster are checked.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -221,6 +221,9 @@ impl Limiter {
         let Some(account) = self.reserved_account(caller).or_else(identify) else {
             return connection.anonymous.clone();
         };
+        if account.class == Class::Agent && head.uri.path().starts_with(reverse_tunnel::SERVICE_PATH) {
+            return account.with_class(Class::Tunnel);
+        }
         let mut slot = lock(&connection.slot);
         if slot.as_ref().is_some_and(|slot| slot.account.class == Class::Anonymous) {
             let capacity = self.capacity(USER_CONNECTIONS_MAX);

@@ -347,3 +347,29 @@ fn an_ipv6_subnet_counts_as_one_address() {
     assert_ne!(account("2001:db8::1"), account("2001:db8:0:1::1"));
     assert_eq!(account("::ffff:192.0.2.1"), account("192.0.2.1"));
 }
+
+#[tokio::test]
+async fn reverse_tunnels_take_nothing_from_the_session_of_their_node() {
+    let mut listener = Listener::new();
+    listener.caller.peer = Some(Peer {
+        role: Role::Agent,
+        id: "node".to_string(),
+        not_before: Timestamp(0),
+        not_after: Timestamp(0),
+    });
+    listener.connection = listener
+        .limiter
+        .connect(&listener.caller, anonymous_account("client", [192, 0, 2, 1].into()));
+    let share_of = |method: &str| {
+        let request = hyper::Request::post(format!("/gantry.internal.v1.{method}")).body(());
+        let head = request.unwrap().into_parts().0;
+        listener
+            .limiter
+            .share(listener.limiter.account(&listener.connection, &listener.caller, &head))
+    };
+    let tunnels = share_of("ReverseTunnels/Offer");
+    let held: Vec<_> = std::iter::from_fn(|| tunnels.reserve(MIB).ok()).collect();
+    assert_eq!(held.len(), 256);
+    assert!(share_of("ReverseTunnels/Forward").reserve(MIB).is_err());
+    assert!(share_of("Session/Open").reserve(128 * MIB).is_ok());
+}

@@ -139,6 +139,15 @@ impl SessionLink {
         }
     }
 
+    /// Returns where this agent reaches a server. The leader of a direct session may have another address here than it advertises.
+    #[must_use]
+    pub fn address_of(&self, server: String) -> String {
+        match !self.welcome.is_relayed && server == self.welcome.leader {
+            true => self.address.clone(),
+            false => server,
+        }
+    }
+
     /// Returns how often [`Self::heartbeat`] must be called.
     #[must_use]
     pub fn heartbeat_interval(&self) -> DurationMs {

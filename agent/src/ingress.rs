@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use gantry_ingress::process::{Handle, Identity, Launcher, ProcessError};
+use gantry_daemon::ProcessError;
+use gantry_ingress::process::Handle;
 use gantry_ingress::{IngressSnapshot, Report, ResponseCounts, with_source};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
@@ -20,9 +20,6 @@ use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
 use crate::shared::ClusterView;
-
-/// The running binary, even if the file has since been replaced.
-const SELF_EXE: &str = "/proc/self/exe";
 
 /// Manages the node's ingress process.
 #[derive(Default)]
@@ -34,8 +31,7 @@ pub struct NodeIngress {
 /// How to reach and launch the ingress process.
 struct ProcessSpec {
     socket: PathBuf,
-    identity: Identity,
-    launcher: Launcher,
+    config: gantry_ingress::Config,
 }
 
 #[derive(Default)]
@@ -76,7 +72,7 @@ impl NodeIngress {
     /// Returns the configured HTTP and HTTPS addresses.
     #[must_use]
     pub fn addresses(&self) -> [Option<SocketAddr>; 2] {
-        let config = self.spec.as_ref().map(|spec| &spec.identity.config);
+        let config = self.spec.as_ref().map(|spec| &spec.config);
         config.map_or([None; 2], |config| [config.http, config.https])
     }
 
@@ -171,24 +167,9 @@ impl ProcessSpec {
     fn of(config: &AgentConfig) -> Self {
         Self {
             socket: config.run_dir.join("ingress.sock"),
-            identity: Identity {
-                build: build_id(),
-                config: config.ingress.clone(),
-            },
-            launcher: Launcher {
-                program: SELF_EXE.into(),
-                arguments: ["ingress", "serve"].map(Into::into).into(),
-                name: "gantry".into(),
-                log: config.run_dir.join("ingress.log"),
-            },
+            config: config.ingress.clone(),
         }
     }
-}
-
-/// Returns an ID that distinguishes this binary from another one at the same path.
-fn build_id() -> String {
-    let file = std::fs::metadata(SELF_EXE).map(|file| format!("{}.{}.{}", file.dev(), file.ino(), file.mtime()));
-    format!("{} {}", env!("CARGO_PKG_VERSION"), file.unwrap_or_default())
 }
 
 impl State {
@@ -213,7 +194,6 @@ impl State {
 
     async fn reconcile(&mut self, spec: &ProcessSpec, content: IngressSnapshot) -> Result<(), ProcessError> {
         self.adopt(&spec.socket).await;
-        let is_ours = |process: &Arc<Handle>| process.identity() == &spec.identity;
         let process = match &self.process {
             None if content.is_empty() => return Ok(()),
             Some(process) if content.is_empty() => {
@@ -221,9 +201,9 @@ impl State {
                 *self = Self::default();
                 return Ok(());
             }
-            Some(process) if is_ours(process) => Arc::clone(process),
+            Some(process) if process.is_current(&spec.config) => Arc::clone(process),
             Some(_) | None => {
-                let started = Handle::start(&spec.launcher, spec.identity.clone(), &spec.socket).await?;
+                let started = Handle::start(&spec.socket, spec.config.clone()).await?;
                 let started = Arc::new(started);
                 (self.process, self.applied) = (Some(Arc::clone(&started)), None);
                 started

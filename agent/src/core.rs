@@ -460,7 +460,11 @@ impl Core {
             epoch: self.epoch,
             number: self.set.number(),
         };
-        self.attached = self.shared.dynamic_info.borrow().attached.clone();
+        let attached_dns = {
+            let dynamic_info = self.shared.dynamic_info.borrow();
+            self.attached.clone_from(&dynamic_info.attached);
+            dynamic_info.attached_dns.clone()
+        };
         if !self.peers.0.ptr_eq(self.set.peers()) {
             let peers = self.set.peers().iter();
             let known = peers.map(|(id, peer)| (*id, Peer::from(&**peer)));
@@ -478,6 +482,12 @@ impl Core {
                     .static_address
                     .filter(|one| node.static_addresses.contains(one));
                 network.add_attached(*id, &attached);
+            }
+            for (id, servers) in attached_dns {
+                network
+                    .replicas
+                    .entry(id)
+                    .and_modify(|container| container.dns = servers);
             }
             Arc::new(network)
         });

@@ -2,6 +2,7 @@
 //! containers on cluster networks. The session reports every change to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::os::unix::fs::FileTypeExt;
 
 use gantry_datapath::TunnelStatus;
@@ -66,6 +67,8 @@ pub struct NodeDynamicInfo {
     pub tunnels: TunnelStatus,
     /// Standalone containers on cluster networks, keyed by container and network.
     pub attached: BTreeMap<(ReplicaId, String), AttachedContainer>,
+    /// The DNS servers that those containers have chosen. The leader does not need them.
+    pub attached_dns: BTreeMap<ReplicaId, Vec<IpAddr>>,
     /// Named volumes, each with the time a replica last started using it or its creation time. This lets a recreated
     /// service find its data.
     pub volumes: BTreeMap<String, Timestamp>,

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use gantry_datapath::{HostSocket, RecentListeners, local_addresses};
+use gantry_datapath::{HostSocket, LocalNetwork, RecentListeners, local_addresses};
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
@@ -19,17 +20,17 @@ use gantry_rpc::ServerPool;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
+use crate::dns::DNS_PORT;
 use crate::drivers::blocking;
 use crate::shared::Shared;
-
-/// The DNS port (RFC 1035, 4.2).
-const DNS_PORT: u16 = 53;
 
 /// The state of the host's ports at the last check.
 #[derive(Default)]
 pub(crate) struct HostPorts {
     /// The cluster's servers and the agent's own port.
     control: Option<(ServerPool, u16)>,
+    /// The run directory of the bridge network.
+    local_run_dir: Option<PathBuf>,
     /// The services at the last call of [`HostPorts::complete`].
     services: Option<OrdMap<ServiceId, Arc<FrontendAssignment>>>,
     /// Owners of the sockets on published ports, by inode.
@@ -61,9 +62,10 @@ struct Claim {
 
 impl HostPorts {
     /// Creates an observer that also keeps containers away from `servers` and from the agent's own port.
-    pub(crate) fn new(servers: ServerPool, agent_port: u16) -> Self {
+    pub(crate) fn new(servers: ServerPool, agent_port: u16, local_run_dir: PathBuf) -> Self {
         Self {
             control: Some((servers, agent_port)),
+            local_run_dir: Some(local_run_dir),
             ..Self::default()
         }
     }
@@ -132,13 +134,21 @@ impl HostPorts {
                     Some(_) => Owner::HostProgram,
                     None => continue,
                 }
-            } else if address.port() == DNS_PORT && (address.ip() == network.gateway || is_own_socket(*inode).await) {
+            } else if address.port() == DNS_PORT
+                && (address.ip() == network.gateway || self.is_bridge_gateway(address.ip()).await)
+            {
                 Owner::DnsServer
             } else {
                 Owner::HostProgram
             };
             self.owners.insert(*inode, owner);
         }
+    }
+
+    async fn is_bridge_gateway(&self, address: IpAddr) -> bool {
+        let run_dir = self.local_run_dir.clone();
+        let pool = blocking(move || LocalNetwork::chosen_pool(&run_dir?)).await;
+        pool.and_then(|pool| pool.address(1)).map(IpAddr::V4) == Some(address)
     }
 
     /// Returns the server of the agent's session, which moves to another server when one fails; `None` if the node has no pod.
@@ -268,15 +278,4 @@ fn report(shared: &Shared, conflicts: &BTreeSet<PortConflict>) {
         }
         dynamic_info.replace_conditions(|condition| matches!(condition, NodeCondition::PortInUse(_)), current)
     });
-}
-
-/// Returns whether this process has the socket open.
-async fn is_own_socket(inode: u32) -> bool {
-    blocking(move || {
-        let name = format!("socket:[{inode}]");
-        let mut descriptors = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
-        descriptors
-            .any(|entry| std::fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == name.as_str()))
-    })
-    .await
 }

@@ -20,6 +20,7 @@ mod datapath;
 mod descriptor;
 mod dialer;
 mod disk;
+mod dns;
 mod drivers;
 mod dynamic_info;
 mod engine;
@@ -41,6 +42,7 @@ mod pressure;
 mod probe;
 mod process;
 mod replica;
+mod resolv_conf;
 mod retained_logs;
 mod session;
 mod shared;
@@ -55,7 +57,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gantry_cgroup::Layout;
-use gantry_datapath::{DnsSocketHolder, LocalNetwork, NodeDatapath};
+use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
 use gantry_model::{ApiError, ErrorCode, NodeId};
@@ -75,6 +77,7 @@ use crate::clock::Clock;
 use crate::core::{Ack, Core};
 use crate::datapath::{Datapath, DesiredNetwork, SetNumber};
 use crate::disk::Disk;
+use crate::dns::DnsProcess;
 use crate::drivers::Drivers;
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
@@ -101,7 +104,7 @@ use crate::session::{NodeInfo, RecoveryService, Session};
 use crate::shared::Shared;
 
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
-pub use gantry_datapath::run_tunnel_daemon;
+pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
 pub use membership::is_rejected;
@@ -196,8 +199,12 @@ impl Agent {
         let datapath = datapath(&config, member.id)?;
         datapath.init_encryption().await;
         let tunnels = datapath.tunnels();
-        let socket_holder = DnsSocketHolder::new(config.run_dir.join("names"));
-        let network = ServiceNetwork::new(datapath, socket_holder, shutdown.clone());
+        let dns = DnsProcess::new(
+            config.run_dir.join("dns.sock"),
+            namespace_dir(&config),
+            shutdown.clone(),
+        );
+        let network = ServiceNetwork::new(datapath, dns);
         let volumes = LocalVolumes::new(config.data_dir.clone());
         let shared = Arc::new(Shared {
             drivers: Drivers {
@@ -302,7 +309,7 @@ impl Agent {
             return Ok(());
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
-        let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port));
+        let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port, self.local_run_dir.clone()));
         let (sessions, recovery) = (session.opened(), session.recovery_service());
         let tunnel_requests = session.tunnel_requests();
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
@@ -563,10 +570,15 @@ async fn engine(
         pool: config.local_pool,
     };
     let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::problem(&error))?;
+    let forwarder = DnsProcess::new(
+        config.run_dir.join("dns-local.sock"),
+        local_run_dir(config),
+        shutdown.clone(),
+    );
     let machine = engine::EngineDrivers {
         runtime: Arc::new(standalone.clone()),
         volumes: Arc::new(volumes.clone()),
-        bridge: Arc::new(LocalBridge::new(network, shutdown.clone())),
+        bridge: Arc::new(LocalBridge::new(network, forwarder)),
         store: RecordStore::open(&config.data_dir)?,
     };
     let (shared, env) = (Arc::clone(shared), Arc::new(System));
@@ -585,13 +597,18 @@ fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError
     let config = gantry_datapath::Config {
         link: config.bridge.clone(),
         table: table_of(&config.bridge),
-        run_dir: config.run_dir.join("netns"),
+        run_dir: namespace_dir(config),
         underlay: None,
         tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
         // A clone that joins as a new node must not have the keys of its original.
         key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
     };
     NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
+}
+
+/// Returns the directory of the network namespaces on the cluster network.
+fn namespace_dir(config: &AgentConfig) -> PathBuf {
+    config.run_dir.join("netns")
 }
 
 /// Returns the run directory of the network of standalone containers.

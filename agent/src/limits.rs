@@ -43,6 +43,9 @@ pub const INGRESS_STABLE_PERIOD: DurationMs = DurationMs(60_000);
 /// s), after which no leader relies on the node. If all servers are down, services cannot reach each other during this
 /// time.
 pub const SAVED_ENDPOINTS_DELAY: DurationMs = DurationMs(20_000);
+/// How long a container waits until the node serves its names, before its start fails. This normally takes milliseconds, and
+/// up to 17 s if a hung DNS process has to be replaced.
+pub const NAMES_SERVED_TIMEOUT: DurationMs = DurationMs::secs(30);
 /// Delays before retrying a failed datapath update. A new assignment set is applied at once.
 pub const DATAPATH_RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 /// Minimum interval between checks for drift, so that a burst of kernel events causes few checks.

@@ -1,67 +1,47 @@
 //! [`Bridge`] implementation backed by the kernel, with a DNS forwarder for hosts whose DNS servers are unreachable
 //! from containers.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use gantry_datapath::{DnsServer, Drift, LocalAttachment, LocalNetwork, LocalPort, Upstreams};
+use gantry_datapath::{Drift, LocalAttachment, LocalNetwork, LocalPort};
 use gantry_env::System;
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ReplicaId};
-use gantry_netplan::Zone;
-use gantry_rpc::task;
-use tokio::sync::Mutex;
+use gantry_netplan::{Gateway, Zone};
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
 use super::service_network::problem;
 use super::{Bridge, blocking};
+use crate::dns::DnsProcess;
 use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
-
-/// The DNS port (RFC 1035, 4.2).
-const DNS_PORT: u16 = 53;
 
 /// The bridge network of standalone containers.
 #[derive(Clone)]
 pub(crate) struct LocalBridge {
     network: Arc<LocalNetwork>,
-    forwarder: Arc<Mutex<bool>>,
-    shutdown: CancellationToken,
+    forwarder: Arc<DnsProcess>,
 }
 
 impl LocalBridge {
-    /// Creates the driver. Its DNS forwarder, if started, stops at shutdown.
-    pub(crate) fn new(network: LocalNetwork, shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(network: LocalNetwork, forwarder: Arc<DnsProcess>) -> Self {
         Self {
             network: Arc::new(network),
-            forwarder: Arc::default(),
-            shutdown,
+            forwarder,
         }
     }
 
     /// Starts forwarding the containers' DNS queries to the host's resolvers.
-    async fn forward(&self, avoid: &[Ipv4Net]) -> Result<(), ApiError> {
-        let gateway = self.network.ensure(avoid).await.map_err(|error| problem(&error))?;
-        let mut is_running = self.forwarder.lock().await;
-        if !*is_running {
-            let listen = SocketAddr::from((gateway.address, DNS_PORT));
-            // Only serve clients in this subnet.
-            let zone = Zone {
-                pools: vec![gateway.subnet],
-                ..Zone::default()
-            };
-            let zone = Arc::new(ArcSwap::from_pointee(zone));
-            let server = DnsServer::bind(listen, zone, Upstreams::default()).await;
-            let server = server.map_err(|error| problem(&error))?;
-            let shutdown = self.shutdown.clone();
-            task::spawn(async move { server.run(shutdown.cancelled()).await });
-            *is_running = true;
-        }
-        Ok(())
+    async fn forward(&self, gateway: Gateway) -> Result<(), ApiError> {
+        // Only serve clients in this subnet.
+        let zone = Zone {
+            pools: vec![gateway.subnet],
+            ..Zone::default()
+        };
+        self.forwarder.serve(gateway.address, &zone).await
     }
 }
 
@@ -72,8 +52,14 @@ impl Bridge for LocalBridge {
 
     fn ready(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>> {
         async move {
-            let ready = self.network.ensure(&avoid).await;
-            ready.map(|gateway| gateway.address).map_err(|error| problem(&error))
+            let gateway = self.network.ensure(&avoid).await.map_err(|error| problem(&error))?;
+            // The containers of a previous agent may use its forwarder.
+            if self.forwarder.was_started()
+                && let Err(error) = self.forward(gateway).await
+            {
+                tracing::warn!(%error, "failed to take over the DNS forwarder for containers");
+            }
+            Ok(gateway.address)
         }
         .boxed()
     }
@@ -108,7 +94,11 @@ impl Bridge for LocalBridge {
     }
 
     fn serve_dns(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { self.forward(&avoid).await }.boxed()
+        async move {
+            let gateway = self.network.ensure(&avoid).await.map_err(|error| problem(&error))?;
+            self.forward(gateway).await
+        }
+        .boxed()
     }
 
     fn detach(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -1,83 +1,101 @@
-//! [`Network`] implementation backed by the kernel datapath and the embedded DNS server.
+//! [`Network`] implementation backed by the kernel datapath and the DNS process.
+//!
+//! **Invariant:** a plan counts as applied, and its replicas are attached, only once its names are served.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_datapath::{
-    Connections, DnsServer, DnsSocketHolder, Drift, ListeningPorts, NetworkError, NetworkProblems, NodeDatapath,
-    Report, TunnelStatus, Upstreams,
+    Connections, Drift, ListeningPorts, NetworkError, NetworkProblems, NodeDatapath, Report, TunnelStatus,
 };
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
-use gantry_netplan::{Plan, Zone};
-use gantry_rpc::task;
-use tokio::sync::Mutex;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use gantry_netplan::Plan;
+use tokio::sync::watch;
 
 use super::{Network, blocking};
-
-/// The DNS port (RFC 1035, 4.2).
-const DNS_PORT: u16 = 53;
+use crate::dns::DnsProcess;
+use crate::limits::NAMES_SERVED_TIMEOUT;
 
 /// This node's part of the cluster network.
 pub(crate) struct ServiceNetwork {
     datapath: Arc<NodeDatapath>,
-    zone: Arc<ArcSwap<Zone>>,
-    dns_server: Mutex<Option<DnsTask>>,
-    socket_holder: DnsSocketHolder,
-    shutdown: CancellationToken,
+    dns: Arc<DnsProcess>,
+    served: watch::Sender<ServedNames>,
 }
 
-struct DnsTask {
-    address: Ipv4Addr,
-    task: JoinHandle<()>,
+/// What the DNS process serves.
+#[derive(Default)]
+struct ServedNames {
+    /// The latest plan whose names are served.
+    plan: Option<Arc<Plan>>,
+    /// Whether that plan is from a saved set, which may lack the newest replicas.
+    is_saved: bool,
+    /// Why a later plan is not served.
+    error: Option<ApiError>,
 }
 
-impl Drop for DnsTask {
-    fn drop(&mut self) {
-        self.task.abort();
+impl ServedNames {
+    fn record(&mut self, plan: &Arc<Plan>, result: &Result<(), ApiError>) {
+        self.is_saved = false;
+        self.error = result.clone().err();
+        if result.is_ok() {
+            self.plan = Some(Arc::clone(plan));
+        }
     }
 }
 
 impl ServiceNetwork {
-    /// Creates the driver. Its DNS server stops at shutdown, and `socket_holder` keeps the sockets open until the next
-    /// one starts.
-    pub(crate) fn new(datapath: NodeDatapath, socket_holder: DnsSocketHolder, shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(datapath: NodeDatapath, dns: Arc<DnsProcess>) -> Self {
         Self {
             datapath: Arc::new(datapath),
-            zone: Arc::default(),
-            dns_server: Mutex::default(),
-            socket_holder,
-            shutdown,
+            dns,
+            served: watch::Sender::new(ServedNames::default()),
         }
     }
 
     /// Starts or updates the DNS server. Must run after the datapath is applied, because it binds the gateway address.
-    async fn serve_dns(&self, plan: &Plan) -> Result<(), ApiError> {
-        self.zone.store(Arc::new(plan.zone.clone()));
-        let address = plan.gateway.address;
-        let mut dns_server = self.dns_server.lock().await;
-        let is_running = dns_server
-            .as_ref()
-            .is_some_and(|server| server.address == address && !server.task.is_finished());
-        if is_running {
+    async fn serve_dns(&self, plan: &Arc<Plan>) -> Result<(), ApiError> {
+        let result = self.dns.serve(plan.gateway.address, &plan.zone).await;
+        self.served.send_modify(|served| served.record(plan, &result));
+        result
+    }
+
+    /// Like `serve_dns` for the plan of a saved set.
+    async fn resume_dns(&self, plan: &Arc<Plan>) -> Result<(), ApiError> {
+        let result = self.dns.resume(plan.gateway.address, &plan.zone).await;
+        self.served.send_modify(|served| {
+            served.record(plan, &result);
+            served.is_saved = true;
+        });
+        result
+    }
+
+    /// Waits until the DNS server knows the replica. Otherwise its first lookups would miss its services and its own servers.
+    async fn wait_for_names(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<(), ApiError> {
+        let mut receiver = self.served.subscribe();
+        let has_replica = |served: &ServedNames| {
+            let plan = served.plan.as_ref();
+            plan.is_some_and(|plan| plan.replicas.get(&replica) == Some(&address))
+        };
+        let wait = receiver.wait_for(has_replica).map(drop);
+        if tokio::time::timeout(NAMES_SERVED_TIMEOUT.to_std(), wait).await.is_ok() {
             return Ok(());
         }
-        *dns_server = None;
-        let listen = SocketAddr::from((address, DNS_PORT));
-        let zone = Arc::clone(&self.zone);
-        let server = DnsServer::bind_persistent(&self.socket_holder, listen, zone, Upstreams::default())
-            .await
-            .map_err(|error| problem(&error))?;
-        let shutdown = self.shutdown.clone();
-        let task = task::spawn(async move { server.run(shutdown.cancelled()).await });
-        *dns_server = Some(DnsTask { address, task });
-        Ok(())
+        let served = self.served.borrow();
+        match &served.error {
+            Some(error) => Err(error.clone()),
+            // No newer plan will come without a server, and the previous agent's process may know the replica.
+            None if served.is_saved => Ok(()),
+            None => {
+                let reason = "the node's rules and names do not include the container yet";
+                let error = ApiError::new(ErrorCode::Unavailable, "node network", reason);
+                Err(error.hint("see the agent's log for why the network is not applied"))
+            }
+        }
     }
 }
 
@@ -134,7 +152,7 @@ impl Network for ServiceNetwork {
                 .await
                 .map_err(|error| problem(&error))?;
             log(&report);
-            self.serve_dns(&plan).await
+            self.resume_dns(&plan).await
         }
         .boxed()
     }
@@ -166,6 +184,7 @@ impl Network for ServiceNetwork {
 
     fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> BoxFuture<'_, Result<PathBuf, ApiError>> {
         async move {
+            self.wait_for_names(replica, address).await?;
             self.datapath
                 .attach(replica, address)
                 .await

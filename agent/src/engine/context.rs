@@ -23,6 +23,7 @@ use super::record::Record;
 use super::relay::Relays;
 use super::store::RecordStore;
 use crate::disk::Record as ReplicaRecord;
+use crate::dns::DNS_PORT;
 use crate::drivers::{Bridge, Runtime, Volumes};
 use crate::shared::Shared;
 
@@ -281,9 +282,6 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     );
     Err(ApiError::new(ErrorCode::Invalid, format!("container '{name}'"), reason))
 }
-
-/// The DNS port (RFC 1035, 4.2).
-pub(super) const DNS_PORT: u16 = 53;
 
 /// Returns why a host port is unavailable, usually because a host program listens on it. `own` lists the addresses on
 /// which the agent serves DNS; those do not conflict.

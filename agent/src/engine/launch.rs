@@ -15,9 +15,10 @@ use gantry_sys::path::Resolve;
 use tokio::sync::oneshot;
 
 use super::actor::Lock;
-use super::context::{DNS_PORT, EngineContext};
+use super::context::EngineContext;
 use super::networks::{self, Addresses, Attachment};
 use super::record::Record;
+use crate::dns::DNS_PORT;
 use crate::drivers::{
     AttachedStreams, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, StartedContainer, VolumeOwner,
     blocking, volumes,
@@ -286,12 +287,12 @@ fn injected_files(context: &EngineContext, record: &Record, setup: &NetworkSetup
     match &record.spec.network {
         NetworkMode::Host => {
             let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-            files::resolution_of_node(container, hostname, (&hosts, &networks::node_resolver()))
+            files::resolution_of_node(container, hostname, &hosts, networks::resolver_of(record, None))
         }
         NetworkMode::Container(other) if let Some(files) = files_of_peer(context, other) => files,
         NetworkMode::Own(_) | NetworkMode::Container(_) => {
             let resolver = networks::resolver_of(record, attachment);
-            files::resolution_with(container, networks::host_info(record, hostname, attachment), resolver)
+            files::resolution(container, networks::host_info(record, hostname, attachment), resolver)
         }
     }
 }

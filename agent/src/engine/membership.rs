@@ -11,9 +11,11 @@ use std::path::PathBuf;
 use gantry_model::assignment::NodeAssignment;
 use gantry_model::container::{AttachedContainer, NetworkMembership};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_netplan::dns_servers;
 
 use super::context::EngineContext;
 use super::record::Record;
+use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::{NETWORK_ACK_POLL_INTERVAL, NETWORK_ACK_TIMEOUT};
 
 /// A container's attachment to cluster networks.
@@ -91,6 +93,9 @@ fn remove_attachments(context: &EngineContext, should_remove: impl Fn(ReplicaId,
         dynamic_info
             .attached
             .retain(|(id, network), _| !should_remove(*id, network));
+        let remaining = &dynamic_info.attached;
+        let is_attached = |id: &ReplicaId| remaining.keys().any(|(other, _)| other == id);
+        dynamic_info.attached_dns.retain(|id, _| is_attached(id));
         dynamic_info.attached.len() < before
     });
 }
@@ -109,10 +114,17 @@ pub(super) fn renamed(context: &EngineContext, record: &Record) {
 
 /// Registers an existing attachment of a container adopted from the previous agent.
 pub(super) fn adopt(context: &EngineContext, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
-    context.shared.dynamic_info.send_modify(|dynamic_info| {
-        let key = (record.id, joined.network.clone());
-        dynamic_info.attached.insert(key, attached(record, joined, address));
-    });
+    let dynamic_info = &context.shared.dynamic_info;
+    dynamic_info.send_modify(|dynamic_info| add_attachment(dynamic_info, record, joined, address));
+}
+
+fn add_attachment(dynamic_info: &mut NodeDynamicInfo, record: &Record, joined: &NetworkMembership, address: Ipv4Addr) {
+    let key = (record.id, joined.network.clone());
+    dynamic_info.attached.insert(key, attached(record, joined, address));
+    let servers = dns_servers(&record.spec.container);
+    if !servers.is_empty() {
+        dynamic_info.attached_dns.insert(record.id, servers);
+    }
 }
 
 fn attached(record: &Record, joined: &NetworkMembership, address: Ipv4Addr) -> AttachedContainer {
@@ -176,8 +188,7 @@ fn allocate_address(
             return false;
         };
         for joined in networks {
-            let key = (record.id, joined.network.clone());
-            dynamic_info.attached.insert(key, attached(record, joined, address));
+            add_attachment(dynamic_info, record, joined, address);
         }
         true
     });

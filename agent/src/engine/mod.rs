@@ -22,7 +22,6 @@ mod ports;
 pub(crate) mod record;
 mod relay;
 mod replica;
-pub(crate) mod resolver;
 mod sharing;
 pub(crate) mod status;
 pub(crate) mod store;

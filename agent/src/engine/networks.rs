@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::context::EngineContext;
 use super::membership;
 use super::record::Record;
-use super::resolver;
 use crate::drivers::blocking;
-use crate::replica::files::{self, HostInfo};
+use crate::replica::files::HostInfo;
+use crate::resolv_conf::ResolvConf;
 
 /// The addresses of a running container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ async fn join_bridge(
         context.bridge.share(record.id, attachment.namespace.clone()).await?;
     }
     let attached = context.bridge.attach(record.id, avoid.clone()).await?;
-    let needs_dns = record.spec.container.dns.is_empty() && resolver::needs_forwarder(&node_resolver());
+    let needs_dns = record.spec.container.dns.is_empty() && ResolvConf::of_node().needs_forwarder();
     if needs_dns && let Err(problem) = context.bridge.serve_dns(avoid).await {
         tracing::warn!(%problem, "failed to start the DNS forwarder for containers");
     }
@@ -187,7 +187,7 @@ pub(super) fn adopt(context: &EngineContext, record: &Record) {
     }
 }
 
-/// Returns the addresses on which the agent itself serves DNS.
+/// Returns the addresses on which the node serves DNS to containers.
 pub(super) async fn dns_addresses(context: &EngineContext) -> Vec<IpAddr> {
     let bridge = context.bridge.ready(context.cluster_pools()).await.ok();
     let addresses = bridge.into_iter().chain(membership::gateway(context));
@@ -294,11 +294,14 @@ async fn gateway(context: &EngineContext, addresses: &Addresses) -> Option<Ipv4A
 /// Returns the contents of `/etc/resolv.conf`. On cluster networks it points to the node's DNS server.
 pub(super) fn resolver_of(record: &Record, attachment: Option<&Attachment>) -> String {
     let container = &record.spec.container;
-    if attachment.is_some_and(|attachment| attachment.addresses.cluster.is_some()) {
-        return files::resolv_conf(container, host_info(record, "", attachment));
-    }
-    let gateway = attachment.and_then(|attachment| attachment.gateway).map(IpAddr::V4);
-    resolver::resolv_conf(&node_resolver(), container, gateway)
+    let node = ResolvConf::of_node();
+    let is_on_cluster = attachment.is_some_and(|attachment| attachment.addresses.cluster.is_some());
+    let file = match attachment.and_then(|attachment| attachment.gateway) {
+        Some(gateway) if is_on_cluster => node.on_cluster_network(container, gateway),
+        Some(gateway) => node.behind_gateway(gateway).overridden_by(container),
+        None => node.overridden_by(container),
+    };
+    file.to_string()
 }
 
 /// Returns the hostname and addresses for a container's name resolution files.
@@ -336,10 +339,6 @@ fn replace(dir: &Path, before: &str, after: &str) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-pub(super) fn node_resolver() -> String {
-    fs::read_to_string("/etc/resolv.conf").unwrap_or_default()
 }
 
 /// Returns the path of a process's network namespace.

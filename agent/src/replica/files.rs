@@ -10,10 +10,6 @@ use gantry_model::object::DataRecord;
 use gantry_model::spec::{ContainerSpec, DataMount, MountedSize};
 
 use crate::drivers::{FileKind, InjectedFile};
-use crate::engine::resolver;
-
-/// Maximum number of DNS servers that a resolver uses (`MAXNS`, resolv.h).
-const NAME_SERVERS_MAX: usize = 3;
 
 /// A config or secret that is not available on the node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,22 +63,9 @@ pub struct HostInfo<'a> {
     pub gateway: Ipv4Addr,
 }
 
-/// Treats single-label names as service names instead of applying the search list. Also Docker's default.
-const NO_SEARCH: &str = "ndots:0";
-
-/// The node's DNS server does not respond during an agent restart, which takes less than a second. These options make
-/// glibc retry in time (it waits 5 s by default) and keep musl from giving up (it divides the timeout by the attempts).
-const RETRY_OPTIONS: [&str; 2] = ["timeout:3", "attempts:4"];
-
 /// Returns `/etc/hosts`, `/etc/hostname`, `/etc/resolv.conf` and `/.dockerenv`.
 #[must_use]
-pub fn resolution(container: &ContainerSpec, info: HostInfo<'_>) -> Vec<InjectedFile> {
-    resolution_with(container, info, resolv_conf(container, info))
-}
-
-/// Like `resolution`, with the given contents for `/etc/resolv.conf`.
-#[must_use]
-pub fn resolution_with(container: &ContainerSpec, info: HostInfo<'_>, resolv_conf: String) -> Vec<InjectedFile> {
+pub fn resolution(container: &ContainerSpec, info: HostInfo<'_>, resolv_conf: String) -> Vec<InjectedFile> {
     vec![
         file("/etc/hostname", format!("{}\n", info.hostname)),
         file("/etc/hosts", hosts(container, info)),
@@ -91,12 +74,13 @@ pub fn resolution_with(container: &ContainerSpec, info: HostInfo<'_>, resolv_con
     ]
 }
 
-/// Like `resolution` for a container on the host network, based on the node's `hosts` and `resolv.conf`.
+/// Like `resolution` for a container on the host network, based on the node's `hosts`.
 #[must_use]
 pub fn resolution_of_node(
     container: &ContainerSpec,
     hostname: &str,
-    (hosts, resolver): (&str, &str),
+    hosts: &str,
+    resolv_conf: String,
 ) -> Vec<InjectedFile> {
     let mut hosts = hosts.to_string();
     for (name, address) in &container.extra_hosts {
@@ -109,7 +93,7 @@ pub fn resolution_of_node(
     vec![
         file("/etc/hostname", format!("{hostname}\n")),
         file("/etc/hosts", hosts),
-        file("/etc/resolv.conf", resolver::resolv_conf(resolver, container, None)),
+        file("/etc/resolv.conf", resolv_conf),
         dockerenv(),
     ]
 }
@@ -158,32 +142,6 @@ fn hosts(container: &ContainerSpec, info: HostInfo<'_>) -> String {
             let _ = writeln!(text, "{address}\t{} {short}", info.hostname);
         }
     }
-    text
-}
-
-/// Returns the contents of `/etc/resolv.conf`. The node's DNS server comes first, since only it resolves cluster names.
-pub(crate) fn resolv_conf(container: &ContainerSpec, info: HostInfo<'_>) -> String {
-    let mut text = String::new();
-    let own = info.address.map(|_| info.gateway.to_string());
-    for server in own
-        .into_iter()
-        .chain(container.dns.iter().cloned())
-        .take(NAME_SERVERS_MAX)
-    {
-        let _ = writeln!(text, "nameserver {server}");
-    }
-    if !container.dns_search.is_empty() {
-        let _ = writeln!(text, "search {}", container.dns_search.join(" "));
-    }
-    let mut options = container.dns_opt.clone();
-    let own = info.address.map_or(&[][..], |_| &RETRY_OPTIONS);
-    for option in [NO_SEARCH].iter().chain(own) {
-        let kind = option.split_inclusive(':').next().unwrap_or(option);
-        if !options.iter().any(|given| given.starts_with(kind)) {
-            options.push((*option).to_string());
-        }
-    }
-    let _ = writeln!(text, "options {}", options.join(" "));
     text
 }
 
@@ -244,7 +202,7 @@ mod tests {
             address,
             gateway: Ipv4Addr::new(10, 128, 0, 1),
         };
-        let files = resolution(container, info);
+        let files = resolution(container, info, String::new());
         let file = files
             .iter()
             .find(|file| file.target == target)
@@ -282,32 +240,11 @@ mod tests {
             ],
             ..ContainerSpec::default()
         };
-        let node = ("127.0.0.1 localhost\n", "nameserver 127.0.0.53\n");
-        let files = resolution_of_node(&container, "alpha", node);
+        let resolv_conf = "nameserver 127.0.0.53\n".to_string();
+        let files = resolution_of_node(&container, "alpha", "127.0.0.1 localhost\n", resolv_conf);
         let texts: Vec<&[u8]> = files.iter().map(|file| file.content.as_slice()).collect();
         let hosts = b"127.0.0.1 localhost\n10.0.0.9\tapi\n127.0.0.1\tnode\n";
         assert_eq!(texts, [&b"alpha\n"[..], hosts, b"nameserver 127.0.0.53\n", b""]);
-    }
-
-    #[test]
-    fn node_dns_server_comes_first_and_user_options_are_kept() {
-        let address = Some(Ipv4Addr::new(10, 128, 0, 7));
-        let plain = ContainerSpec::default();
-        assert_eq!(
-            text(&plain, address, "/etc/resolv.conf"),
-            "nameserver 10.128.0.1\noptions ndots:0 timeout:3 attempts:4\n"
-        );
-        let own = ContainerSpec {
-            dns: vec!["9.9.9.9".into(), "1.1.1.1".into(), "8.8.8.8".into()],
-            dns_search: vec!["corp".into(), "lan".into()],
-            dns_opt: vec!["ndots:2".into(), "attempts:1".into()],
-            ..ContainerSpec::default()
-        };
-        assert_eq!(
-            text(&own, address, "/etc/resolv.conf"),
-            "nameserver 10.128.0.1\nnameserver 9.9.9.9\nnameserver 1.1.1.1\nsearch corp lan\noptions ndots:2 attempts:1 timeout:3\n"
-        );
-        assert_eq!(text(&plain, None, "/etc/resolv.conf"), "options ndots:0\n");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Prepares everything a container needs before it can start. Each step is idempotent.
 
 use std::borrow::Cow;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -25,6 +26,7 @@ use crate::drivers::{
 };
 use crate::facts::host_name;
 use crate::pressure::oom_score_adj;
+use crate::resolv_conf::ResolvConf;
 use crate::shared::Shared;
 
 /// The label by which `compose down --volumes` finds the volumes of a project without its file.
@@ -557,7 +559,6 @@ fn files(
     node: &NodeAssignment,
     hostname: &str,
 ) -> Result<Vec<InjectedFile>, Failure> {
-    let own = |path| std::fs::read_to_string(path).unwrap_or_default();
     // The domain of a pod appears only in `/etc/hosts`, where `hostname -f` finds it.
     let mut container = Cow::Borrowed(container);
     if let Some(subdomain) = item.spec.template.pod.as_ref().and_then(|pod| pod.subdomain.as_ref()) {
@@ -569,22 +570,13 @@ fn files(
         address: (!item.spec.networks.is_empty()).then_some(item.address),
         gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
     };
-    let is_pod = item.spec.template.pod.is_some();
-    let searches_cluster = container.dns_search.iter().any(|one| one.ends_with(CLUSTER_DOMAIN));
+    let resolv_conf = resolv_conf(item, container, host_info.gateway).to_string();
     let mut files = match item.spec.host_network {
         true => {
-            let mut container = container.clone();
-            if is_pod && searches_cluster {
-                container.dns.insert(0, host_info.gateway.to_string());
-            }
-            files::resolution_of_node(&container, hostname, (&own("/etc/hosts"), &own("/etc/resolv.conf")))
+            let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+            files::resolution_of_node(container, hostname, &hosts, resolv_conf)
         }
-        // Only the node's DNS server resolves the cluster domain. A pod that does not search it uses its own servers alone.
-        false if is_pod && !searches_cluster && !container.dns.is_empty() => {
-            let resolv_conf = crate::engine::resolver::resolv_conf("", container, None);
-            files::resolution_with(container, host_info, resolv_conf)
-        }
-        false => files::resolution(container, host_info),
+        false => files::resolution(container, host_info, resolv_conf),
     };
     let data = files::data(container, &shared.cluster_view.load().data).map_err(|error| Failure {
         reason: error.to_string(),
@@ -592,4 +584,21 @@ fn files(
     })?;
     files.extend(data);
     Ok(files)
+}
+
+fn resolv_conf(item: &ReplicaAssignment, container: &ContainerSpec, gateway: Ipv4Addr) -> ResolvConf {
+    let node = ResolvConf::of_node();
+    let is_attached = !item.spec.host_network && !item.spec.networks.is_empty();
+    match &item.spec.template.pod {
+        Some(pod) => {
+            let inherited = if is_attached {
+                node.behind_gateway(gateway)
+            } else {
+                node
+            };
+            inherited.for_pod(container, pod.dns_policy, &item.namespace, gateway)
+        }
+        None if is_attached => node.on_cluster_network(container, gateway),
+        None => node.overridden_by(container),
+    }
 }

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use gantry_datapath::DnsSocketHolder;
 use gantry_model::assignment::{Assignment, FrontendAssignment, NodeAssignment, PeerAssignment, ReplicaAssignment};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{DataRecord, Role, ServiceNetwork};
@@ -62,6 +61,13 @@ fn command(program: &str, arguments: &[&str]) {
     let status = Command::new(program).args(arguments).status();
     let status = status.unwrap_or_else(|error| panic!("{program} must be installed: {error}"));
     assert!(status.success(), "{program} {arguments:?}");
+}
+
+/// The DNS process of the other tests. Exits when its host's directory is removed.
+#[tokio::test]
+#[ignore = "not a test: the agents of the other tests run it as their DNS process"]
+async fn dns_daemon() {
+    crate::run_dns_process().await;
 }
 
 /// A test host that runs an agent.
@@ -187,7 +193,6 @@ impl RunningAgent {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        DnsSocketHolder::new(self.dir.path().join("run/names")).release();
         let _ = Command::new("umount")
             .args(["-R", "-l"])
             .arg(self.dir.path())
@@ -518,6 +523,8 @@ fn files_environment_dns_and_volumes_match_the_spec() {
         container.configs = vec![data_mount(1, "conf", "/etc/app.conf", 0o444)];
         container.secrets = vec![data_mount(2, "key", "/run/secrets/key", 0o400)];
         container.hostname = Some("{{.Service.Name}}-{{.Task.Slot}}".into());
+        container.dns_search = vec!["corp.test".into()];
+        container.dns_opt = vec!["ndots:0".into()];
         container.environment = [("WHERE".into(), Some("{{.Node.Hostname}}".into()))].into();
         container.mounts = vec![Mount {
             target: "/data".into(),
@@ -548,7 +555,7 @@ fn files_environment_dns_and_volumes_match_the_spec() {
             (&["sh", "-c", "echo kept > /data/file && cat /data/file"], "kept"),
             (
                 &["cat", "/etc/resolv.conf"],
-                "nameserver 10.128.0.1\noptions ndots:0 timeout:3 attempts:4",
+                "nameserver 10.128.0.1\nsearch corp.test\noptions ndots:0",
             ),
         ] {
             assert_eq!(
@@ -558,7 +565,7 @@ fn files_environment_dns_and_volumes_match_the_spec() {
             );
         }
         until("the set is in effect", || host.server.is_acknowledged()).await;
-        let (found, _) = exec(&mut client, 1, &["nslookup", "web", "10.128.0.1"], b"").await;
+        let (found, _) = exec(&mut client, 1, &["nslookup", "web.", "10.128.0.1"], b"").await;
         assert!(found.contains("10.96.0.5"), "{found}");
         assert_eq!(terminal_size(&mut client, 1, 24, 80).await, "24 80");
         let (hosts, _) = exec(&mut client, 1, &["cat", "/etc/hosts"], b"").await;

@@ -40,6 +40,7 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
         networks: ["shop_default".to_string()].into(),
         links: Default::default(),
         confined: false,
+        own_servers: None,
     };
     let mut zone = Zone {
         clients: [(CLIENT, client)].into(),

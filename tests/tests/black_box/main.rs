@@ -28,6 +28,7 @@ mod isolation;
 mod kubernetes;
 mod leaks;
 mod moves;
+mod names;
 mod nat;
 mod network_changes;
 mod networks;

@@ -8,7 +8,6 @@ use gantry_build::{BaseImageRequest, BaseImages, CacheRequest, NetworkAttachment
 use gantry_datapath::LocalAttachment;
 use gantry_env::{FreshIds, System};
 use gantry_model::build::RegistryAuth;
-use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
@@ -18,7 +17,8 @@ use tokio::runtime::Handle;
 
 use super::super::registry::Registries;
 use crate::drivers::images::{Lookup, NodeImages};
-use crate::engine::{Engine, resolver};
+use crate::engine::Engine;
+use crate::resolv_conf::ResolvConf;
 
 /// Resolves base images from the local store, other nodes, or their registry.
 pub(super) struct BaseImageProvider {
@@ -174,7 +174,7 @@ impl Networks for LocalNetworks {
         let attachment = self.runtime.block_on(async {
             let avoid = context.cluster_pools();
             let attached = context.bridge.attach(id, avoid.clone()).await?;
-            if resolver::needs_forwarder(&node_resolver())
+            if ResolvConf::of_node().needs_forwarder()
                 && let Err(problem) = context.bridge.serve_dns(avoid).await
             {
                 tracing::warn!(%problem, "failed to start the DNS forwarder for builds");
@@ -200,8 +200,8 @@ impl NetworkAttachment for Namespace {
     }
 
     fn resolv_conf(&self) -> Vec<u8> {
-        let gateway = Some(IpAddr::V4(self.attachment.gateway));
-        resolver::resolv_conf(&node_resolver(), &ContainerSpec::default(), gateway).into_bytes()
+        let file = ResolvConf::of_node().behind_gateway(self.attachment.gateway);
+        file.to_string().into_bytes()
     }
 }
 
@@ -212,9 +212,4 @@ impl Drop for Namespace {
             tracing::warn!(%problem, "failed to release the network of a build step; it remains until the agent restarts");
         }
     }
-}
-
-fn node_resolver() -> String {
-    // A node without the file has no DNS servers.
-    std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()
 }

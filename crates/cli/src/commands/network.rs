@@ -40,6 +40,9 @@ pub enum Command {
     /// Run userspace WireGuard on a kernel without it (started by the agent)
     #[command(hide = true)]
     TunnelDaemon,
+    /// Run a DNS server for containers (started by the agent)
+    #[command(hide = true)]
+    DnsDaemon,
 }
 
 // Arguments of `gantry network ls`.
@@ -222,6 +225,10 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         Command::Rm(args) => remove(global, args).await,
         Command::Prune(args) => prune(global, args).await,
         Command::TunnelDaemon => Ok(gantry_agent::run_tunnel_daemon().await?),
+        Command::DnsDaemon => {
+            gantry_agent::run_dns_process().await;
+            Ok(())
+        }
     }
 }
 

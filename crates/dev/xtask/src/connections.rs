@@ -28,7 +28,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ("agent/src/session.rs", "connects to servers"),
     ("control-plane/src/session/origin.rs", "resolves servers"),
     ("crates/api/rpc/", "connects to members"),
-    ("crates/net/datapath/src/dns/", "connects to the node's resolvers"),
+    (
+        "crates/net/datapath/src/dns/",
+        "connects to the node's resolvers, and to a container's from its namespace",
+    ),
     ("crates/net/ingress/src/upstream.rs", "connects to endpoints"),
     ("crates/cli/", "runs as the user"),
     ("crates/dev/", "not part of the binary"),

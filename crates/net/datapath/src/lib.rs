@@ -48,7 +48,7 @@ mod wireguard;
 pub use datapath::{Config, NetworkProblems, NodeDatapath, Report};
 #[cfg(feature = "fuzzing")]
 pub use dns::fuzzing;
-pub use dns::{DnsServer, DnsSocketHolder, Upstreams};
+pub use dns::{DnsConfig, DnsServer, Upstreams, ZoneUpdate, run_dns_process};
 pub use encrypted::TunnelStatus;
 pub use error::NetworkError;
 pub use firewall::FirewallReport;

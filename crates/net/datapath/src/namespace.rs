@@ -51,7 +51,7 @@ pub(crate) async fn inside<T: Send + 'static>(
     let work = move || {
         let file = File::open(&path_owned).map_err(failed("open", &path_owned))?;
         setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed("enter", &path_owned)(errno.into()))?;
-        query().map_err(failed("list the sockets of", &path_owned))
+        query().map_err(failed("run a query in", &path_owned))
     };
     on_thread(path, work).await
 }

@@ -544,6 +544,7 @@ mod tests {
     #[test]
     fn replica_changes_are_incremental_without_a_network_policy() {
         let replica = |host: u8| LocalReplica {
+            dns: Vec::new(),
             links: Default::default(),
             address: Ipv4Addr::new(10, 128, 1, host),
             namespace: "shop".parse().expect("a name"),

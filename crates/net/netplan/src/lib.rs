@@ -41,7 +41,7 @@ pub use host::{HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 pub use isolation::render_allow_lists;
 pub use mtu::MtuSearch;
-pub use network::{LocalReplica, NodeNetwork, Peer};
+pub use network::{LocalReplica, NodeNetwork, Peer, dns_servers};
 pub use plan::{Gateway, Plan, Warning};
 pub use render::{render_commands, render_ipv6, render_nft};
 pub use ruleset::{Chain, Command, Key, Rule, Ruleset, Set, SetKind};
@@ -49,5 +49,6 @@ pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};
 pub use tunnel::{TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6};
 pub use zone::{
-    AddressOwner, AddressOwners, Client, HostEntry, NameTable, SrvTarget, Zone, ZoneEntry, ZoneReplica, ZoneService,
+    AddressOwner, AddressOwners, Client, HostEntry, NameTable, OwnServers, SrvTarget, Zone, ZoneDelta, ZoneEntry,
+    ZoneReplica, ZoneService,
 };

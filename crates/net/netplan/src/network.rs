@@ -13,10 +13,14 @@ use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignmen
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
+use gantry_model::spec::ContainerSpec;
 use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
 
 use crate::Host;
+
+/// Maximum number of DNS servers that a replica's queries are forwarded to, as in Docker.
+const DNS_SERVERS_MAX: usize = 3;
 
 /// Input of a [`Plan`](crate::Plan).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,6 +107,8 @@ pub struct LocalReplica {
     pub links: BTreeMap<Name, Name>,
     /// Whether one of its networks, and thus the replica, has IPv6.
     pub ipv6: bool,
+    /// The servers that its queries for external names are forwarded to; empty for the node's resolvers.
+    pub dns: Vec<IpAddr>,
 }
 
 impl NodeNetwork {
@@ -177,6 +183,7 @@ impl NodeNetwork {
             networks: BTreeSet::new(),
             links: BTreeMap::new(),
             ipv6: false,
+            dns: Vec::new(),
         };
         // A container may be attached to several networks with the same address.
         let replica = self.replicas.entry(id).or_insert(fresh);
@@ -227,7 +234,13 @@ impl From<&ReplicaAssignment> for LocalReplica {
     fn from(replica: &ReplicaAssignment) -> Self {
         let networks = replica.spec.networks.iter();
         let names = networks.map(|(key, attachment)| attachment.name_in(&replica.namespace, key));
+        let template = &replica.spec.template;
+        // The containers share an address, so the first one that has servers decides. A pod queries its servers itself.
+        let containers = template.containers.iter().chain(&template.init_containers);
+        let mut servers = containers.map(|container| dns_servers(&container.spec));
+        let dns = servers.find(|servers| template.pod.is_none() && !servers.is_empty());
         Self {
+            dns: dns.unwrap_or_default(),
             address: replica.address,
             namespace: replica.namespace.clone(),
             networks: names.collect(),
@@ -240,4 +253,11 @@ impl From<&ReplicaAssignment> for LocalReplica {
             ipv6: replica.spec.networks.values().any(|attachment| attachment.ipv6),
         }
     }
+}
+
+/// Returns the servers of a container's `dns` that its queries are forwarded to.
+#[must_use]
+pub fn dns_servers(container: &ContainerSpec) -> Vec<IpAddr> {
+    let addresses = container.dns.iter().filter_map(|address| address.parse().ok());
+    addresses.take(DNS_SERVERS_MAX).collect()
 }

@@ -502,7 +502,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 // A published port may forward straight back out to another node. The client must not learn that
                 // shortcut, which would bypass NAT.
                 text("icmp type redirect ct status dnat drop"),
-                // The DNS server is down while the agent restarts. A client that receives port-unreachable (for port 53
+                // The DNS process is briefly down after a crash. A client that receives port-unreachable (for port 53
                 // in the quoted packet) fails immediately, while one that receives nothing retries.
                 format!(
                     "ip saddr {gateway} icmp type destination-unreachable icmp code port-unreachable @th,240,16 53 drop"

@@ -9,9 +9,11 @@
 //!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
 
+mod delta;
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::FrontendAssignment;
@@ -22,8 +24,11 @@ use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
 use gantry_model::{Name, ReplicaId, ServiceId};
 use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
 
 use crate::{NodeNetwork, isolation, mapped_ipv6};
+
+pub use delta::ZoneDelta;
 
 /// All names, and their visibility to clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -55,7 +60,7 @@ pub struct AddressOwners {
 }
 
 /// A DNS client.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Client {
     /// Its namespace.
     pub namespace: Name,
@@ -63,8 +68,19 @@ pub struct Client {
     pub networks: BTreeSet<String>,
     /// Its link aliases, each with the name that it stands for.
     pub links: BTreeMap<Name, Name>,
-    /// Whether all its networks are internal, in which case it cannot resolve external names.
+    /// Whether all its networks are internal, in which case it cannot use the node's resolvers.
     pub confined: bool,
+    /// The servers that resolve its external names instead of the node's resolvers.
+    pub own_servers: Option<OwnServers>,
+}
+
+/// The DNS servers that a client has chosen. They are queried from its network namespace.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnServers {
+    /// The owner of that namespace.
+    pub replica: ReplicaId,
+    /// The servers, in order of preference.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// The addresses of one service for one name.
@@ -77,7 +93,7 @@ pub struct ZoneEntry {
 }
 
 /// The replicas of one service that have a hostname.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostEntry {
     /// The service's namespace.
     pub namespace: Name,
@@ -86,7 +102,7 @@ pub struct HostEntry {
 }
 
 /// A replica on a network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ZoneReplica {
     /// Its address.
     pub address: Ipv4Addr,
@@ -97,7 +113,7 @@ pub struct ZoneReplica {
 }
 
 /// A service on one network.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ZoneService {
     /// Its namespace.
     pub namespace: Name,
@@ -228,7 +244,13 @@ impl Zone {
             ..Self::default()
         };
         let internal = isolation::internal_networks(network);
-        for replica in network.replicas.values() {
+        for (id, replica) in &network.replicas {
+            // The gateway is this server, which must not forward to itself.
+            let addresses = replica.dns.iter().filter(|address| **address != network.gateway);
+            let own_servers = OwnServers {
+                replica: *id,
+                addresses: addresses.copied().collect(),
+            };
             let confined = network
                 .own_networks(replica)
                 .all(|name| internal.contains(name.as_str()));
@@ -237,6 +259,7 @@ impl Zone {
                 networks: replica.networks.clone(),
                 links: replica.links.clone(),
                 confined,
+                own_servers: (!own_servers.addresses.is_empty()).then_some(own_servers),
             };
             zone.clients.insert(replica.address, client);
         }
@@ -562,7 +585,14 @@ impl Zone {
     /// Returns whether the client at `source` may resolve external names.
     #[must_use]
     pub fn allows_external(&self, source: Ipv4Addr) -> bool {
-        self.clients.get(&source).is_none_or(|client| !client.confined)
+        let client = self.clients.get(&source);
+        client.is_none_or(|client| !client.confined || client.own_servers.is_some())
+    }
+
+    /// Returns the servers that the client at `source` has chosen, if any.
+    #[must_use]
+    pub fn own_servers(&self, source: Ipv4Addr) -> Option<&OwnServers> {
+        self.clients.get(&source)?.own_servers.as_ref()
     }
 
     /// Returns whether the address is one of the cluster's.

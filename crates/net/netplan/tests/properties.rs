@@ -12,8 +12,8 @@ use gantry_model::object::{ServiceNetwork, Slot};
 use gantry_model::spec::{Balance, EndpointMode, PolicyPeer, PolicyRule, PortMode, PortSpec, Protocol};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 use gantry_netplan::{
-    Command, Key, LbAlgorithm, LocalReplica, MatchKey, NodeNetwork, Plan, Rule, Ruleset, Target, diff, render_commands,
-    render_nft,
+    Command, Key, LbAlgorithm, LocalReplica, MatchKey, NodeNetwork, Plan, Rule, Ruleset, Target, Zone, diff,
+    render_commands, render_nft,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
@@ -205,6 +205,7 @@ fn with_replicas(items: &[Assignment], replicas: &Replicas) -> NodeNetwork {
     }
     for (index, networks) in replicas {
         let replica = LocalReplica {
+            dns: Vec::new(),
             links: Default::default(),
             ipv6: false,
             address: Ipv4Addr::new(10, 128, 1, index + 1),
@@ -393,6 +394,20 @@ proptest! {
         routes.retain(|subnet, _| !change.routes_removed.contains(subnet));
         routes.extend(change.routes_set);
         prop_assert_eq!(routes, after.routes);
+    }
+
+    #[test]
+    fn zone_deltas_reproduce_each_zone(steps in vec((arb_items(), arb_replicas()), 1..4)) {
+        let mut served = Zone::default();
+        for (items, replicas) in &steps {
+            let zone = with_replicas(items, replicas).plan().zone;
+            let delta = served.delta_to(&zone);
+            prop_assert_eq!(delta.is_empty(), served == zone);
+            let encoded = serde_json::to_vec(&delta).expect("encode the delta");
+            served.apply(serde_json::from_slice(&encoded).expect("decode the delta"));
+            prop_assert_eq!(&served, &zone);
+            prop_assert!(served.delta_to(&zone).is_empty());
+        }
     }
 
     #[test]

@@ -106,16 +106,6 @@ pub fn pidfd_open(pid: Pid) -> Result<OwnedFd> {
     owned_fd(unsafe { libc::syscall(libc::SYS_pidfd_open, pid.as_raw(), 0) })
 }
 
-/// Duplicates another process's descriptor (`pidfd_getfd(2)`).
-///
-/// # Errors
-/// `EBADF` if the process has no such descriptor, `EPERM` without ptrace access to it.
-pub fn pidfd_getfd(pidfd: impl AsFd, fd: RawFd) -> Result<OwnedFd> {
-    let raw = pidfd.as_fd().as_raw_fd();
-    // SAFETY: the call takes only integers, and the descriptor is borrowed for its duration.
-    owned_fd(unsafe { libc::syscall(libc::SYS_pidfd_getfd, raw, fd, 0) })
-}
-
 /// Calls `pidfd_send_signal(2)`. Unlike `kill`, it cannot hit another process that reused the PID.
 ///
 /// # Errors

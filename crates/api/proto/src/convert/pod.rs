@@ -7,7 +7,10 @@ use crate::api;
 
 message! { spec::PodSettings => api::PodSettings {
     document, naming, service_account, hostname, subdomain, ports, service_links, fs_group, projections, containers,
+    dns_policy,
 } }
+
+enumeration! { spec::DnsPolicy => api::DnsPolicy { Cluster, Node, None } default Cluster }
 
 oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
     Generated { prefix } in api::pod_naming::Generated,

@@ -63,8 +63,9 @@ pub use placement::{
     Strategy, Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use pod::{
-    CONFIG_ERROR, ContainerPort, DataReference, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType, PodContainer,
-    PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, TokenProjection, expand_variables, pod_uid,
+    CONFIG_ERROR, ContainerPort, DataReference, DnsPolicy, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType,
+    PodContainer, PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, TokenProjection,
+    expand_variables, pod_uid,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};

@@ -30,6 +30,9 @@ pub struct PodSettings {
     /// The headless service under which the host name resolves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subdomain: Option<String>,
+    /// The resolver settings that those of the containers are added to.
+    #[serde(skip_serializing_if = "DnsPolicy::is_default")]
+    pub dns_policy: DnsPolicy,
     /// The declared ports of the containers and then of the sidecars.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ContainerPort>,
@@ -44,6 +47,25 @@ pub struct PodSettings {
     /// Settings by container. A container without an entry has the defaults.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub containers: BTreeMap<Name, PodContainer>,
+}
+
+/// Where a pod's `/etc/resolv.conf` comes from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DnsPolicy {
+    /// The cluster's DNS server and search domains, followed by the node's search domains.
+    #[default]
+    Cluster,
+    /// The node's file. Kubernetes calls this `Default`.
+    Node,
+    /// Nothing but the settings of the containers.
+    None,
+}
+
+impl DnsPolicy {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// How the name of a pod follows from its replica.

@@ -4,15 +4,12 @@ use std::net::IpAddr;
 
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::Name;
-use gantry_model::cluster_network::{CLUSTER_DOMAIN, POD_NETWORK};
+use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::spec::{EndpointMode, NetworkAttachment, PortMode, PortSpec, ServiceSpec};
 use serde_json::Value;
 
 use super::{number, protocol_of};
 use crate::pod::Input;
-
-/// Makes a resolver try the search domains first for names with up to four dots, which covers `_PORT._tcp.SERVICE.NAMESPACE.svc`.
-const NDOTS: &str = "ndots:5";
 
 /// Puts the replicas on the pod network or the host's. They have no frontend of their own: Services select them.
 pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
@@ -29,7 +26,7 @@ pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
             .insert(Name::new(POD_NETWORK).map_err(Status::internal)?, attachment);
         spec.ports = host_ports(input).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
     }
-    let (search, options) = resolver(pod, input.namespace);
+    let options: Vec<String> = pod.items("dnsConfig.options").iter().map(resolver_option).collect();
     let aliases = pod.items("hostAliases").iter().flat_map(|alias| {
         let names = alias.strings("hostnames").into_iter();
         names.map(move |name| (name, alias.text("ip").to_string()))
@@ -37,7 +34,7 @@ pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
     let aliases: Vec<(String, String)> = aliases.collect();
     for container in spec.containers_mut() {
         container.dns = pod.strings("dnsConfig.nameservers");
-        container.dns_search.clone_from(&search);
+        container.dns_search = pod.strings("dnsConfig.searches");
         container.dns_opt.clone_from(&options);
         container.extra_hosts.clone_from(&aliases);
     }
@@ -60,33 +57,12 @@ fn check_words(path: &str, pod: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
-/// Returns the search domains and the options.
-fn resolver(pod: &Value, namespace: &Name) -> (Vec<String>, Vec<String>) {
-    let (mut search, mut options) = (Vec::new(), Vec::new());
-    let is_cluster_first = match pod.text("dnsPolicy") {
-        "None" | "Default" => false,
-        "ClusterFirstWithHostNet" => true,
-        _ => !pod.is_true("hostNetwork"),
-    };
-    if is_cluster_first {
-        let own = format!("{namespace}.svc.");
-        search.extend([own.as_str(), "svc.", ""].map(|prefix| format!("{prefix}{CLUSTER_DOMAIN}")));
-        options.push(NDOTS.to_string());
+fn resolver_option(option: &Value) -> String {
+    let name = option.text("name");
+    match option.text("value") {
+        "" => name.to_string(),
+        value => format!("{name}:{value}"),
     }
-    for domain in pod.strings("dnsConfig.searches") {
-        if !search.contains(&domain) {
-            search.push(domain);
-        }
-    }
-    for option in pod.items("dnsConfig.options") {
-        let name = option.text("name");
-        options.retain(|one| one.split(':').next() != Some(name));
-        options.push(match option.text("value") {
-            "" => name.to_string(),
-            value => format!("{name}:{value}"),
-        });
-    }
-    (search, options)
 }
 
 fn host_ports(input: &Input<'_>) -> Result<Vec<PortSpec>, FieldError> {

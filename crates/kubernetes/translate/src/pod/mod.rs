@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
-use gantry_model::spec::{DataKind, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::spec::{DataKind, DnsPolicy, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
@@ -215,9 +215,20 @@ fn settings(input: &Input<'_>) -> PodSettings {
         service_account: service_account(pod).to_string(),
         hostname: optional_text(pod, "hostname"),
         subdomain: optional_text(pod, "subdomain"),
+        dns_policy: dns_policy(pod),
         service_links: pod.at("enableServiceLinks").as_bool().unwrap_or(true),
         fs_group: number(pod, "securityContext.fsGroup"),
         ..PodSettings::default()
+    }
+}
+
+fn dns_policy(pod: &Value) -> DnsPolicy {
+    match pod.text("dnsPolicy") {
+        "None" => DnsPolicy::None,
+        "Default" => DnsPolicy::Node,
+        "ClusterFirstWithHostNet" => DnsPolicy::Cluster,
+        _ if pod.is_true("hostNetwork") => DnsPolicy::Node,
+        _ => DnsPolicy::Cluster,
     }
 }
 

@@ -122,6 +122,7 @@ pub fn node((services, endpoints): (u32, u32)) -> NodeNetwork {
 /// Builds a replica in the subnet `own` that belongs to the first service of a namespace.
 pub fn replica(own: Ipv4Net, index: u32) -> (ReplicaId, LocalReplica) {
     let replica = LocalReplica {
+        dns: Vec::new(),
         links: Default::default(),
         address: own.address(u64::from(index) + 2).expect("the subnet is large enough"),
         namespace: name(format!("n{index}")),

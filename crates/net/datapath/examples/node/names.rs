@@ -93,6 +93,7 @@ fn zone(size: (u32, u32)) -> Zone {
         networks: zone.networks.keys().take(1).cloned().collect(),
         links: Default::default(),
         confined: false,
+        own_servers: None,
     };
     zone.clients.insert(Ipv4Addr::LOCALHOST, client);
     zone

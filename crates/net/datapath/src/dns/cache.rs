@@ -1,8 +1,10 @@
 //! A bounded cache of upstream DNS responses that honors their TTL.
+//!
+//! **Invariant:** a response from a replica's own servers is served only to that replica.
 
 use std::collections::BTreeMap;
 
-use gantry_model::DurationMs;
+use gantry_model::{DurationMs, ReplicaId};
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
 
@@ -18,6 +20,7 @@ const NEGATIVE_TTL_SECONDS_MAX: u32 = 1;
 /// The parts of a query that determine its response.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
+    owner: Option<ReplicaId>,
     name: String,
     kind: u16,
     dnssec: Option<bool>,
@@ -43,6 +46,7 @@ impl Key {
     pub(super) fn of(query: &Query) -> Option<Self> {
         let question = query.message.queries.first()?;
         Some(Self {
+            owner: query.owner(),
             name: question.name().to_lowercase().to_ascii(),
             kind: question.query_type().into(),
             dnssec: query.message.edns.as_ref().map(|edns| edns.flags().dnssec_ok),

@@ -1,25 +1,31 @@
-//! Forwards queries for non-cluster names to the node's resolvers.
+//! Forwards queries for non-cluster names to the client's own servers or the node's resolvers.
 //!
+//! **Invariant:** a query to a client's own server is sent from the client's network namespace, so it reaches only what the client
+//! itself could reach.
 //! **Invariant:** a response is accepted only if it comes from the queried resolver and matches the query's random
 //! port, random ID and question section.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV6};
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use gantry_env::{Env, System};
-use gantry_model::DurationMs;
-use hickory_proto::op::{Message, MessageType};
-use tokio::net::{TcpStream, UdpSocket};
+use gantry_model::{DurationMs, ReplicaId};
+use hickory_proto::op::{Message, MessageType, ResponseCode};
+use nix::net::if_::if_nametoindex;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
 
 use super::cache::Cache;
 use super::responder::{Query, Transport};
 use super::{read_framed, write_framed};
+use crate::namespace;
 
 /// Timeout per resolver. glibc allows 5 s, but by then its clients would have given up on this server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,19 +69,33 @@ fn parse(text: &str) -> Vec<SocketAddr> {
     let servers = text
         .lines()
         .filter_map(|line| line.trim_start().strip_prefix("nameserver"));
-    let addresses = servers.filter_map(|server| server.split_whitespace().next()?.parse::<IpAddr>().ok());
-    addresses.map(|address| SocketAddr::new(address, PORT)).collect()
+    let addresses = servers.filter_map(|server| parse_address(server.split_whitespace().next()?));
+    addresses.collect()
 }
 
-/// Forwards queries to the node's resolvers.
+/// Parses an address. An IPv6 address may have an interface, as in `fe80::1%eth0` (RFC 4007, 11).
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let Some((address, interface)) = text.split_once('%') else {
+        return Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, PORT));
+    };
+    let scope: u32 = interface.parse().ok().or_else(|| if_nametoindex(interface).ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, PORT, 0, scope).into())
+}
+
+/// A resolver, and the replica that has chosen it unless it is the node's.
+type Resolver = (Option<ReplicaId>, SocketAddr);
+
+/// Forwards queries.
 #[derive(Debug)]
 pub(super) struct Forwarder {
     upstreams: Upstreams,
     /// This server's own address, which is never used as an upstream.
     own: SocketAddr,
+    /// The directory of the clients' network namespaces.
+    pub(super) namespaces: Option<PathBuf>,
     cache: Mutex<Cache>,
     /// Resolvers whose last query failed.
-    failures: Mutex<BTreeMap<SocketAddr, UpstreamFailures>>,
+    failures: Mutex<BTreeMap<Resolver, UpstreamFailures>>,
 }
 
 /// The number of consecutive failed queries and the time of the last failure.
@@ -90,6 +110,7 @@ impl Forwarder {
         Self {
             upstreams,
             own,
+            namespaces: None,
             cache: Mutex::default(),
             failures: Mutex::default(),
         }
@@ -100,43 +121,109 @@ impl Forwarder {
         self.cache().get(query, System.monotonic())
     }
 
-    /// Returns the response of the first resolver that replies.
+    /// Returns the response of the first resolver that replies. As in Docker, SERVFAIL and REFUSED lead to the next resolver.
     pub(super) async fn resolve(&self, query: &Query) -> Vec<u8> {
-        let resolvers = self.upstreams.resolvers();
-        let resolvers = resolvers.into_iter().filter(|resolver| *resolver != self.own);
-        let mut resolvers: Vec<SocketAddr> = resolvers.take(RESOLVERS_MAX).collect();
+        let mut resolvers = self.resolvers(query);
         self.deprioritize_failing(&mut resolvers);
         let rounds = match query.transport {
             Transport::Udp => UDP_ATTEMPTS,
             Transport::Tcp => 1,
         };
-        for resolver in resolvers.iter().cycle().take(resolvers.len() * rounds) {
-            let Ok(Ok(reply)) = timeout(UPSTREAM_TIMEOUT, exchange(query, *resolver)).await else {
-                let mut failures = self.failures();
-                let entry = failures.entry(*resolver).or_default();
-                (entry.count, entry.last_at) = (entry.count + 1, System.monotonic());
-                continue;
-            };
-            self.failures().remove(resolver);
-            self.cache().put(query, reply.message, System.monotonic());
-            return reply.bytes;
+        for _ in 0..rounds {
+            for resolver in std::mem::take(&mut resolvers) {
+                let Ok(Ok(reply)) = timeout(UPSTREAM_TIMEOUT, self.exchange(query, resolver)).await else {
+                    self.record_failure(resolver);
+                    resolvers.push(resolver);
+                    continue;
+                };
+                self.failures().remove(&resolver);
+                let code = reply.message.metadata.response_code;
+                if ![ResponseCode::ServFail, ResponseCode::Refused].contains(&code) {
+                    self.cache().put(query, reply.message, System.monotonic());
+                    return reply.bytes;
+                }
+            }
         }
         query.servfail()
     }
 
+    fn resolvers(&self, query: &Query) -> Vec<Resolver> {
+        let addresses: Vec<SocketAddr> = match &query.own_servers {
+            Some(servers) => {
+                let addresses = servers.addresses.iter();
+                addresses.map(|address| SocketAddr::new(*address, PORT)).collect()
+            }
+            None => self.upstreams.resolvers(),
+        };
+        let others = addresses.into_iter().filter(|address| *address != self.own);
+        others
+            .take(RESOLVERS_MAX)
+            .map(|address| (query.owner(), address))
+            .collect()
+    }
+
+    async fn exchange(&self, query: &Query, resolver: Resolver) -> io::Result<Reply> {
+        let socket = self.open_socket(resolver, query.transport).await?;
+        let (_, address) = resolver;
+        let id = (System.random_u64() & 0xffff) as u16;
+        let mut packet = query.bytes.clone();
+        set_id(&mut packet, id);
+        let mut reply = match query.transport {
+            Transport::Udp => {
+                let socket = UdpSocket::from_std(socket.into())?;
+                // This also binds the socket to a random port.
+                socket.connect(address).await?;
+                exchange_udp(query, &packet, id, &socket).await?
+            }
+            Transport::Tcp => {
+                let mut stream = TcpSocket::from_std_stream(socket.into()).connect(address).await?;
+                write_framed(&mut stream, &packet).await?;
+                let bytes = read_framed(&mut stream, usize::from(u16::MAX)).await?;
+                validate_reply(query, &bytes, id).ok_or(io::ErrorKind::InvalidData)?
+            }
+        };
+        set_id(&mut reply.bytes, query.message.metadata.id);
+        Ok(reply)
+    }
+
+    /// Creates a socket in the network namespace of the resolver's owner.
+    async fn open_socket(&self, (owner, address): Resolver, transport: Transport) -> io::Result<OwnedFd> {
+        let family = match address {
+            SocketAddr::V4(_) => AddressFamily::Inet,
+            SocketAddr::V6(_) => AddressFamily::Inet6,
+        };
+        let kind = match transport {
+            Transport::Udp => SockType::Datagram,
+            Transport::Tcp => SockType::Stream,
+        };
+        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+        let open = move || socket(family, kind, flags, None).map_err(io::Error::from);
+        let Some(replica) = owner else { return open() };
+        let dir = self.namespaces.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        let opened = namespace::inside(&dir.join(replica.to_string()), open).await;
+        opened.map_err(io::Error::other)
+    }
+
+    fn record_failure(&self, resolver: Resolver) {
+        let mut failures = self.failures();
+        let entry = failures.entry(resolver).or_default();
+        entry.count += 1;
+        entry.last_at = System.monotonic();
+    }
+
     /// Moves unresponsive resolvers to the end of the list.
-    fn deprioritize_failing(&self, resolvers: &mut [SocketAddr]) {
+    fn deprioritize_failing(&self, resolvers: &mut [Resolver]) {
         let now = System.monotonic();
         let mut failures = self.failures();
         failures.retain(|_, entry| entry.last_at + PENALTY_PERIOD > now);
-        let is_failing = |resolver: &SocketAddr| {
+        let is_failing = |resolver: &Resolver| {
             let entry = failures.get(resolver);
             entry.is_some_and(|entry| entry.count >= FAILURES_MAX)
         };
         resolvers.sort_by_key(is_failing);
     }
 
-    fn failures(&self) -> std::sync::MutexGuard<'_, BTreeMap<SocketAddr, UpstreamFailures>> {
+    fn failures(&self) -> std::sync::MutexGuard<'_, BTreeMap<Resolver, UpstreamFailures>> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -150,30 +237,7 @@ struct Reply {
     bytes: Vec<u8>,
 }
 
-async fn exchange(query: &Query, resolver: SocketAddr) -> io::Result<Reply> {
-    let id = (System.random_u64() & 0xffff) as u16;
-    let mut packet = query.bytes.clone();
-    set_id(&mut packet, id);
-    let mut reply = match query.transport {
-        Transport::Udp => exchange_udp(query, &packet, id, resolver).await?,
-        Transport::Tcp => {
-            let mut stream = TcpStream::connect(resolver).await?;
-            write_framed(&mut stream, &packet).await?;
-            let bytes = read_framed(&mut stream, usize::from(u16::MAX)).await?;
-            validate_reply(query, &bytes, id).ok_or(io::ErrorKind::InvalidData)?
-        }
-    };
-    set_id(&mut reply.bytes, query.message.metadata.id);
-    Ok(reply)
-}
-
-async fn exchange_udp(query: &Query, packet: &[u8], id: u16, resolver: SocketAddr) -> io::Result<Reply> {
-    let any = match resolver {
-        SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(resolver).await?;
+async fn exchange_udp(query: &Query, packet: &[u8], id: u16, socket: &UdpSocket) -> io::Result<Reply> {
     socket.send(packet).await?;
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
@@ -208,11 +272,16 @@ mod tests {
 
     #[test]
     fn parses_resolv_conf() {
-        let text = "# comment\nsearch example\nnameserver 192.0.2.1\n nameserver\t2001:db8::1 \nnameserver nonsense\noptions x\n";
+        let text = "# comment\nsearch example\nnameserver 192.0.2.1\n nameserver\t2001:db8::1 \nnameserver nonsense\nnameserver fe80::1%7\noptions x\n";
         let resolvers = parse(text);
         assert_eq!(
             resolvers,
-            ["192.0.2.1:53".parse(), "[2001:db8::1]:53".parse()].map(|text| text.expect("valid address"))
+            [
+                "192.0.2.1:53".parse(),
+                "[2001:db8::1]:53".parse(),
+                "[fe80::1%7]:53".parse()
+            ]
+            .map(|text| text.expect("valid address"))
         );
     }
 }

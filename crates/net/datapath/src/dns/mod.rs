@@ -1,4 +1,5 @@
-//! The node's DNS server. Resolves service names from the zone and forwards all other queries to the node's resolvers.
+//! The node's DNS server. Resolves service names from the zone and forwards all other queries to the client's own
+//! servers or the node's resolvers.
 //!
 //! **Invariant:** no client input can stop the server or make it exceed the limits below.
 //! **Invariant:** each query is resolved from one consistent zone, because the zone is swapped atomically.
@@ -9,12 +10,14 @@ mod datagrams;
 mod forward;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod process;
 mod responder;
 mod slots;
-mod socket_holder;
 
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +36,8 @@ use forward::Forwarder;
 use responder::{Decision, Query, Responder, Transport};
 
 pub use forward::Upstreams;
+pub use process::{DnsConfig, ZoneUpdate, run_dns_process};
 use slots::Slots;
-pub use socket_holder::DnsSocketHolder;
-use socket_holder::Sockets;
 
 /// Maximum query size. Real queries are below 512 bytes (RFC 1035, 4.2.1) plus EDNS options.
 const QUERY_BYTES_MAX: usize = 4096;
@@ -48,12 +50,14 @@ const CONNECTIONS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed receive or accept, such as when out of file descriptors, to avoid spinning.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Maximum time to complete queries and connections at shutdown. Longer than the attempts of a forwarded query take.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A bound DNS server.
 pub struct DnsServer {
     udp: UdpSocket,
     tcp: TcpListener,
-    service: Arc<Service>,
+    service: Service,
 }
 
 struct Service {
@@ -83,39 +87,25 @@ impl DnsServer {
         Ok(Self::serve(udp, tcp, (address, zone, upstreams)))
     }
 
-    /// Like `bind`, but the sockets outlive this process, so queries are queued until the next server takes them over.
+    /// Like `bind`, but uses the [`sockets`](Self::sockets) of another server if they have this address.
     ///
     /// # Errors
     /// See [`bind`](Self::bind).
-    pub async fn bind_persistent(
-        holder: &DnsSocketHolder,
+    pub async fn adopt(
+        sockets: Vec<OwnedFd>,
         listen: SocketAddr,
         zone: Arc<ArcSwap<Zone>>,
         upstreams: Upstreams,
     ) -> Result<Self, NetworkError> {
-        let failed = |source| NetworkError::Listen {
-            address: listen,
-            source,
-        };
-        let sockets = match holder.take(listen) {
-            Some(sockets) => sockets,
-            None => {
-                holder.release();
-                let udp = std::net::UdpSocket::bind(listen).map_err(failed)?;
-                let tcp = std::net::TcpListener::bind(listen).map_err(failed)?;
-                let sockets = Sockets { udp, tcp };
-                if let Err(error) = holder.hold(&sockets) {
-                    tracing::warn!(%error, "failed to persist DNS sockets; DNS will be unavailable while the agent restarts");
-                }
-                sockets
-            }
-        };
-        let Sockets { udp, tcp } = sockets;
-        udp.set_nonblocking(true).map_err(failed)?;
-        tcp.set_nonblocking(true).map_err(failed)?;
-        let udp = UdpSocket::from_std(udp).map_err(failed)?;
-        let tcp = TcpListener::from_std(tcp).map_err(failed)?;
-        Ok(Self::serve(udp, tcp, (listen, zone, upstreams)))
+        let adopted = <[OwnedFd; 2]>::try_from(sockets).ok().and_then(|[udp, tcp]| {
+            let udp = UdpSocket::from_std(udp.into()).ok()?;
+            let tcp = TcpListener::from_std(tcp.into()).ok()?;
+            (udp.local_addr().ok()? == listen).then_some((udp, tcp))
+        });
+        match adopted {
+            Some((udp, tcp)) => Ok(Self::serve(udp, tcp, (listen, zone, upstreams))),
+            None => Self::bind(listen, zone, upstreams).await,
+        }
     }
 
     fn serve(
@@ -125,13 +115,30 @@ impl DnsServer {
     ) -> Self {
         // Fails without the required capability, in which case the default buffer size is used.
         let _ = setsockopt(&udp, RcvBufForce, &RECEIVE_BUFFER_BYTES);
-        let service = Arc::new(Service {
+        let service = Service {
             zone,
             responder: Responder::default(),
             forwarder: Forwarder::new(upstreams, address),
             forwards: Arc::default(),
-        });
+        };
         Self { udp, tcp, service }
+    }
+
+    /// Sets the directory of the clients' network namespaces ([`Config::run_dir`](crate::Config::run_dir)). Without it, queries
+    /// to a client's own servers fail.
+    #[must_use]
+    pub fn with_namespaces(mut self, dir: PathBuf) -> Self {
+        self.service.forwarder.namespaces = Some(dir);
+        self
+    }
+
+    /// Returns duplicates of the UDP and the TCP socket.
+    ///
+    /// # Errors
+    /// Fails if the process is out of file descriptors.
+    pub fn sockets(&self) -> std::io::Result<Vec<OwnedFd>> {
+        let sockets = [self.udp.as_fd(), self.tcp.as_fd()];
+        sockets.iter().map(|socket| socket.try_clone_to_owned()).collect()
     }
 
     /// Returns the listen address.
@@ -142,19 +149,27 @@ impl DnsServer {
         self.udp.local_addr()
     }
 
-    /// Serves until `shutdown` completes, then drops in-flight queries.
+    /// Serves until `shutdown` completes, then completes the queries and connections that it has accepted, for up to 15 s.
     pub async fn run(self, shutdown: impl Future<Output = ()>) {
         let Self { udp, tcp, service } = self;
+        let service = Arc::new(service);
+        let mut forwards = JoinSet::new();
+        let mut connections = JoinSet::new();
         tokio::select! {
-            () = serve_udp(Arc::new(udp), &service) => {}
-            () = serve_tcp(tcp, &service) => {}
+            () = serve_udp(Arc::new(udp), &service, &mut forwards) => {}
+            () = serve_tcp(tcp, &service, &mut connections) => {}
             () = shutdown => {}
         }
+        let drained = async {
+            while forwards.join_next().await.is_some() {}
+            while connections.join_next().await.is_some() {}
+        };
+        // The remaining tasks are aborted when their sets are dropped.
+        let _ = timeout(DRAIN_TIMEOUT, drained).await;
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>) {
-    let mut forwards = JoinSet::new();
+async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mut JoinSet<()>) {
     let mut batch = QueryBatch::new();
     let mut responses = Vec::new();
     loop {
@@ -196,8 +211,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>) {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, service: &Arc<Service>) {
-    let mut connections = JoinSet::new();
+async fn serve_tcp(listener: TcpListener, service: &Arc<Service>, connections: &mut JoinSet<()>) {
     loop {
         while connections.try_join_next().is_some() {}
         if connections.len() >= CONNECTIONS_MAX {

@@ -3,7 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use gantry_netplan::{ClusterRecord, SrvTarget, Zone, unmapped_ipv4};
+use gantry_model::ReplicaId;
+use gantry_netplan::{ClusterRecord, OwnServers, SrvTarget, Zone, unmapped_ipv4};
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Question, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -30,6 +31,8 @@ pub(super) struct Query {
     pub(super) message: Message,
     pub(super) bytes: Vec<u8>,
     pub(super) transport: Transport,
+    /// The servers to forward it to instead of the node's resolvers.
+    pub(super) own_servers: Option<OwnServers>,
 }
 
 /// How to handle a packet.
@@ -39,7 +42,7 @@ pub(super) enum Decision {
     Drop,
     /// Send this response.
     Reply(Vec<u8>),
-    /// Forward the query to the node's resolvers.
+    /// Forward the query.
     Forward(Query),
     /// Forward a query for the target of an alias, and respond to the original one with the result.
     Follow(Box<Alias>),
@@ -83,7 +86,13 @@ impl Query {
             message,
             bytes: packet.to_vec(),
             transport,
+            own_servers: None,
         })
+    }
+
+    /// Returns the replica whose own servers resolve the query, if any.
+    pub(super) fn owner(&self) -> Option<ReplicaId> {
+        self.own_servers.as_ref().map(|servers| servers.replica)
     }
 
     /// Returns the largest response size that the client accepts.
@@ -141,7 +150,7 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    pub(super) fn respond(&self, zone: &Zone, source: Ipv4Addr, query: Query) -> Decision {
+    pub(super) fn respond(&self, zone: &Zone, source: Ipv4Addr, mut query: Query) -> Decision {
         if !zone.owns(source) {
             return Decision::Reply(query.error_reply(ResponseCode::Refused));
         }
@@ -183,6 +192,7 @@ impl Responder {
         if !zone.allows_external(source) {
             return Decision::Reply(query.error_reply(ResponseCode::NXDomain));
         }
+        query.own_servers = zone.own_servers(source).cloned();
         Decision::Forward(query)
     }
 
@@ -214,6 +224,7 @@ impl Responder {
             }
         };
         query.bytes = encode(&query.message);
+        query.own_servers = zone.own_servers(source).cloned();
         let alias = Alias {
             original,
             records,
@@ -383,6 +394,7 @@ mod tests {
             networks: [gantry_model::cluster_network::POD_NETWORK.to_string()].into(),
             links: Default::default(),
             confined: false,
+            own_servers: None,
         };
         zone.clients.insert(CLIENT, client);
         for (name, target) in [("pay", "example.org"), ("loop", "loop.shop.svc.cluster.local")] {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use gantry_datapath::{DnsServer, DnsSocketHolder, Upstreams};
+use gantry_datapath::{DnsServer, Upstreams};
 use gantry_model::ReplicaId;
 use gantry_model::assignment::{Endpoint, FrontendAssignment};
 use gantry_model::object::Slot;
@@ -17,7 +18,9 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
-use crate::lab::{self, Lab, OUTSIDE, RESPONSE_TIMEOUT, Replica, eventually, port, service, underlay_address, vip};
+use crate::lab::{
+    self, EXCHANGE_TIMEOUT, Lab, OUTSIDE, RESPONSE_TIMEOUT, Replica, eventually, port, service, underlay_address, vip,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
@@ -25,7 +28,7 @@ use tokio::time::timeout;
 
 /// Enough queries to detect a server that only serves the flood.
 const QUERIES_DURING_FLOOD: u32 = 50;
-/// Attempts per query by a replica's resolver, as configured by the node (`attempts:4`).
+/// Attempts per query during the flood.
 const ATTEMPTS: u32 = 4;
 
 /// The address that the upstream resolver returns for every query.
@@ -67,10 +70,10 @@ impl DnsLab {
 fn serve(lab: &Lab, zone: &Arc<ArcSwap<Zone>>, upstreams: Upstreams) -> oneshot::Sender<()> {
     let (stop, stopped) = oneshot::channel::<()>();
     let zone = Arc::clone(zone);
+    let namespaces = lab.nodes[0].config.run_dir.clone();
     lab.nodes[0].machine.run(move || async move {
-        let server = DnsServer::bind(gateway(), zone, upstreams)
-            .await
-            .expect("bind the gateway address");
+        let server = DnsServer::bind(gateway(), zone, upstreams).await;
+        let server = server.expect("bind the gateway address").with_namespaces(namespaces);
         tokio::task::spawn_local(server.run(async {
             let _ = stopped.await;
         }));
@@ -569,54 +572,149 @@ fn srv_and_ptr_queries_are_resolved() {
     );
 }
 
-#[test]
-fn queries_are_queued_across_server_restart() {
-    let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
-    lab.publish(&service(1, "web", &[&one]));
-    let zone = Arc::new(ArcSwap::from_pointee(lab.nodes[0].plan().zone));
-    let dir = tempfile::tempdir().expect("create a temporary directory");
-    let holder = DnsSocketHolder::new(dir.path().join("names"));
-    let _released = ReleaseOnDrop(holder.clone());
-    let bind = || {
-        let (holder, zone) = (holder.clone(), Arc::clone(&zone));
-        let bound = lab.nodes[0].machine.run(move || async move {
-            DnsServer::bind_persistent(&holder, gateway(), zone, Upstreams::default()).await
-        });
-        bound.expect("bind the gateway address")
-    };
-    drop(bind());
-    let query = build_query("web.", RecordType::A).to_vec().expect("encode the query");
-    // Sent while no server runs, so only a server that inherits the socket's queue can respond.
-    let queried = one.run(move || async move {
-        let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
-        socket.connect(gateway())?;
-        socket.send(&query)?;
-        std::io::Result::Ok(socket)
-    });
-    let queried = queried.expect("the query is sent");
-    let next = bind();
-    let (stop, stopped) = oneshot::channel::<()>();
-    lab.nodes[0].machine.spawn(move || {
-        next.run(async {
-            let _ = stopped.await;
-        })
-    });
-    queried
-        .set_read_timeout(Some(RESPONSE_TIMEOUT))
+/// Returns a UDP socket that fails instead of blocking forever.
+fn blocking_socket(address: SocketAddr) -> std::net::UdpSocket {
+    let socket = std::net::UdpSocket::bind(address).expect("the address is free");
+    socket
+        .set_read_timeout(Some(EXCHANGE_TIMEOUT))
         .expect("set the read timeout");
-    let mut answer = [0; 512];
-    let length = queried.recv(&mut answer).expect("the query gets a response");
-    let answer = Message::from_vec(&answer[..length]).expect("valid message");
-    assert_eq!(addresses(&answer), [vip(1)]);
-    drop(stop);
+    socket
 }
 
-/// Releases the sockets however the test ends.
-struct ReleaseOnDrop(DnsSocketHolder);
+/// Returns a socket of the replica that has sent a query to the node.
+fn send_query(replica: &Replica, name: &str) -> std::net::UdpSocket {
+    let socket = replica.run(|| async { blocking_socket(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))) });
+    let query = build_query(name, RecordType::A).to_vec().expect("encode the query");
+    socket.send_to(&query, gateway()).expect("the query is sent");
+    socket
+}
 
-impl Drop for ReleaseOnDrop {
-    fn drop(&mut self) {
-        self.0.release();
+fn receive_response(socket: &std::net::UdpSocket) -> Message {
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer).expect("the query gets a response");
+    Message::from_vec(&buffer[..length]).expect("valid message")
+}
+
+/// Returns a server that responds to each UDP query on `address` with `answer`, or with REFUSED if there is none.
+fn resolver(address: Ipv4Addr, answer: Option<Ipv4Addr>) -> impl Future<Output = ()> {
+    let socket = std::net::UdpSocket::bind((address, 53)).expect("port 53 is free");
+    socket.set_nonblocking(true).expect("a valid socket");
+    async move {
+        let socket = UdpSocket::from_std(socket).expect("a valid socket");
+        let mut buffer = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
+            let mut response = upstream_response(&buffer[..length], answer.unwrap_or(UPSTREAM_ANSWER));
+            if answer.is_none() {
+                response[3] |= u16::from(ResponseCode::Refused) as u8;
+            }
+            let _ = socket.send_to(&response, from).await;
+        }
     }
+}
+
+impl DnsLab {
+    /// Runs a [`resolver`] in a replica.
+    fn serve_in(&self, replica: &Replica, address: Ipv4Addr, answer: Option<Ipv4Addr>) {
+        // The socket is bound inside the replica and served by another machine's runtime.
+        let server = replica.run(move || std::future::ready(resolver(address, answer)));
+        self.lab.outside.spawn(move || server);
+    }
+
+    fn set_servers(&mut self, replica: &Replica, servers: &[Ipv4Addr]) {
+        let node = &mut self.lab.nodes[0];
+        let local = node.network.replicas.get_mut(&replica.id).expect("a local replica");
+        local.dns = servers.iter().copied().map(IpAddr::V4).collect();
+        self.zone.store(Arc::new(node.plan().zone));
+    }
+}
+
+#[test]
+fn own_servers_are_queried_from_the_namespace_of_their_client() {
+    let mut dns = DnsLab::start();
+    let node = &mut dns.lab.nodes[0];
+    let client = node.replica(11);
+    let neighbor = node.replica(12);
+    let outsider = node.replica_on(13, "bank", &["bank_default"]);
+    dns.publish(&service(1, "web", &[&neighbor]));
+    let [of_node, of_client, of_neighbor] = [1, 2, 3].map(|host| Ipv4Addr::new(203, 0, 113, host));
+    let loopback = Ipv4Addr::LOCALHOST;
+    let refusing = Ipv4Addr::new(127, 0, 0, 2);
+    dns.lab.nodes[0].machine.run(move || async move {
+        tokio::task::spawn_local(resolver(loopback, Some(of_node)));
+    });
+    dns.serve_in(&client, loopback, Some(of_client));
+    dns.serve_in(&client, refusing, None);
+    dns.serve_in(&neighbor, neighbor.address, Some(of_neighbor));
+    let lookup = |replica: &Replica, name: &str| receive_response(&send_query(replica, name));
+
+    dns.set_servers(&client, &[refusing, loopback]);
+    assert_eq!(addresses(&lookup(&neighbor, "a.example.")), [UPSTREAM_ANSWER]);
+    assert_eq!(addresses(&lookup(&client, "a.example.")), [of_client]);
+    assert_eq!(
+        addresses(&lookup(&neighbor, "a.example.")),
+        [UPSTREAM_ANSWER],
+        "the caches are separate"
+    );
+    assert_eq!(addresses(&lookup(&client, "web.")), [vip(1)]);
+
+    dns.set_servers(&client, &[neighbor.address]);
+    assert_eq!(addresses(&lookup(&client, "b.example.")), [of_neighbor]);
+    for unreachable in [loopback, neighbor.address] {
+        dns.set_servers(&outsider, &[unreachable]);
+        let code = lookup(&outsider, "b.example.").metadata.response_code;
+        assert_eq!(code, ResponseCode::ServFail, "{unreachable}");
+    }
+
+    dns.set_servers(&outsider, &[OUTSIDE]);
+    let packet = build_query("c.example.", RecordType::A)
+        .to_vec()
+        .expect("encode the query");
+    eventually("a query over TCP is forwarded", || {
+        let packet = packet.clone();
+        let response = outsider.run(move || query_tcp(gateway(), packet));
+        response.is_ok_and(|response| addresses(&response) == [UPSTREAM_ANSWER])
+    });
+}
+
+#[test]
+fn a_handover_completes_forwarded_queries_and_keeps_queued_ones() {
+    let mut lab = Lab::start(1);
+    let client = lab.nodes[0].replica(11);
+    lab.publish(&service(1, "web", &[&client]));
+    let upstream_address = SocketAddr::from((OUTSIDE, 53));
+    let upstream = lab
+        .outside
+        .run(move || async move { blocking_socket(upstream_address) });
+    let zone = Arc::new(ArcSwap::from_pointee(lab.nodes[0].plan().zone));
+    // The sender stops the server, and the receiver then reports that it no longer accepts queries.
+    let start = |sockets: Vec<OwnedFd>| {
+        let zone = Arc::clone(&zone);
+        let (stop, stop_requested) = oneshot::channel::<()>();
+        let (stopping, stopped) = oneshot::channel::<()>();
+        let sockets = lab.nodes[0].machine.run(move || async move {
+            let server = DnsServer::adopt(sockets, gateway(), zone, Upstreams::List(vec![upstream_address])).await;
+            let server = server.expect("bind the gateway address");
+            let sockets = server.sockets().expect("duplicate the sockets");
+            tokio::task::spawn_local(server.run(async move {
+                let _ = stop_requested.await;
+                drop(stopping);
+            }));
+            sockets
+        });
+        (sockets, stop, stopped)
+    };
+
+    let (sockets, stop, stopped) = start(Vec::new());
+    let forwarded = send_query(&client, "example.org.");
+    let mut buffer = [0; 512];
+    let (length, from) = upstream.recv_from(&mut buffer).expect("the query is forwarded");
+    drop(stop);
+    let _ = stopped.blocking_recv();
+    let response = upstream_response(&buffer[..length], UPSTREAM_ANSWER);
+    upstream.send_to(&response, from).expect("the response is sent");
+    assert_eq!(addresses(&receive_response(&forwarded)), [UPSTREAM_ANSWER]);
+
+    let queued = send_query(&client, "web.");
+    let _successor = start(sockets);
+    assert_eq!(addresses(&receive_response(&queued)), [vip(1)]);
 }

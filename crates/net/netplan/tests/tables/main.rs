@@ -385,6 +385,7 @@ fn duplicate_subnets_get_one_route() {
 fn with_client(mut network: NodeNetwork, namespace: &str, networks: &[&str]) -> (NodeNetwork, Ipv4Addr) {
     let address = Ipv4Addr::new(10, 128, 1, 50);
     let client = LocalReplica {
+        dns: Vec::new(),
         links: Default::default(),
         ipv6: false,
         address,
@@ -417,6 +418,7 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
     let mut network = network();
     let client = Ipv4Addr::new(10, 128, 1, 2);
     let client_replica = LocalReplica {
+        dns: Vec::new(),
         links: Default::default(),
         ipv6: false,
         address: client,

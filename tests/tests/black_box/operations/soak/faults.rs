@@ -161,7 +161,7 @@ fn run_procedure(cluster: &Cluster, arguments: &[&str]) -> Option<String> {
 fn power_off(lab: &Lab, host: &str) {
     until("the host's processes are dead", || {
         let all = processes::of_host(lab, host);
-        // The host's init restarts its `sleep 1000`. The agent leaves another `sleep`, which holds its DNS sockets.
+        // The host's init restarts its `sleep 1000`.
         let alive: Vec<_> = all
             .into_iter()
             .filter(|one| one.is_alive() && processes::read(*one, "cmdline") != "sleep\x001000\x00")

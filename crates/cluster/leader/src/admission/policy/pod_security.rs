@@ -82,6 +82,7 @@ fn runs_as_non_root(pod: Option<&PodSettings>, container: &Name) -> bool {
         naming: _,
         hostname: _,
         subdomain: _,
+        dns_policy: _,
         ports: _,
     }) = pod
     else {

@@ -602,6 +602,7 @@ fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError
         tunnel_daemon_args: Some(["network", "tunnel-daemon"].map(String::from).into()),
         // A clone that joins as a new node must not have the keys of its original.
         key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
+        anchor_dir: Some(config.run_dir.join("anchor")),
     };
     NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
 }

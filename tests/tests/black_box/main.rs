@@ -16,6 +16,7 @@ mod dockerfiles;
 mod docs;
 mod end_to_end;
 mod failover;
+mod firewalls;
 mod frontends;
 mod history;
 mod host_ports;

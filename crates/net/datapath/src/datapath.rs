@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::conntrack_cleaner::{ConntrackCleaner, RemovedEndpoints};
 use crate::encrypted::TunnelStatus;
 use crate::endpoint::{self, Endpoint, HostEntries};
-use crate::firewall::{Firewall, FirewallReport, Requirements};
+use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements};
 use crate::inventory::Inventory;
 use crate::links::{Link, Links};
 use crate::netfilter::Netfilter;
@@ -58,6 +58,9 @@ pub struct Config {
     /// Directory that keeps the private WireGuard keys across reboots, created if missing. Without it, other nodes need a server to
     /// learn the new keys of a rebooted node.
     pub key_dir: Option<PathBuf>,
+    /// Directory for the pipes of the process that keeps connections across `nft flush ruleset`, created if missing. The process runs
+    /// until [`NodeDatapath::teardown`], and is not started if this is unset.
+    pub anchor_dir: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -69,6 +72,7 @@ impl Default for Config {
             underlay: None,
             tunnel_daemon_args: None,
             key_dir: None,
+            anchor_dir: None,
         }
     }
 }
@@ -108,6 +112,7 @@ pub struct NodeDatapath {
     netfilter: Arc<Netfilter>,
     tunnels: Tunnels,
     firewall: Firewall,
+    anchor: Anchor,
     udp_endpoints: UdpEndpoints,
     /// Deletes unreplied connections shortly after their endpoint is removed.
     conntrack_cleaner: ConntrackCleaner,
@@ -137,6 +142,7 @@ impl NodeDatapath {
     /// Fails if a configured name is invalid or the netlink socket cannot be opened. Must be called inside a tokio
     /// runtime.
     pub fn new(config: Config) -> Result<Self, NetworkError> {
+        let anchor_dir = config.anchor_dir.clone();
         let names = Names::new(config, "gv")?;
         let tables = vec![names.table.clone(), flows::table(&names.table), names.tunnel_table()];
         let netfilter = Arc::new(Netfilter::default());
@@ -146,6 +152,7 @@ impl NodeDatapath {
             applied: Mutex::new(None),
             link_settings: ArcSwapOption::empty(),
             firewall: Firewall::new(&names.table),
+            anchor: Anchor::new(anchor_dir, &names),
             udp_endpoints: UdpEndpoints::default(),
             conntrack_cleaner: ConntrackCleaner::default(),
             tunnels: Tunnels::start(&names, watch.link_notifier()),
@@ -199,6 +206,7 @@ impl NodeDatapath {
             None => self.apply_all(plan).await?,
             Some(before) => self.apply_change(&before, plan).await?,
         };
+        self.anchor.ensure(&self.watch, plan).await;
         let plan = Arc::new(plan.clone());
         *applied = Some(AppliedPlan {
             plan,
@@ -229,6 +237,9 @@ impl NodeDatapath {
             let applied = self.applied.lock().await;
             if applied.is_none() && nft::has_table(&self.names.table).await? {
                 self.ensure_links(plan).await?;
+                // The firewall may have been reloaded while no agent ran.
+                let allowed = self.firewall.allow(Requirements::of_plan(plan));
+                self.watch.check_firewall(allowed).await?;
                 return Ok(Report::default());
             }
         }
@@ -266,7 +277,7 @@ impl NodeDatapath {
         }
         if drift.firewall {
             self.watch
-                .check_firewall(self.firewall.allow(firewall_needs(plan)))
+                .check_firewall(self.firewall.allow(Requirements::of_plan(plan)))
                 .await?;
         }
         if drift.links {
@@ -353,7 +364,7 @@ impl NodeDatapath {
     }
 
     async fn apply_all(&self, plan: &Plan) -> Result<Report, NetworkError> {
-        self.firewall.allow(firewall_needs(plan)).await?;
+        self.firewall.allow(Requirements::of_plan(plan)).await?;
         self.ensure_links(plan).await?;
         self.remove_stale_routes(plan).await?;
         self.ensure_tunnels(plan).await?;
@@ -384,8 +395,8 @@ impl NodeDatapath {
 
     async fn apply_change(&self, before: &AppliedPlan, plan: &Plan) -> Result<Report, NetworkError> {
         let change = diff(&before.plan, plan);
-        if firewall_needs(plan) != firewall_needs(&before.plan) {
-            self.firewall.allow(firewall_needs(plan)).await?;
+        if Requirements::of_plan(plan) != Requirements::of_plan(&before.plan) {
+            self.firewall.allow(Requirements::of_plan(plan)).await?;
         }
         if change.links {
             self.ensure_links(plan).await?;
@@ -686,6 +697,7 @@ impl NodeDatapath {
         self.watch.tracked(nft::delete_table(&flows)).await?;
         self.watch.tracked(self.tunnels.teardown(&self.links)).await?;
         self.firewall.remove_rules().await?;
+        self.anchor.remove().await;
         for subnet in self.links.own_routes().await?.into_keys() {
             self.links.delete_route(subnet).await?;
         }
@@ -695,14 +707,6 @@ impl NodeDatapath {
         }
         self.links.delete(&self.names.link).await?;
         node::restore(&self.names)
-    }
-}
-
-fn firewall_needs(plan: &Plan) -> Requirements {
-    Requirements {
-        pool: plan.replica_pools.first().copied().unwrap_or(plan.gateway.subnet),
-        ipv6: plan.has_ipv6(),
-        tunnels: !plan.routes.is_empty(),
     }
 }
 

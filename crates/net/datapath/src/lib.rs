@@ -51,7 +51,7 @@ pub use dns::fuzzing;
 pub use dns::{DnsConfig, DnsServer, Upstreams, ZoneUpdate, run_dns_process};
 pub use encrypted::TunnelStatus;
 pub use error::NetworkError;
-pub use firewall::FirewallReport;
+pub use firewall::{BlockingRule, FirewallReport, Packet, PacketPath, find_blocking_rule};
 pub use host_ports::{HostSocket, RecentListeners, local_addresses};
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use sockets::{Connection, Connections, ListeningPorts, Transfer};

@@ -80,20 +80,9 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
     exists(&["-t", "list", "chain", "ip", table, chain]).await
 }
 
-/// Returns the output of `nft list`, numeric and with handles, without counters and elements. Empty if the object no
-/// longer exists.
-pub(crate) async fn list(object: &[&str]) -> Result<String, NetworkError> {
-    list_with(&["-a", "-t"], object).await
-}
-
-/// Like [`list`], but with elements and without handles.
+/// Returns the output of `nft list`, numeric and without counters. Empty if the object no longer exists.
 pub(crate) async fn list_with_elements(object: &[&str]) -> Result<String, NetworkError> {
-    list_with(&[], object).await
-}
-
-async fn list_with(options: &[&str], object: &[&str]) -> Result<String, NetworkError> {
     let listed = Command::new("nft")
-        .args(options)
         .args(["-n", "-s", "list"])
         .args(object)
         .stdin(Stdio::null())

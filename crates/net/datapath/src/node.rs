@@ -49,6 +49,7 @@ impl Names {
             underlay,
             tunnel_daemon_args,
             key_dir,
+            anchor_dir: _,
         } = config;
         Ok(Self {
             link,

@@ -112,7 +112,7 @@ pub(crate) struct DriftWatcher {
     seen: Arc<PendingChecks>,
     tracked: Arc<OwnChanges>,
     netfilter: Arc<Netfilter>,
-    tasks: [JoinHandle<()>; 2],
+    tasks: [JoinHandle<()>; 3],
 }
 
 /// Signals that links or the transports to other nodes need to be checked.
@@ -192,7 +192,9 @@ impl DriftWatcher {
         )?;
         let seen = Arc::new(PendingChecks::default());
         let tracked = Arc::new(OwnChanges::default());
+        let legacy_seen = Arc::clone(&seen);
         let tasks = [
+            tokio::spawn(firewall::poll_legacy(move || legacy_seen.raise(DriftKind::Firewall))),
             tokio::spawn(watch_rules(rules, tables, Arc::clone(&tracked), Arc::clone(&seen))),
             tokio::spawn(watch_links(links, protocol, Arc::clone(&seen))),
         ];

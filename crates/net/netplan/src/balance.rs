@@ -18,6 +18,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use gantry_model::spec::Protocol;
 use imbl::ordmap::{DiffItem, OrdMap};
 
 use crate::Key;
@@ -234,6 +235,12 @@ impl LbTable {
     /// Iterates over all entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (Key, &LbEntry)> + '_ {
         self.by_key.iter().map(|(key, entry)| (*key, &**entry))
+    }
+
+    /// Iterates over the ports that are published on every address, sorted.
+    pub(crate) fn ports(&self) -> impl Iterator<Item = Key> + '_ {
+        let ports = Key::Port(Protocol::Tcp, 0)..=Key::Port(Protocol::Udp, u16::MAX);
+        self.by_key.range(ports).map(|(key, _)| *key)
     }
 
     /// Iterates over all target addresses, sorted.

@@ -16,7 +16,7 @@ use gantry_model::system_ports::{self, AGENT_PORT, SERVER_PORT};
 
 use crate::isolation::{Table, members_set};
 use crate::rules::Family;
-use crate::{Key, SetKind};
+use crate::{Key, Plan, SetKind};
 
 /// Matches a packet for which the host has a socket, transparent or not.
 pub const HAS_SOCKET: &str = "socket transparent <= 1";
@@ -131,6 +131,23 @@ impl Host {
         for port in &self.ingress_ports {
             table.element(INGRESS_PORTS, Key::Port(Protocol::Tcp, *port), None);
         }
+    }
+}
+
+impl Plan {
+    /// Returns [`Host::ingress_ports`].
+    #[must_use]
+    pub fn ingress_ports(&self) -> BTreeSet<u16> {
+        let set = self.ruleset.sets.get(INGRESS_PORTS);
+        let keys = set.into_iter().flat_map(|set| set.elements.keys());
+        keys.filter_map(|key| {
+            if let Key::Port(_, port) = key {
+                Some(*port)
+            } else {
+                None
+            }
+        })
+        .collect()
     }
 }
 

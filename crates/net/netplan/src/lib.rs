@@ -12,6 +12,7 @@
 //! Out of scope: netlink, processes, sockets and clocks (`gantry-datapath`), and address allocation (the leader).
 
 mod addresses;
+mod anchor;
 mod balance;
 mod cluster_names;
 mod diff;
@@ -33,6 +34,7 @@ mod transport;
 mod tunnel;
 mod zone;
 
+pub use anchor::AnchorRules;
 pub use balance::{LbAlgorithm, LbChain, LbEntry, LbTable, MatchKey, Target};
 pub use cluster_names::ClusterRecord;
 pub use diff::{Change, Transaction, diff};

@@ -26,7 +26,7 @@ use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, 
 use crate::{link_local, tunnel};
 
 /// Published ports without a ready replica.
-const CLOSED: &str = "closed";
+pub(crate) const CLOSED: &str = "closed";
 /// The same for ports bound to an address.
 const CLOSED_AT: &str = "closed_at";
 /// The same for ports bound to an interface.

@@ -109,6 +109,27 @@ pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> impl Iterator<Item = S
     marks(&network.replica_pools, "==").map(|ours| format!("ct status & dnat == 0 ct {ours}"))
 }
 
+/// The rules that route each packet of a tunneled connection, for the marks of each pool.
+pub(crate) struct MarkRules {
+    pub(crate) requests: Vec<String>,
+    pub(crate) replies: Vec<String>,
+    /// Clears the mark, which would route the outer packet back into the tunnel.
+    pub(crate) clear: Vec<String>,
+}
+
+impl MarkRules {
+    /// `link` is the name of the VXLAN link.
+    pub(crate) fn new(plan: &Plan, link: &str) -> Self {
+        let rules = |rule: &dyn Fn(String) -> String| marks(&plan.replica_pools, "==").map(rule).collect();
+        Self {
+            requests: rules(&|ours| format!("ct status dnat ct direction original ct {ours} meta mark set ct mark")),
+            // The entry node has DNAT state for the connection; the replica's node does not.
+            replies: rules(&|ours| format!("ct status & dnat == 0 ct {ours} meta mark set ct mark")),
+            clear: rules(&|ours| format!("oifname \"{link}\" meta {ours} meta mark set 0")),
+        }
+    }
+}
+
 /// Renders the whole table, replacing any existing table of that name. `reachable` holds the subnets of nodes with a
 /// working tunnel.
 #[must_use]
@@ -118,15 +139,11 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         wireguard: [first, second],
     } = links;
     let gateway = plan.gateway.address;
-    // Appends a rule for the marks of each pool.
-    let with_marks = |rules: Vec<String>, rule: &dyn Fn(String) -> String| -> Vec<String> {
-        rules
-            .into_iter()
-            .chain(marks(&plan.replica_pools, "==").map(rule))
-            .collect()
-    };
-    // The entry node has DNAT state for the connection; the replica's node does not.
-    let mark_replies = |ours: String| format!("ct status & dnat == 0 ct {ours} meta mark set ct mark");
+    let MarkRules {
+        requests,
+        replies,
+        clear,
+    } = MarkRules::new(plan, link);
     let node_mask = u32::from(plan.gateway.subnet.netmask());
     let chains = [
         (
@@ -149,7 +166,7 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
         (
             "back",
             "filter hook prerouting priority -150",
-            with_marks(
+            [
                 vec![
                     format!("iifname \"{link}\" ip saddr != @subnets ct state new ct mark set @ll,64,32"),
                     // Probes from other nodes must test both directions of the tunnel.
@@ -157,37 +174,35 @@ pub fn render_tunnels(plan: &Plan, table: &str, links: &TunnelLinks, reachable: 
                     // All probes of a node share one conntrack entry, which may be older than these rules and never expires.
                     format!("iifname \"{link}\" ip daddr {gateway} icmp type echo-request ct mark set @ll,64,32"),
                 ],
-                &mark_replies,
-            ),
+                replies.clone(),
+            ]
+            .concat(),
         ),
-        (
-            "back_from_here",
-            "route hook output priority -150",
-            with_marks(Vec::new(), &mark_replies),
-        ),
+        ("back_from_here", "route hook output priority -150", replies),
         (
             "there",
             "filter hook prerouting priority -90",
-            with_marks(
+            [
                 vec![
                     // Applies only to the first packet of a connection.
                     format!(
                         "ct status & (dnat | confirmed) == dnat ip daddr @reached ip saddr != @subnets ip saddr != @nodes ct mark set @nh,128,32 & {node_mask:#010x} | 0x1"
                     ),
                 ],
-                &|ours| format!("ct status dnat ct direction original ct {ours} meta mark set ct mark"),
-            ),
+                requests,
+            ]
+            .concat(),
         ),
         (
             "wrap",
             "filter hook postrouting priority 110",
-            with_marks(
+            [
                 vec![format!(
                     "oifname {{ \"{link}\", \"{first}\", \"{second}\" }} tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
                 )],
-                // Clear the mark, or it would route the outer packet back into the tunnel.
-                &|ours| format!("oifname \"{link}\" meta {ours} meta mark set 0"),
-            ),
+                clear,
+            ]
+            .concat(),
         ),
     ];
     let mut text = format!("add table ip {table}\ndelete table ip {table}\nadd table ip {table}\n");

@@ -1,167 +1,320 @@
-//! Parses a foreign table from the output of `nft -a -s -n list table`. The JSON output is not usable, because nft
+//! Parses a foreign table from the output of `nft --handle --stateless list table`. The JSON output is not usable, because nft
 //! 1.0.6 breaks it on tables with flags.
-//!
-//! Out of scope: evaluating conditional rules, which are assumed to be intentional.
 
 use std::collections::BTreeMap;
+use std::iter::Peekable;
 
-/// The kernel's limit on jump depth (`NFT_JUMP_STACK_SIZE`).
-const JUMPS_MAX: usize = 16;
+use super::rule::{Family, Field, Rule, Verdict, parse_addresses, parse_ports};
+use super::table::{Chain, Hook, Table, Tool};
 
-/// The chains of a table, by name.
-#[derive(Debug, Default)]
-pub(super) struct Listing(pub(super) BTreeMap<String, Chain>);
+/// The elements of the named sets and maps, each as a list in braces.
+type Sets<'a> = BTreeMap<&'a str, &'a str>;
 
-#[derive(Debug, Default)]
-pub(super) struct Chain {
-    /// The filter hook of a base chain. Empty for a regular chain.
-    pub(super) hook: String,
-    drops_by_policy: bool,
-    pub(super) rules: Vec<Rule>,
+/// Splits text into words. A quoted string or a list in braces is one word.
+struct Words<'a>(&'a str);
+
+struct RuleParser<'a> {
+    words: Peekable<Words<'a>>,
+    sets: &'a Sets<'a>,
+    rule: Rule,
+    /// The selector and the elements of a verdict map.
+    map: Option<(Selector, &'a str)>,
 }
 
-#[derive(Debug)]
-pub(super) struct Rule {
-    pub(super) text: String,
-    pub(super) handle: u64,
+/// The left side of a comparison.
+#[derive(Debug, Clone, Copy)]
+enum Selector {
+    Source,
+    Destination,
+    SourcePort,
+    DestinationPort,
+    InputLink,
+    OutputLink,
+    Protocol,
+    Family,
+    /// A field that has this value in every first packet.
+    Constant(&'static str),
 }
 
-impl Listing {
-    pub(super) fn parse(text: &str) -> Self {
-        let (mut chains, mut lines) = (BTreeMap::new(), text.lines());
-        while let Some(line) = lines.next() {
-            if let Some((name, _)) = line.strip_prefix("\tchain ").and_then(|rest| rest.split_once(" {")) {
-                chains.insert(
-                    name.to_string(),
-                    Chain::parse(lines.by_ref().take_while(|line| *line != "\t}")),
-                );
-            }
+/// Parses the table `name`, which includes the family.
+pub(super) fn parse(name: &str, text: &str) -> Table {
+    let blocks: Vec<(&str, &str, &str)> = text.split("\n\t}").filter_map(parse_block).collect();
+    let mut sets = Sets::new();
+    for (_, set, body) in blocks.iter().filter(|(kind, ..)| matches!(*kind, "set" | "map")) {
+        let elements = body.split_once("elements = ").and_then(|(_, rest)| Words(rest).next());
+        sets.insert(*set, elements.unwrap_or("{ }"));
+    }
+    let is_dormant = text
+        .lines()
+        .any(|line| line.starts_with("\tflags ") && line.contains("dormant"));
+    let chains = blocks.iter().filter(|(kind, ..)| *kind == "chain" && !is_dormant);
+    Table {
+        tool: Tool::Nftables(name.to_string()),
+        family: name.split(' ').next().and_then(parse_family),
+        chains: chains
+            .map(|(_, chain, body)| (chain.to_string(), parse_chain(body, &sets)))
+            .collect(),
+    }
+}
+
+/// Returns the kind, the name and the body of the object that ends with `text`.
+fn parse_block(text: &str) -> Option<(&str, &str, &str)> {
+    ["chain", "set", "map"].into_iter().find_map(|kind| {
+        let (_, rest) = text.split_once(&format!("\n\t{kind} "))?;
+        let (name, body) = rest.split_once(" {")?;
+        Some((kind, name, body))
+    })
+}
+
+fn parse_family(name: &str) -> Option<Family> {
+    match name {
+        "ip" | "ipv4" => Some(Family::Ipv4),
+        "ip6" | "ipv6" => Some(Family::Ipv6),
+        _ => None,
+    }
+}
+
+fn parse_chain(body: &str, sets: &Sets<'_>) -> Chain {
+    let mut chain = Chain::default();
+    // Lines that are indented further are nested in another rule.
+    let lines = body.lines().filter_map(|line| line.strip_prefix("\t\t"));
+    for line in lines.filter(|line| !line.starts_with('\t')) {
+        if let Some(rest) = line.strip_prefix("type filter hook ") {
+            chain.hook = rest.split(' ').next().and_then(Hook::parse);
+            chain.drops_by_policy = rest.contains("policy drop");
+        } else if let Some((text, handle)) = line.rsplit_once(" # handle ")
+            && let Ok(handle) = handle.parse()
+        {
+            let parser = RuleParser {
+                words: Words(text).peekable(),
+                sets,
+                rule: Rule {
+                    handle,
+                    ..Rule::new(text, Verdict::Log)
+                },
+                map: None,
+            };
+            chain.rules.extend(parser.parse());
         }
-        Self(chains)
     }
+    chain
+}
 
-    /// Returns the number of rules after which a chain drops all remaining packets, or `None` if it never does.
-    pub(super) fn drops_after(&self, chain: &Chain) -> Option<usize> {
-        let by_rule = self.find_drop(chain, JUMPS_MAX);
-        by_rule.or(chain.drops_by_policy.then_some(chain.rules.len()))
-    }
-
-    fn find_drop(&self, chain: &Chain, jumps: usize) -> Option<usize> {
-        let jumps = jumps.checked_sub(1)?;
-        let drops = |name: &str| {
-            self.0
-                .get(name)
-                .and_then(|chain| self.find_drop(chain, jumps))
-                .is_some()
+impl<'a> RuleParser<'a> {
+    /// Returns the rule, or one rule for each element of its verdict map.
+    fn parse(mut self) -> Vec<Rule> {
+        while let Some(word) = self.words.next() {
+            let parsed = self.statement(word);
+            self.rule.has_unknown_condition |= parsed.is_none();
+        }
+        if self.rule.has_unknown_condition && self.rule.verdict == Verdict::Log {
+            self.rule.verdict = Verdict::Continue;
+        }
+        let Some((selector, map)) = self.map else {
+            return vec![self.rule];
         };
-        for (position, rule) in chain.rules.iter().enumerate() {
-            match rule.significant_words()[..] {
-                ["drop" | "reject", ..] => return Some(position),
-                ["jump" | "goto", name, ..] if drops(name) => return Some(position),
-                ["goto" | "return", ..] => return chain.drops_by_policy.then_some(position),
-                ["accept", ..] => return None,
+        let expand = |element: Vec<&str>| {
+            let mut rule = self.rule.clone();
+            let verdict = element.iter().skip_while(|word| **word != ":").skip(1);
+            let verdict: Vec<&str> = verdict.copied().collect();
+            rule.verdict = parse_verdict(verdict.first()?, verdict.get(1).copied())?;
+            let parsed = selector.require(&mut rule, &[key(&element)?], false);
+            rule.has_unknown_condition |= parsed.is_none();
+            Some(rule)
+        };
+        let expanded: Vec<Rule> = elements(map).into_iter().filter_map(expand).collect();
+        if !expanded.is_empty() {
+            return expanded;
+        }
+        // Added rules must still follow this one.
+        self.rule.verdict = Verdict::Continue;
+        vec![self.rule]
+    }
+
+    /// Parses the statement that starts with `word`. Returns `None` if it is not understood.
+    fn statement(&mut self, word: &'a str) -> Option<()> {
+        match word {
+            "accept" | "drop" | "return" | "continue" => self.rule.verdict = parse_verdict(word, None)?,
+            "jump" | "goto" => self.rule.verdict = parse_verdict(word, self.words.next())?,
+            "reject" => {
+                self.rule.verdict = Verdict::Reject;
+                while self.words.next_if(|word| *word != "comment").is_some() {}
+            }
+            "comment" => self.rule.comment = self.words.next()?.trim_matches('"').to_string(),
+            "counter" => self.skip_options(&["name", "packets", "bytes"]),
+            "log" => self.skip_options(&["prefix", "level", "group", "flags", "snaplen", "queue-threshold"]),
+            "limit" => {
+                self.words.next_if_eq(&"rate")?;
+                self.words.next().filter(|rate| *rate != "over")?;
+                self.skip_options(&["burst"]);
+                self.words.next_if_eq(&"packets");
+            }
+            // A set that is updated by packets, usually with a rate limit per client.
+            "add" | "update" | "meter" => {
+                self.words.next();
+                self.skip_options(&["size"]);
+                self.words.next().filter(|update| !update.contains(" over "))?;
+            }
+            "meta" => {}
+            _ => return self.comparison(word),
+        }
+        Some(())
+    }
+
+    /// Skips the options with these names, and their values.
+    fn skip_options(&mut self, names: &[&str]) {
+        while self.words.next_if(|word| names.contains(word)).is_some() {
+            self.words.next();
+        }
+    }
+
+    fn comparison(&mut self, word: &'a str) -> Option<()> {
+        if word == "tcp" && self.words.next_if_eq(&"flags").is_some() {
+            return self.tcp_flags();
+        }
+        let selector = self.selector(word)?;
+        let operator = self
+            .words
+            .next_if(|word| ["!=", "<", "<=", ">", ">=", "vmap"].contains(word));
+        let value = self.words.next().filter(|value| !matches!(*value, "." | "&"))?;
+        let value = match value.strip_prefix('@') {
+            Some(set) => *self.sets.get(set)?,
+            None => value,
+        };
+        let values: Vec<&str> = match operator {
+            Some("vmap") => {
+                self.map = Some((selector, value));
+                return Some(());
+            }
+            Some(operator @ ("<" | "<=" | ">" | ">=")) => {
+                let range = match operator {
+                    "<" | ">=" => format!("{value}-{}", u16::MAX),
+                    _ => format!("0-{value}"),
+                };
+                return selector.require(&mut self.rule, &[&range], matches!(operator, "<" | ">"));
+            }
+            _ if value.starts_with('{') => elements(value)
+                .iter()
+                .map(|element| key(element))
+                .collect::<Option<_>>()?,
+            _ => value.trim_matches('"').split(',').collect(),
+        };
+        selector.require(&mut self.rule, &values, operator == Some("!="))
+    }
+
+    /// Parses a selector, and restricts the rule to the family or protocol that has the field.
+    fn selector(&mut self, word: &'a str) -> Option<Selector> {
+        match word {
+            "iif" | "iifname" => return Some(Selector::InputLink),
+            "oif" | "oifname" => return Some(Selector::OutputLink),
+            "l4proto" => return Some(Selector::Protocol),
+            "nfproto" => return Some(Selector::Family),
+            "pkttype" => return Some(Selector::Constant("host")),
+            "ip" | "ip6" => self.rule.family = parse_family(word),
+            "tcp" | "udp" | "icmp" | "icmpv6" => self.rule.require_protocol(&[word], false),
+            "th" => self.rule.require_protocol(&["tcp", "udp"], false),
+            "ct" | "fib" => {}
+            _ => return None,
+        }
+        match (word, self.words.next()?) {
+            ("ip" | "ip6", "saddr") => Some(Selector::Source),
+            ("ip" | "ip6", "daddr") => Some(Selector::Destination),
+            ("ip", "protocol") | ("ip6", "nexthdr") => Some(Selector::Protocol),
+            ("tcp" | "udp" | "th", "sport") => Some(Selector::SourcePort),
+            ("tcp" | "udp" | "th", "dport") => Some(Selector::DestinationPort),
+            ("icmp" | "icmpv6", "type") => Some(Selector::Constant("echo-request")),
+            ("ct", "state") => Some(Selector::Constant("new")),
+            // The rules are read as they apply to a packet that has not been translated.
+            ("ct", "status") => Some(Selector::Constant("")),
+            ("fib", "daddr") => self.words.next_if_eq(&"type").map(|_| Selector::Constant("local")),
+            _ => None,
+        }
+    }
+
+    /// Parses a test for a first packet: `syn`, `syn / MASK` or `& MASK == syn`, or its negation.
+    fn tcp_flags(&mut self) -> Option<()> {
+        self.rule.require_protocol(&["tcp"], false);
+        if self.words.next_if_eq(&"&").is_some() {
+            while self.words.next_if(|word| !matches!(*word, "==" | "!=")).is_some() {}
+        }
+        let is_negated = self.words.next_if(|word| matches!(*word, "==" | "!=")) == Some("!=");
+        self.words.next_if_eq(&"syn")?;
+        self.skip_options(&["/"]);
+        self.rule.assume(!is_negated);
+        Some(())
+    }
+}
+
+impl Selector {
+    /// Adds the comparison with `values` to the rule. Returns `None` if a value is not understood.
+    fn require(self, rule: &mut Rule, values: &[&str], is_negated: bool) -> Option<()> {
+        let names = || values.iter().map(ToString::to_string).collect();
+        match self {
+            Self::Source => rule.require(Field::Source(parse_addresses(values)?), is_negated),
+            Self::Destination => rule.require(Field::Destination(parse_addresses(values)?), is_negated),
+            Self::SourcePort => rule.require(Field::SourcePort(parse_ports(values)?), is_negated),
+            Self::DestinationPort => rule.require(Field::DestinationPort(parse_ports(values)?), is_negated),
+            Self::InputLink => rule.require(Field::InputLink(names()), is_negated),
+            Self::OutputLink => rule.require(Field::OutputLink(names()), is_negated),
+            Self::Protocol => rule.require_protocol(values, is_negated),
+            Self::Family => match values {
+                [name] if !is_negated => rule.family = Some(parse_family(name)?),
+                _ => return None,
+            },
+            Self::Constant(value) => rule.assume(values.contains(&value) != is_negated),
+        }
+        Some(())
+    }
+}
+
+fn parse_verdict(word: &str, target: Option<&str>) -> Option<Verdict> {
+    let target = target.filter(|target| !target.starts_with('{'));
+    match word {
+        "accept" => Some(Verdict::Accept),
+        "drop" => Some(Verdict::Drop),
+        "return" => Some(Verdict::Return),
+        "continue" => Some(Verdict::Continue),
+        "jump" => Some(Verdict::Jump(target?.to_string())),
+        "goto" => Some(Verdict::Goto(target?.to_string())),
+        _ => None,
+    }
+}
+
+/// Returns the words of each element of a list in braces.
+fn elements(list: &str) -> Vec<Vec<&str>> {
+    let words: Vec<&str> = Words(list.trim_start_matches('{').trim_end_matches('}')).collect();
+    let elements = words.split_inclusive(|word| word.ends_with(','));
+    elements
+        .map(|element| element.iter().map(|word| word.trim_end_matches(',')).collect())
+        .collect()
+}
+
+/// Returns an element's key, or `None` if it is a concatenation.
+fn key<'a>(element: &[&'a str]) -> Option<&'a str> {
+    match element {
+        [] | [_, ".", ..] => None,
+        [key, ..] => Some(key.trim_matches('"')),
+    }
+}
+
+impl<'a> Iterator for Words<'a> {
+    type Item = &'a str;
+
+    fn next(&mut self) -> Option<&'a str> {
+        let text = self.0.trim_start();
+        let mut is_quoted = false;
+        let mut depth = 0_usize;
+        let end = text.find(|character: char| {
+            match character {
+                '"' => is_quoted = !is_quoted,
+                '{' if !is_quoted => depth += 1,
+                '}' if !is_quoted => depth = depth.saturating_sub(1),
                 _ => {}
             }
-        }
-        None
-    }
-
-    /// Returns whether a rule without the comment `except` accepts the UDP port by number, from any source.
-    pub(super) fn accepts_udp_port(&self, port: u16, except: &str) -> bool {
-        let covers = |word: &str| {
-            let (first, last) = word.split_once('-').unwrap_or((word, word));
-            first.parse().is_ok_and(|first: u16| first <= port) && last.parse().is_ok_and(|last: u16| port <= last)
-        };
-        let texts = self.0.values().flat_map(|chain| &chain.rules).map(|rule| &rule.text);
-        let accepting = texts.filter(|text| text.contains("accept") && !text.contains(except));
-        let mut ports = accepting.filter_map(|text| text.split_once("udp dport ").or(text.split_once("th dport ")));
-        ports.any(|(_, ports)| ports.split([' ', ',']).any(covers))
-    }
-}
-
-impl Chain {
-    fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Self {
-        let mut chain = Self::default();
-        for line in lines.filter_map(|line| line.strip_prefix("\t\t")) {
-            if let Some((hook, rest)) = line
-                .strip_prefix("type filter hook ")
-                .and_then(|rest| rest.split_once(' '))
-            {
-                (chain.hook, chain.drops_by_policy) = (hook.to_string(), rest.contains("policy drop"));
-            } else if let Some((text, handle)) = line.rsplit_once(" # handle ")
-                && let Ok(handle) = handle.parse()
-                // Lines indented further are nested in another rule.
-                && !text.starts_with('\t')
-            {
-                chain.rules.push(Rule {
-                    text: text.to_string(),
-                    handle,
-                });
-            }
-        }
-        chain
-    }
-}
-
-impl Rule {
-    /// Returns the rule's words, skipping leading counter and log statements.
-    fn significant_words(&self) -> Vec<&str> {
-        let unquoted = self.text.split('"').step_by(2);
-        let mut words = unquoted.flat_map(str::split_whitespace);
-        while let Some(word) = words.next() {
-            match word {
-                "counter" | "name" | "log" | "prefix" => {}
-                "level" | "group" | "flags" => drop(words.next()),
-                _ => return std::iter::once(word).chain(words).collect(),
-            }
-        }
-        Vec::new()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn listing(policy: &str, rules: &[&str]) -> Listing {
-        let rules: String = rules.iter().map(|rule| format!("\t\t{rule} # handle 7\n")).collect();
-        Listing::parse(&format!(
-            "table inet t {{ # handle 1\n\tchain in {{ # handle 1\n\t\ttype filter hook input priority 0; policy {policy};\n{rules}\t}}\n\n\
-             \tchain no {{ # handle 2\n\t\treject # handle 3\n\t}}\n\tchain empty {{ # handle 4\n\t}}\n}}\n"
-        ))
-    }
-
-    #[test]
-    fn finds_unconditional_drop() {
-        for (policy, rules, expected) in [
-            ("accept", &["tcp dport 23 drop", "jump empty"][..], None),
-            ("drop", &["tcp dport 23 drop"], Some(1)),
-            ("drop", &["counter", "reject with icmpx 3", "counter"], Some(1)),
-            ("accept", &["counter log prefix \"no way\" level info drop"], Some(0)),
-            ("accept", &["log prefix \"drop\"", "limit rate 5/second reject"], None),
-            ("accept", &["iif \"lo\" accept", "jump no"], Some(1)),
-            ("accept", &["accept", "drop"], None),
-            ("drop", &["goto empty"], Some(0)),
-        ] {
-            let listing = listing(policy, rules);
-            assert_eq!(listing.drops_after(&listing.0["in"]), expected, "{rules:?}");
-        }
-    }
-
-    #[test]
-    fn finds_port_in_value_list_or_range() {
-        for (rule, expected) in [
-            ("udp dport 7602 accept", true),
-            ("udp dport { 53, 7600-7604 } accept", true),
-            ("tcp dport 7602 accept", false),
-            ("udp dport 7602 drop", false),
-            ("udp dport 7602 accept comment \"ours\"", false),
-        ] {
-            assert_eq!(
-                listing("drop", &[rule]).accepts_udp_port(7602, "ours"),
-                expected,
-                "{rule}"
-            );
-        }
+            character.is_whitespace() && !is_quoted && depth == 0
+        });
+        let (word, rest) = text.split_at(end.unwrap_or(text.len()));
+        self.0 = rest;
+        (!word.is_empty()).then_some(word)
     }
 }

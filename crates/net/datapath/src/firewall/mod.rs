@@ -1,33 +1,64 @@
-//! Integration with a default-deny host firewall. An accept in Gantry's table does not override a drop in another
-//! table, so the pool is also accepted in each chain that drops by default.
+//! Integration with the host firewall, as `docs/design/firewall.md` describes it. The tables of nftables and iptables are read
+//! into one model (`rule`, `table`). From it follow the accept rules that a default deny needs (`accepts`), and a table that applies
+//! explicit denies to published ports (`mirror`).
 //!
-//! **Invariant:** every added rule is logged and tagged with Gantry's table name; no other rule is changed or removed.
-//! **Invariant:** the node's own ports, including those of the ingress and tunnels, are left for the operator to open.
+//! **Invariant:** every added rule is logged and has a comment with its network's table name; no other rule is changed or removed.
+//! **Invariant:** if the firewall is as required, nothing is written.
+//! **Invariant:** the ports of servers, agents and tunnels are left for the operator to open.
 
+mod accepts;
+mod anchor;
+mod diagnosis;
 mod iptables;
 mod listing;
+mod mirror;
 mod nftables;
+mod packet;
+mod program;
+mod rule;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use arc_swap::ArcSwap;
 use gantry_model::net::Ipv4Net;
+use gantry_netplan::{Plan, mapped_ipv6_net};
+use ipnet::IpNet;
 
-use crate::NetworkError;
+use crate::{Config, NetworkError};
+use accepts::Edit;
+use table::{Hook, ManagedPorts, Table, Tool};
+
+pub(crate) use anchor::Anchor;
+pub(crate) use iptables::poll_legacy;
+pub use packet::{BlockingRule, Packet, PacketPath};
+
+/// The end of the name of a network's table with the copied denies.
+const MIRROR_SUFFIX: &str = "_firewall";
 
 /// The host firewall integration of one network.
 pub(crate) struct Firewall {
-    /// The network's table name, also used as the comment on its rules in other tables.
+    /// The network's table name.
     name: String,
     last: ArcSwap<FirewallReport>,
 }
 
 /// The traffic that the firewall must allow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Requirements {
-    pub(crate) pool: Ipv4Net,
-    /// Also allow the pool's mapped IPv6 range.
-    pub(crate) ipv6: bool,
-    /// Also allow tunnel traffic from other nodes.
-    pub(crate) tunnels: bool,
+    /// The pools of the network, in each family.
+    pools: Vec<IpNet>,
+    /// The parts of the pools that containers have. Other machines may use the rest.
+    subnets: Vec<IpNet>,
+    /// The address at which containers reach the node.
+    gateway: Ipv4Addr,
+    /// The address of another node, which stands for all that send tunnel traffic.
+    peer: Option<IpAddr>,
+    /// The TCP ports on which the ingress listens.
+    ingress_ports: BTreeSet<u16>,
 }
 
 /// The result of integrating with the host firewall.
@@ -39,6 +70,39 @@ pub struct FirewallReport {
     pub blocking_rules: Vec<String>,
 }
 
+impl Requirements {
+    /// Returns the requirements of a network that has only an IPv4 pool on this node.
+    pub(crate) fn of_pool(pool: Ipv4Net) -> Self {
+        Self {
+            pools: vec![ipv4_net(pool)],
+            subnets: vec![ipv4_net(pool)],
+            gateway: pool.address(1).unwrap_or_else(|| pool.base()),
+            peer: None,
+            ingress_ports: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the requirements of the service network.
+    pub(crate) fn of_plan(plan: &Plan) -> Self {
+        let in_each_family = |nets: &[Ipv4Net]| {
+            let mapped = nets.iter().filter(|_| plan.has_ipv6()).map(|net| mapped_ipv6_net(*net));
+            let mapped = mapped.map(|(base, prefix)| IpNet::new_assert(base.into(), prefix));
+            nets.iter().copied().map(ipv4_net).chain(mapped).collect()
+        };
+        Self {
+            pools: in_each_family(&plan.replica_pools),
+            subnets: in_each_family(&plan.subnets()),
+            gateway: plan.gateway.address,
+            peer: plan.routes.values().next().copied(),
+            ingress_ports: plan.ingress_ports(),
+        }
+    }
+}
+
+fn ipv4_net(net: Ipv4Net) -> IpNet {
+    IpNet::new_assert(net.base().into(), net.prefix())
+}
+
 impl Firewall {
     pub(crate) fn new(name: &str) -> Self {
         Self {
@@ -47,16 +111,64 @@ impl Firewall {
         }
     }
 
-    /// Adds missing rules and logs newly found problems.
+    /// Brings the added rules and the copied denies up to date, and logs newly found problems.
     pub(crate) async fn allow(&self, requirements: Requirements) -> Result<(), NetworkError> {
-        let chains = iptables::accept_pool(requirements.pool, requirements.ipv6, &self.name).await?;
-        let mut report = nftables::allow(requirements, &self.name).await?;
-        report.chains.extend(chains.into_iter().map(str::to_string));
+        let tables = read_tables(&self.name).await?;
+        let managed = ManagedPorts::of(&tables);
+        let mut report = FirewallReport::default();
+        // The denies come first, so that no packet is accepted without them.
+        match self.ensure_mirror(&tables, &managed, &requirements.subnets).await {
+            Err(NetworkError::Rules { message, .. }) => report.blocking_rules.push(format!(
+                "its input rules cannot be applied to published ports ({message}): deny those clients in the forward chain"
+            )),
+            result => result?,
+        }
+        for table in &tables {
+            if let Some(peer) = requirements.peer {
+                report
+                    .blocking_rules
+                    .extend(diagnosis::closed_tunnel_ports(table, peer));
+            }
+            for edit in accepts::edits(table, &requirements, &managed, &self.name) {
+                match apply(table, &edit).await {
+                    Ok(()) => report
+                        .chains
+                        .extend((!edit.wanted.is_empty()).then(|| table.path(edit.chain))),
+                    Err(NetworkError::Rules { message, .. }) => {
+                        report
+                            .blocking_rules
+                            .push(diagnosis::refused_edit(table, &edit, &message));
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
         let known = self.report().blocking_rules;
-        for problem in report.blocking_rules.iter().filter(|problem| !known.contains(problem)) {
-            tracing::warn!("host firewall may block cluster traffic: {problem}");
+        for hint in report.blocking_rules.iter().filter(|hint| !known.contains(hint)) {
+            tracing::warn!("host firewall may block cluster traffic: {hint}");
         }
         self.last.store(report.into());
+        Ok(())
+    }
+
+    async fn ensure_mirror(
+        &self,
+        tables: &[Table],
+        managed: &ManagedPorts,
+        subnets: &[IpNet],
+    ) -> Result<(), NetworkError> {
+        let name = format!("{}{MIRROR_SUFFIX}", self.name);
+        let commands = mirror::render(tables, managed, subnets, &name);
+        if nftables::ensure_table(&name, &commands).await? {
+            let rules = tables.iter().flat_map(|table| table.reachable_rules(Hook::Input));
+            let skipped = rules.filter(|rule| rule.has_unknown_condition && !rule.transports.is_empty());
+            let skipped: Vec<&str> = skipped.map(|rule| rule.text.as_str()).collect();
+            tracing::info!(
+                table = name,
+                ?skipped,
+                "applied the host firewall's input rules to published ports"
+            );
+        }
         Ok(())
     }
 
@@ -65,16 +177,76 @@ impl Firewall {
         FirewallReport::clone(&self.last.load())
     }
 
-    /// Removes the added rules from all chains.
+    /// Removes the added rules from all chains, and the copied denies.
     pub(crate) async fn remove_rules(&self) -> Result<(), NetworkError> {
-        iptables::remove_pool_rules(&self.name).await?;
-        nftables::remove_rules(&self.name).await
+        for table in read_tables(&self.name).await? {
+            for chain in table.chains.keys() {
+                apply(&table, &Edit::removing_all(&table, chain, &self.name)).await?;
+            }
+        }
+        let mirror = format!("{}{MIRROR_SUFFIX}", self.name);
+        nftables::ensure_table(&mirror, "").await.map(drop)
     }
 }
 
-/// Returns whether a table may belong to a firewall, that is, it is neither `own` nor one of the agent's auxiliary
-/// tables.
+/// Returns the rule or default deny of the host firewall that blocks a packet, in the calling thread's network namespace.
+///
+/// The result explains a probe that has failed, and proves nothing by itself: a rule with a condition that is not understood
+/// is taken not to match.
+///
+/// # Errors
+/// Fails if `nft` or `iptables-save` cannot be started or times out.
+pub async fn find_blocking_rule(packet: &Packet) -> Result<Option<BlockingRule>, NetworkError> {
+    let tables = read_tables(&Config::default().table).await?;
+    Ok(diagnosis::blocking_rule(&tables, packet))
+}
+
+/// Reads all tables that filter, except those of the network `own` and of its sibling.
+async fn read_tables(own: &str) -> Result<Vec<Table>, NetworkError> {
+    let mut tables = Vec::new();
+    for backend in &iptables::LEGACY_BACKENDS {
+        tables.extend(backend.read().await?);
+    }
+    for name in nftables::filter_tables().await? {
+        if name.split_once(' ').is_some_and(|(_, name)| is_own(name, own)) {
+            continue;
+        }
+        let mut native = nftables::read(&name).await?;
+        let mut backends = iptables::NFT_BACKENDS.iter();
+        if let Some(backend) = backends.find(|backend| backend.nft_table() == name)
+            && let Some(table) = backend.read().await?
+        {
+            // nft can add base chains to the table of iptables, which iptables does not show.
+            native = native.map(|native| native.without_base_chains_of(&table));
+            tables.push(table);
+        }
+        tables.extend(native);
+    }
+    Ok(tables)
+}
+
+async fn apply(table: &Table, edit: &Edit<'_>) -> Result<(), NetworkError> {
+    if edit.is_empty() {
+        return Ok(());
+    }
+    match &table.tool {
+        Tool::Iptables(backend) => backend.apply(edit).await?,
+        Tool::Nftables(name) => nftables::apply(name, edit).await?,
+    }
+    let added: Vec<String> = edit.added.iter().map(|(accept, _)| accept.expression()).collect();
+    let removed: Vec<&str> = edit.removed.iter().map(|rule| rule.text.as_str()).collect();
+    let chain = table.path(edit.chain);
+    tracing::info!(chain, ?added, ?removed, "changed the accept rules in the host firewall");
+    Ok(())
+}
+
+/// Returns whether a change to a table calls for [`Firewall::allow`]. `own` is a table of the network.
 pub(crate) fn is_foreign(table: &str, own: &str) -> bool {
-    let suffixes = ["_local", "_flows", "_tunnels", "_next"];
-    table != own.strip_suffix("_local").unwrap_or(own) && !suffixes.iter().any(|suffix| table.ends_with(suffix))
+    !is_own(table, own) || table.ends_with(MIRROR_SUFFIX)
+}
+
+/// Returns whether a table belongs to the service network or the local network, one of which has the table `own`.
+fn is_own(table: &str, own: &str) -> bool {
+    let suffix = table.strip_prefix(own.strip_suffix("_local").unwrap_or(own));
+    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('_'))
 }

@@ -124,6 +124,7 @@ impl LocalNetwork {
             underlay: None,
             tunnel_daemon_args: None,
             key_dir: None,
+            anchor_dir: None,
         };
         let netfilter = Arc::new(Netfilter::default());
         Ok(Self {
@@ -243,12 +244,7 @@ impl LocalNetwork {
     }
 
     async fn allow_in_firewall(&self, pool: Ipv4Net) -> Result<(), NetworkError> {
-        let requirements = Requirements {
-            pool,
-            ipv6: false,
-            tunnels: false,
-        };
-        self.firewall.allow(requirements).await
+        self.firewall.allow(Requirements::of_pool(pool)).await
     }
 
     async fn ensure_links(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {

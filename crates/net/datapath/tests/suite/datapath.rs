@@ -495,15 +495,16 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
         datapath.reapply(&plan).await.expect("the plan is applied");
         datapath.reapply(&plan).await.expect("the plan is reapplied")
     });
-    assert_eq!(report.firewall.chains, ["DOCKER-USER", "INPUT"]);
-    let accepted = node.machine.command("iptables -S DOCKER-USER");
+    assert_eq!(report.firewall.chains, ["iptables FORWARD", "iptables INPUT"]);
+    assert_eq!(node.machine.command("iptables -S DOCKER-USER"), "-N DOCKER-USER\n");
+    let accepted = node.machine.command("iptables -S FORWARD");
     assert_eq!(accepted.matches("ACCEPT").count(), 2, "{accepted}");
     let names = node.machine.command("iptables -S INPUT");
     assert_eq!(names.matches("--dport 53").count(), 2, "{names}");
     // Simulate a firewall reload, which keeps only the firewall's own rules.
     let node = &lab.nodes[0];
     let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
-    node.machine.command("iptables -F DOCKER-USER");
+    node.machine.command("iptables -F FORWARD");
     node.machine.run(move || async move {
         let mut drift = datapath.wait_for_drift().await;
         while !drift.firewall {
@@ -511,7 +512,7 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
         }
         datapath.repair(&plan, drift).await.expect("repair succeeds");
     });
-    let accepted = node.machine.command("iptables -S DOCKER-USER");
+    let accepted = node.machine.command("iptables -S FORWARD");
     assert_eq!(accepted.matches("ACCEPT").count(), 2, "{accepted}");
     let one = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
@@ -521,7 +522,7 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
         two.name
     );
     lab.nodes[0].teardown();
-    for chain in ["DOCKER-USER", "INPUT"] {
+    for chain in ["FORWARD", "INPUT"] {
         let left = lab.nodes[0].machine.command(&format!("iptables -S {chain}"));
         assert_eq!(left.matches("ACCEPT").count(), 0, "{left}");
     }

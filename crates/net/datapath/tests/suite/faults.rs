@@ -75,7 +75,7 @@ fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     eventually("traffic passes the tunnel", || is_served(&lab, 1));
     let to = SocketAddr::from((mapped_ipv6(two.address), 80));
     one.run(move || request_tcp(to)).expect("IPv6 passes");
-    assert_eq!(listed().matches("gantry: ").count(), 7, "{}", listed());
+    assert_eq!(listed().matches("gantry: ").count(), 8, "{}", listed());
     drop(repairing);
     node.teardown();
     assert!(

@@ -177,7 +177,10 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
     let node = &lab.nodes[0];
     let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
     let applied = node.machine.run(move || async move { datapath.reapply(&plan).await });
-    assert_eq!(applied.expect("the plan is applied").firewall.chains, ["FORWARD"]);
+    assert_eq!(
+        applied.expect("the plan is applied").firewall.chains,
+        ["ip6tables FORWARD"]
+    );
     let to = at(two.address);
     assert_eq!(
         one.run(move || request_tcp(to)).expect("the replica responds").0,

@@ -9,6 +9,7 @@ mod lab;
 
 mod datapath;
 mod faults;
+mod firewall;
 mod flows;
 mod ipv6;
 mod isolation;

@@ -1,0 +1,105 @@
+//! The rules that carry connections across `nft flush ruleset`, with which many firewalls are reloaded. They are in a table
+//! that the flush skips.
+//!
+//! Conntrack entries survive a flush, but the kernel stops applying them once no rule needs conntrack and no NAT chain exists. A
+//! packet to a published port then reaches the node itself, which responds with a reset. This table keeps both in use, and
+//! repeats the rules that an established connection needs in a tunnel.
+//!
+//! Until the other tables are restored, a new connection that needs translation is dropped rather than refused, so that the
+//! client retransmits.
+//!
+//! **Invariant:** while the other tables exist, this one changes the fate of no packet.
+
+use std::collections::BTreeSet;
+
+use crate::addresses::any_of;
+use crate::rules::CLOSED;
+use crate::tunnel::MarkRules;
+use crate::{HAS_SOCKET, Key, Plan, Ruleset, ipv6};
+
+/// The names of the sets of published ports, with the family of each.
+const PORT_SETS: [(&str, &str); 2] = [("published", "ipv4"), ("published_ipv6", "ipv6")];
+
+/// The contents of the anchor table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AnchorRules {
+    /// The name, the hook and the rules of each chain.
+    chains: Vec<(&'static str, &'static str, Vec<String>)>,
+    /// The elements of [`PORT_SETS`].
+    ports: [BTreeSet<Key>; 2],
+}
+
+impl AnchorRules {
+    /// Returns the rules for a plan. `tunnel_link` is the name of the VXLAN link.
+    #[must_use]
+    pub fn of(plan: &Plan, tunnel_link: &str) -> Self {
+        let pools = any_of(&plan.replica_pools);
+        let in_each_family = |rule: String| {
+            let translated = plan.has_ipv6().then(|| ipv6::translate(&rule));
+            std::iter::once(rule).chain(translated).collect()
+        };
+        let marks = MarkRules::new(plan, tunnel_link);
+        let zone = format!("iifname \"{tunnel_link}\" ip saddr != {pools} ct original zone set @ll,72,16");
+        // The service table has masqueraded such a packet, which no later NAT chain sees.
+        let untranslated = format!("ip saddr {} ip daddr != {pools} drop", plan.gateway.subnet);
+        let unpublished = PORT_SETS.map(|(set, family)| {
+            format!("ct state new iifname != \"lo\" meta nfproto {family} meta l4proto . th dport @{set} goto wait")
+        });
+        Self {
+            chains: vec![
+                ("zones", "filter hook prerouting priority -300", in_each_family(zone)),
+                ("back", "filter hook prerouting priority -150", marks.replies.clone()),
+                ("back_from_here", "route hook output priority -150", marks.replies),
+                ("there", "filter hook prerouting priority -90", marks.requests),
+                ("wrap", "filter hook postrouting priority 110", marks.clear),
+                (
+                    "post_nat",
+                    "nat hook postrouting priority 101",
+                    in_each_family(untranslated),
+                ),
+                ("in", "filter hook input priority -9", unpublished.into()),
+            ],
+            ports: [&plan.ruleset, &plan.ruleset_ipv6].map(|ruleset| published_ports(plan, ruleset)),
+        }
+    }
+
+    /// Renders the transaction that changes the table from `before`, or replaces it if its contents are unknown.
+    #[must_use]
+    pub fn render(&self, table: &str, before: Option<&Self>) -> String {
+        let mut commands = Vec::new();
+        if before.is_none_or(|before| before.chains != self.chains) {
+            let add = format!("add table inet {table} {{ flags owner; }}");
+            commands.extend([add.clone(), format!("delete table inet {table}"), add]);
+            for (set, _) in PORT_SETS {
+                commands.push(format!(
+                    "add set inet {table} {set} {{ type inet_proto . inet_service; }}"
+                ));
+            }
+            commands.push(format!("add chain inet {table} wait"));
+            commands.push(format!("add rule inet {table} wait {HAS_SOCKET} accept"));
+            commands.push(format!("add rule inet {table} wait drop"));
+            for (chain, hook, rules) in &self.chains {
+                commands.push(format!("add chain inet {table} {chain} {{ type {hook}; }}"));
+                commands.extend(rules.iter().map(|rule| format!("add rule inet {table} {chain} {rule}")));
+            }
+        } else {
+            commands.extend(PORT_SETS.map(|(set, _)| format!("flush set inet {table} {set}")));
+        }
+        for ((set, _), ports) in PORT_SETS.iter().zip(&self.ports).filter(|(_, ports)| !ports.is_empty()) {
+            let elements: Vec<String> = ports.iter().map(Key::to_string).collect();
+            commands.push(format!("add element inet {table} {set} {{ {} }}", elements.join(", ")));
+        }
+        commands.join("\n") + "\n"
+    }
+}
+
+/// Returns the ports that are published on every address and that no host program has. Ports without a ready replica are
+/// included, so that the result does not follow the endpoints.
+fn published_ports(plan: &Plan, ruleset: &Ruleset) -> BTreeSet<Key> {
+    let closed = ruleset.sets.get(CLOSED).into_iter().flat_map(|set| set.elements.keys());
+    let mut ports: BTreeSet<Key> = ruleset.lb_table.ports().chain(closed.copied()).collect();
+    for listener in &plan.host_listeners {
+        ports.remove(&Key::Port(listener.protocol, listener.address.port()));
+    }
+    ports
+}

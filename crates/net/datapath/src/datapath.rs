@@ -30,6 +30,7 @@ use crate::links::{Link, Links};
 use crate::netfilter::Netfilter;
 use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
+use crate::probes::Prober;
 use crate::routes::SERVICE_PROTOCOL;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
@@ -113,6 +114,7 @@ pub struct NodeDatapath {
     tunnels: Tunnels,
     firewall: Firewall,
     anchor: Anchor,
+    prober: Arc<Prober>,
     udp_endpoints: UdpEndpoints,
     /// Deletes unreplied connections shortly after their endpoint is removed.
     conntrack_cleaner: ConntrackCleaner,
@@ -153,6 +155,7 @@ impl NodeDatapath {
             link_settings: ArcSwapOption::empty(),
             firewall: Firewall::new(&names.table),
             anchor: Anchor::new(anchor_dir, &names),
+            prober: Arc::new(Prober::new(&names)),
             udp_endpoints: UdpEndpoints::default(),
             conntrack_cleaner: ConntrackCleaner::default(),
             tunnels: Tunnels::start(&names, watch.link_notifier()),
@@ -196,6 +199,11 @@ impl NodeDatapath {
         }
     }
 
+    /// Returns the prober of this datapath.
+    pub fn prober(&self) -> Arc<Prober> {
+        Arc::clone(&self.prober)
+    }
+
     /// Applies the plan to the kernel, changing only what differs from the previously applied plan.
     ///
     /// # Errors
@@ -208,6 +216,7 @@ impl NodeDatapath {
         };
         self.anchor.ensure(&self.watch, plan).await;
         let plan = Arc::new(plan.clone());
+        self.prober.set_plan(Arc::clone(&plan));
         *applied = Some(AppliedPlan {
             plan,
             report: report.clone(),
@@ -692,6 +701,7 @@ impl NodeDatapath {
         let mut applied = self.applied.lock().await;
         *applied = None;
         self.link_settings.store(None);
+        self.prober.teardown(&self.links).await?;
         self.watch.tracked(nft::delete_table(&self.names.table)).await?;
         let flows = flows::table(&self.names.table);
         self.watch.tracked(nft::delete_table(&flows)).await?;

@@ -69,13 +69,21 @@ struct InnerLink {
 
 /// Configures the link, address and routes of the namespace mounted at `path`, creating the namespace if missing.
 pub(crate) async fn attach(links: &Links, path: &Path, endpoint: &Endpoint<'_>) -> Result<(), NetworkError> {
+    attach_namespace(links, &namespace::open_or_create(path).await?, endpoint).await
+}
+
+/// Configures the link, address and routes of an open namespace.
+pub(crate) async fn attach_namespace(
+    links: &Links,
+    inside: &Namespace,
+    endpoint: &Endpoint<'_>,
+) -> Result<(), NetworkError> {
     let (address, gateway) = (endpoint.address, endpoint.gateway);
-    let inside = namespace::open_or_create(path).await?;
     let known = match inside.is_fresh {
         true => None,
         false => links.find(endpoint.name).await?,
     };
-    let inner = inner(&inside, known.as_ref()).await?;
+    let inner = inner(inside, known.as_ref()).await?;
     let veth = Veth {
         name: endpoint.name,
         inner: REPLICA_LINKS[inner.index],

@@ -42,6 +42,25 @@ pub(crate) async fn open_or_create(path: &Path) -> Result<Namespace, NetworkErro
     on_thread(path, move || enter(&path_owned, &runtime)).await
 }
 
+/// Creates a namespace without a mount, which lasts until its file and its sockets are closed.
+pub(crate) async fn create_unmounted() -> Result<Namespace, NetworkError> {
+    let path = Path::new(OWN_NAMESPACE);
+    let runtime = Handle::current();
+    let work = move || {
+        unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| failed("create", path)(errno.into()))?;
+        open_entered(path, &runtime, true)
+    };
+    on_thread(path, work).await
+}
+
+/// Runs `work` on a thread that starts in the caller's namespace and may enter another one.
+pub(crate) async fn on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, NetworkError> {
+    let path = Path::new(OWN_NAMESPACE);
+    on_thread(path, move || work().map_err(failed("open sockets in", path))).await
+}
+
 /// Runs a query inside the namespace mounted at `path`.
 pub(crate) async fn inside<T: Send + 'static>(
     path: &Path,
@@ -93,6 +112,11 @@ fn enter(path: &Path, runtime: &Handle) -> Result<Namespace, NetworkError> {
         let file = File::open(path).map_err(failed("open", path))?;
         setns(&file, CloneFlags::CLONE_NEWNET).map_err(|errno| failed("enter", path)(errno.into()))?;
     }
+    open_entered(path, runtime, is_fresh)
+}
+
+/// Opens and configures the namespace at `path`, which the calling thread is in.
+fn open_entered(path: &Path, runtime: &Handle, is_fresh: bool) -> Result<Namespace, NetworkError> {
     let file = File::open(path).map_err(failed("open", path))?;
     // An ICMP redirect would make the replica bypass the gateway, which performs NAT.
     for interface in ["all", "default"] {

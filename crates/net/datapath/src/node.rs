@@ -91,6 +91,12 @@ impl Names {
         format!("{}{replica}", self.prefix)
     }
 
+    /// Returns the names of the host ends of the probe client's and the probe server's links. Rules take them for replica links.
+    pub(crate) fn probe_links(&self) -> [String; 2] {
+        let stem: String = self.link.chars().take(LINK_NAME_LENGTH_MAX - 4).collect();
+        ["c", "s"].map(|suffix| format!("{}-{stem}{suffix}", self.prefix))
+    }
+
     /// Lists the replicas that have a namespace file.
     pub(crate) fn replicas(&self) -> Result<Vec<ReplicaId>, NetworkError> {
         let entries = match fs::read_dir(&self.run_dir) {

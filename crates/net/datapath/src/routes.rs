@@ -230,6 +230,22 @@ impl Links {
         Ok(routes.iter().filter(is_default).filter_map(output_link).collect())
     }
 
+    /// Returns the next hops of the default routes.
+    pub(crate) async fn default_gateways(&self) -> Result<Vec<IpAddr>, NetworkError> {
+        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
+        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
+        let routes = routes.context(|| "list routes".to_string())?;
+        let main = routes
+            .iter()
+            .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        let gateways = main.filter_map(parse).filter_map(|(subnet, target)| match target {
+            Target::Via(gateway) if subnet.prefix() == 0 => Some(gateway),
+            Target::Tunnel(_, gateway, _) if subnet.prefix() == 0 => Some(gateway.into()),
+            _ => None,
+        });
+        Ok(gateways.collect())
+    }
+
     fn build(&self, subnet: Ipv4Net, target: Target) -> RouteMessage {
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(subnet.base(), subnet.prefix())

@@ -23,7 +23,7 @@
 //! **Invariant:** connections that do not go to a replica pool keep the host's settings.
 
 use crate::addresses::any_of;
-use crate::{Plan, ipv6};
+use crate::{Plan, ProbeAddresses, ipv6};
 
 /// TCP idle timeout in seconds: the kernel default. Hosts that forward a lot often configure a shorter one, which drops
 /// idle connections.
@@ -52,6 +52,8 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
     let marker = flows_marker(plan);
     // For the route lookup, the node itself counts as unroutable, like a removed replica.
     let gateway = plan.gateway.address;
+    // Its periodic queries would keep changing the set of DNS clients.
+    let probe_client = ProbeAddresses::of(subnet).client;
     let text = format!(
         "add table ip {table}\n\
          delete table ip {table}\n\
@@ -68,7 +70,7 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
          add rule ip {table} post ct direction original ct status dnat meta l4proto udp ip daddr {replicas} update @{UDP_ENDPOINTS_SET} {{ ip daddr }}\n\
          add set ip {table} dns_clients {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 10s; }}\n\
          add chain ip {table} names {{ type filter hook input priority -20; policy accept; }}\n\
-         add rule ip {table} names ip daddr {gateway} udp dport 53 update @dns_clients {{ ip saddr limit rate over {DNS_QUERIES_PER_SECOND}/second burst {DNS_QUERY_BURST} packets }} drop\n\
+         add rule ip {table} names ip daddr {gateway} udp dport 53 ip saddr != {probe_client} update @dns_clients {{ ip saddr limit rate over {DNS_QUERIES_PER_SECOND}/second burst {DNS_QUERY_BURST} packets }} drop\n\
          add chain ip {table} unroutable {{ type filter hook prerouting priority -90; policy accept; }}\n\
          add rule ip {table} unroutable ip daddr {subnet} ip daddr != {gateway} tcp flags & (syn | rst) == 0 fib daddr oif missing reject with tcp reset\n"
     );
@@ -84,6 +86,6 @@ pub fn render_flows(plan: &Plan, table: &str) -> String {
 pub fn flows_marker(plan: &Plan) -> String {
     let families = if plan.has_ipv6() { "both" } else { "ipv4" };
     let pools: Vec<String> = plan.replica_pools.iter().map(ToString::to_string).collect();
-    let name = format!("v8_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
+    let name = format!("v9_{}_{}_{families}", pools.join("_"), plan.gateway.subnet);
     name.replace(['.', '/'], "_")
 }

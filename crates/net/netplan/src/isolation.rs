@@ -28,7 +28,7 @@ use gantry_model::spec::PolicyRule;
 use crate::addresses::{SUBNETS, any_of};
 use crate::network::LocalReplica;
 use crate::policy::{DIRECT, PEER_SET, Policies, Side};
-use crate::{Command, Key, NodeNetwork, Plan, SetKind, link_local, render_commands, tunnel};
+use crate::{Command, Key, NodeNetwork, Plan, SetKind, link_local, probes, render_commands, tunnel};
 
 /// Map from a local replica's address to its egress chain.
 pub(crate) const FROM: &str = "from";
@@ -122,6 +122,7 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
     let published = published(network);
     let egress = vec![
         format!("ip saddr vmap @{FROM}"),
+        probes::allow_client(network),
         format!("ip saddr {subnet} goto ignore"),
     ];
     let mut ingress = vec![
@@ -137,6 +138,7 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
         format!("ip saddr {outside} goto ignore"),
         format!("ip daddr != {subnet} return"),
         format!("ip daddr vmap @{TO}"),
+        probes::allow_server(network),
         "goto ignore".to_string(),
     ]);
     // On the node itself, confined replicas may use only the DNS server and ping.

@@ -23,7 +23,7 @@ use crate::addresses::any_of;
 use crate::host::{self, HAS_SOCKET};
 use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
-use crate::{link_local, tunnel};
+use crate::{link_local, probes, tunnel};
 
 /// Published ports without a ready replica.
 pub(crate) const CLOSED: &str = "closed";
@@ -389,6 +389,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
             "services",
             None,
             &[
+                probes::translate_virtual_ip(network),
                 lookup(MatchKey::Address),
                 format!("ip daddr {vips} {}", lookup(MatchKey::AddressPort)),
                 format!("ip daddr @{FIXED} {}", lookup(MatchKey::AddressPort)),

@@ -56,7 +56,7 @@ impl Default for Upstreams {
 }
 
 impl Upstreams {
-    fn resolvers(&self) -> Vec<SocketAddr> {
+    pub(crate) fn resolvers(&self) -> Vec<SocketAddr> {
         match self {
             Self::List(list) => list.clone(),
             Self::File(path) => parse(&fs::read_to_string(path).unwrap_or_default()),

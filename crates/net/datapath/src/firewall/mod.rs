@@ -28,7 +28,7 @@ use gantry_model::net::Ipv4Net;
 use gantry_netplan::{Plan, mapped_ipv6_net};
 use ipnet::IpNet;
 
-use crate::{Config, NetworkError};
+use crate::NetworkError;
 use accepts::Edit;
 use table::{Hook, ManagedPorts, Table, Tool};
 
@@ -189,16 +189,22 @@ impl Firewall {
     }
 }
 
-/// Returns the rule or default deny of the host firewall that blocks a packet, in the calling thread's network namespace.
-///
-/// The result explains a probe that has failed, and proves nothing by itself: a rule with a condition that is not understood
-/// is taken not to match.
-///
-/// # Errors
-/// Fails if `nft` or `iptables-save` cannot be started or times out.
-pub async fn find_blocking_rule(packet: &Packet) -> Result<Option<BlockingRule>, NetworkError> {
-    let tables = read_tables(&Config::default().table).await?;
-    Ok(diagnosis::blocking_rule(&tables, packet))
+/// The host firewall as it was read once, for explaining several packets.
+pub(crate) struct FirewallSnapshot(Vec<Table>);
+
+impl FirewallSnapshot {
+    /// Reads the firewall of the calling thread's network namespace. `own` is the network's table.
+    pub(crate) async fn read(own: &str) -> Result<Self, NetworkError> {
+        read_tables(own).await.map(Self)
+    }
+
+    /// Returns the rule or default deny that blocks a packet.
+    ///
+    /// The result explains a probe that has failed, and proves nothing by itself: a rule with a condition that is not understood
+    /// is taken not to match.
+    pub(crate) fn blocking_rule(&self, packet: &Packet) -> Option<BlockingRule> {
+        diagnosis::blocking_rule(&self.0, packet)
+    }
 }
 
 /// Reads all tables that filter, except those of the network `own` and of its sibling.

@@ -16,6 +16,7 @@ mod isolation;
 mod local;
 mod names;
 mod policies;
+mod probes;
 mod rules;
 mod scale;
 mod settling;

@@ -203,7 +203,16 @@ tests:
     input_series:
       - { series: 'gantry_node_condition{node="n1",condition="disk_pressure"}', values: 1x10 }
       - { series: 'gantry_node_condition{node="n2",condition="port_in_use"}', values: 1x10 }
+      - { series: 'gantry_node_condition{node="n3",condition="network_unavailable"}', values: 1x10 }
     alert_rule_test:
+      - { alertname: GantryNodeNetworkUnavailable, eval_time: 4m }
+      - alertname: GantryNodeNetworkUnavailable
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, node: n3 }
+            exp_annotations:
+              summary: "The replicas of node n3 cannot use the cluster network."
+              description: "It gets no new replicas. Run `gantry doctor`."
       - { alertname: GantryNodePressure, eval_time: 4m }
       - alertname: GantryNodePressure
         eval_time: 6m

@@ -111,6 +111,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.node }} reports {{ $labels.condition }}."
           description: "It gets no new replicas. Free the resource."
+      - alert: GantryNodeNetworkUnavailable
+        expr: max by (node) (gantry_node_condition{condition="network_unavailable"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The replicas of node {{ $labels.node }} cannot use the cluster network."
+          description: "It gets no new replicas. Run `gantry doctor`."
       - alert: GantryDiskAlmostFull
         expr: gantry_data_dir_available_bytes / gantry_data_dir_size_bytes < 0.1
         for: 10m

@@ -23,9 +23,10 @@ pub(super) fn add_for_service(reply: &mut ExplainReply, state: &State, service: 
     let mut affected: BTreeMap<NodeCondition, Vec<&str>> = BTreeMap::new();
     for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
         let affects = |condition: &&NodeCondition| match condition {
-            NodeCondition::DiskPressure | NodeCondition::MemoryPressure | NodeCondition::PidPressure => {
-                needs_any_node || hosts.contains(&node.id)
-            }
+            NodeCondition::DiskPressure
+            | NodeCondition::MemoryPressure
+            | NodeCondition::PidPressure
+            | NodeCondition::NetworkUnavailable => needs_any_node || hosts.contains(&node.id),
             NodeCondition::PortInUse(conflict) => match conflict.service {
                 Some(publisher) => publisher == service.id,
                 None => !service.spec.ingress.is_empty(),
@@ -61,9 +62,10 @@ pub(super) fn add_for_node(reply: &mut ExplainReply, node: &Node) {
 /// Describes a condition and its effect.
 pub(super) fn describe(condition: &NodeCondition) -> String {
     let effect = match condition {
-        NodeCondition::DiskPressure | NodeCondition::MemoryPressure | NodeCondition::PidPressure => {
-            "no new replicas are placed there"
-        }
+        NodeCondition::DiskPressure
+        | NodeCondition::MemoryPressure
+        | NodeCondition::PidPressure
+        | NodeCondition::NetworkUnavailable => "no new replicas are placed there",
         NodeCondition::PortInUse(conflict) if conflict.service.is_none() => "the ingress does not listen on it there",
         NodeCondition::PortInUse(_) => "it is not published there",
     };
@@ -76,6 +78,7 @@ pub(super) fn hint(condition: &NodeCondition, node: &str) -> String {
         NodeCondition::DiskPressure => format!("free disk space on {node} (see 'gantry system df --node {node}')"),
         NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
         NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),
+        NodeCondition::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {node}"),
         NodeCondition::PortInUse(conflict) if conflict.service.is_none() => {
             format!("stop the program on {node}, or start its agent with another --ingress-http or --ingress-https")
         }

@@ -74,6 +74,7 @@ fn condition(kind: &str) -> SummaryCondition {
         | "disk_pressure"
         | "memory_pressure"
         | "pid_pressure"
+        | "network_unavailable"
         | "port_in_use" => SummaryCondition::Degraded,
         "running" | "ready" | "completed" | "joined" | "rollout_completed" | "job_completed" | "certificate_given"
         | "condition_cleared" => SummaryCondition::Healthy,

@@ -4,7 +4,9 @@
 
 use std::borrow::Cow;
 
-use gantry_model::object::{Availability, ConditionKind, ConditionReason, Node, NodeStatus, Replica, Service};
+use gantry_model::object::{
+    Availability, ConditionKind, ConditionReason, Node, NodeCondition, NodeStatus, Replica, Service,
+};
 use gantry_model::object::{ServiceCondition, ServiceStatus};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::ServiceSpec;
@@ -50,10 +52,18 @@ impl<'a> Status<'a> {
         if node.status == NodeStatus::Down {
             return Self::new(Failed, "down", "its agent has stopped sending heartbeats");
         }
-        if let Some(condition) = node.facts.conditions.iter().min_by_key(|one| !one.is_pressure()) {
-            let label = match condition.is_pressure() {
-                true => "under pressure",
-                false => "port conflict",
+        if let Some(condition) = node
+            .facts
+            .conditions
+            .iter()
+            .min_by_key(|condition| !condition.blocks_scheduling())
+        {
+            let label = match condition {
+                NodeCondition::DiskPressure | NodeCondition::MemoryPressure | NodeCondition::PidPressure => {
+                    "under pressure"
+                }
+                NodeCondition::NetworkUnavailable => "network unavailable",
+                NodeCondition::PortInUse(_) => "port conflict",
             };
             return Self::new(Degraded, label, conditions::describe(condition));
         }

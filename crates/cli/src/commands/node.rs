@@ -187,12 +187,20 @@ fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
             .iter()
             .map(|(key, value)| format!("{key}={value}"))
             .collect();
-        let pressure = node.facts.conditions.iter().filter(|one| one.is_pressure());
-        let pressure = pressure.fold(String::new(), |text, one| format!("{text}, {one}"));
+        let conditions = node
+            .facts
+            .conditions
+            .iter()
+            .filter(|condition| condition.blocks_scheduling());
+        let conditions = conditions.fold(String::new(), |text, condition| format!("{text}, {condition}"));
         let cells = [
             node.id.to_string(),
             node.name.clone(),
-            format!("{} {}{pressure}", node.status, age::short(now.since(node.status_since))),
+            format!(
+                "{} {}{conditions}",
+                node.status,
+                age::short(now.since(node.status_since))
+            ),
             node.availability.to_string(),
             node.address.clone(),
             node.facts.cpu.to_string(),

@@ -196,7 +196,9 @@ impl MoveGroup {
             return reject("already has the data".to_string());
         }
         if !node.is_schedulable() {
-            return reject("accepts no replicas: it is down, paused, drained or under pressure".to_string());
+            return reject(
+                "accepts no replicas: it is down, paused, drained, under pressure or without a network".to_string(),
+            );
         }
         let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
         if retiring.any(|one| one.transfer.source == node.id && !one.keys.is_disjoint(&self.keys)) {

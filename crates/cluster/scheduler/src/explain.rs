@@ -270,6 +270,7 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::DiskPressure => format!("{has} disk pressure"),
         FilterFailure::MemoryPressure => format!("{has} memory pressure"),
         FilterFailure::PidPressure => format!("{has} PID pressure"),
+        FilterFailure::NetworkUnavailable => format!("{has} no working network for replicas"),
         FilterFailure::Static(static_reason) => {
             match (&used.node, implied_by_directory(static_reason, &ctx.request.spec)) {
                 (Some(_), Some(source)) => format!("{does} not have the project directory {source}"),
@@ -377,6 +378,7 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::DiskPressure
             | FilterFailure::MemoryPressure
             | FilterFailure::PidPressure
+            | FilterFailure::NetworkUnavailable
             | FilterFailure::Static(
                 StaticFilterFailure::Constraint(_) | StaticFilterFailure::Taint(_) | StaticFilterFailure::Device(_)
             )
@@ -421,6 +423,7 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         }
         FilterFailure::MemoryPressure => format!("free memory on {name}, or add a node"),
         FilterFailure::PidPressure => format!("stop processes on {name}, or add a node"),
+        FilterFailure::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {name}, or add a node"),
         FilterFailure::DiskPressure => {
             format!("free disk space on {name} (see 'gantry system df --node {name}'), or add a node")
         }

@@ -28,6 +28,7 @@ pub(crate) enum FilterFailure {
     DiskPressure,
     MemoryPressure,
     PidPressure,
+    NetworkUnavailable,
     Static(StaticFilterFailure),
     Volume,
     /// The service affinity rule at this index.
@@ -63,6 +64,7 @@ impl FilterFailure {
             Self::DiskPressure => "disk_pressure",
             Self::MemoryPressure => "memory_pressure",
             Self::PidPressure => "pid_pressure",
+            Self::NetworkUnavailable => "network_unavailable",
             Self::Static(StaticFilterFailure::Constraint(_)) => "constraint",
             Self::Static(StaticFilterFailure::Taint(_)) => "taint",
             Self::Static(StaticFilterFailure::Platform) => "platform",
@@ -85,7 +87,7 @@ impl FilterFailure {
             Self::Cpu { free } => free.0,
             Self::Memory { free } => free.0,
             Self::Generic { free, .. } => *free,
-            Self::DiskPressure | Self::MemoryPressure | Self::PidPressure => 0,
+            Self::DiskPressure | Self::MemoryPressure | Self::PidPressure | Self::NetworkUnavailable => 0,
             Self::Removed | Self::Down | Self::Paused | Self::Drained | Self::Static(_) | Self::Volume => 0,
             Self::ServiceAffinity(_)
             | Self::Port(_)
@@ -129,10 +131,11 @@ impl SchedulingContext<'_> {
             Availability::Pause => return Some(FilterFailure::Paused),
             Availability::Drain => return Some(FilterFailure::Drained),
             Availability::Active if self.request.volumes.is_successor => {}
-            Availability::Active => match node.pressure() {
+            Availability::Active => match node.blocking_condition() {
                 Some(NodeCondition::DiskPressure) => return Some(FilterFailure::DiskPressure),
                 Some(NodeCondition::MemoryPressure) => return Some(FilterFailure::MemoryPressure),
                 Some(NodeCondition::PidPressure) => return Some(FilterFailure::PidPressure),
+                Some(NodeCondition::NetworkUnavailable) => return Some(FilterFailure::NetworkUnavailable),
                 Some(NodeCondition::PortInUse(_)) | None => {}
             },
         }

@@ -322,7 +322,7 @@ impl SchedulerCache {
     fn home_under_pressure(&self, request: &Request) -> Option<NodeId> {
         let home = *request.volumes_on.first().filter(|_| request.volumes.is_successor)?;
         let node = self.nodes.by_id(home)?.node.as_ref()?;
-        (node.pressure().is_some() || request.volumes.is_resuming).then_some(home)
+        (node.blocking_condition().is_some() || request.volumes.is_resuming).then_some(home)
     }
 
     fn place_fixed(&self, node: NodeId, ctx: &SchedulingContext<'_>) -> Result<Binding, Explanation> {

@@ -177,6 +177,7 @@ fn status(node: &Node) -> Value {
 fn conditions(node: &Node) -> Value {
     let has = |condition| node.facts.conditions.contains(&condition);
     let all = [
+        ("NetworkUnavailable", has(NodeCondition::NetworkUnavailable)),
         ("MemoryPressure", has(NodeCondition::MemoryPressure)),
         ("DiskPressure", has(NodeCondition::DiskPressure)),
         ("PIDPressure", has(NodeCondition::PidPressure)),

@@ -25,7 +25,7 @@ message! { object::NodeFacts => api::NodeFacts {
 message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {
-    DiskPressure, MemoryPressure, PidPressure, PortInUse(port_in_use),
+    DiskPressure, MemoryPressure, PidPressure, NetworkUnavailable, PortInUse(port_in_use),
 } }
 
 message! { object::PortConflict => api::PortConflict { service, port, protocol, address } }

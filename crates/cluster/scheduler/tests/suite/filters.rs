@@ -384,6 +384,16 @@ fn pinned_slot_stays_with_its_volumes() {
 }
 
 #[test]
+fn an_unavailable_network_rejects_replicas() {
+    let cache = with_node(|node| node.facts.conditions = [NodeCondition::NetworkUnavailable].into());
+    let reason = "has no working network for replicas".to_string();
+    assert_eq!(
+        rejection(cache, &spec()),
+        Some(("network_unavailable".to_string(), reason))
+    );
+}
+
+#[test]
 fn disk_pressure_rejects_replicas() {
     let cache = with_node(|node| node.facts.conditions = [NodeCondition::DiskPressure].into());
     let expected = ("disk_pressure".to_string(), "has disk pressure".to_string());

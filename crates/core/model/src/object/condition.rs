@@ -21,6 +21,8 @@ pub enum NodeCondition {
     MemoryPressure,
     /// The node is almost out of process IDs. It gets no new replicas.
     PidPressure,
+    /// The node's probes show that its replicas cannot use the cluster network. It gets no new replicas.
+    NetworkUnavailable,
     /// A host program listens on a published port, and keeps it.
     PortInUse(PortConflict),
 }
@@ -40,9 +42,15 @@ pub struct PortConflict {
 }
 
 impl NodeCondition {
-    /// Returns whether the node is short of a resource, and so gets no new replicas.
+    /// Returns whether the node is short of a resource.
     #[must_use]
     pub const fn is_pressure(&self) -> bool {
+        matches!(self, Self::DiskPressure | Self::MemoryPressure | Self::PidPressure)
+    }
+
+    /// Returns whether the node gets no new replicas.
+    #[must_use]
+    pub const fn blocks_scheduling(&self) -> bool {
         !matches!(self, Self::PortInUse(_))
     }
 
@@ -53,6 +61,7 @@ impl NodeCondition {
             Self::DiskPressure => "disk_pressure",
             Self::MemoryPressure => "memory_pressure",
             Self::PidPressure => "pid_pressure",
+            Self::NetworkUnavailable => "network_unavailable",
             Self::PortInUse(_) => "port_in_use",
         }
     }
@@ -64,6 +73,7 @@ impl fmt::Display for NodeCondition {
             Self::DiskPressure => formatter.write_str("disk pressure"),
             Self::MemoryPressure => formatter.write_str("memory pressure"),
             Self::PidPressure => formatter.write_str("PID pressure"),
+            Self::NetworkUnavailable => formatter.write_str("network unavailable"),
             Self::PortInUse(conflict) => write!(formatter, "port {conflict} is in use by a host program"),
         }
     }

@@ -204,13 +204,19 @@ impl Node {
     /// Whether the scheduler may place new replicas here.
     #[must_use]
     pub fn is_schedulable(&self) -> bool {
-        self.status == NodeStatus::Ready && self.availability == Availability::Active && self.pressure().is_none()
+        self.status == NodeStatus::Ready
+            && self.availability == Availability::Active
+            && self.blocking_condition().is_none()
     }
 
     /// Returns the first condition that keeps new replicas off the node.
     #[must_use]
-    pub fn pressure(&self) -> Option<NodeCondition> {
-        self.facts.conditions.iter().copied().find(NodeCondition::is_pressure)
+    pub fn blocking_condition(&self) -> Option<NodeCondition> {
+        self.facts
+            .conditions
+            .iter()
+            .copied()
+            .find(NodeCondition::blocks_scheduling)
     }
 
     /// Returns whether the agent reports that the node's disk is almost full.

@@ -35,6 +35,7 @@ mod limits;
 mod membership;
 mod metrics;
 mod moves;
+mod network_probes;
 mod one_off;
 mod outbox;
 mod pod_tokens;
@@ -99,6 +100,7 @@ use crate::lease::Lease;
 use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
 use crate::membership::Rejected;
 use crate::moves::Moves;
+use crate::network_probes::NetworkProbes;
 use crate::outbox::StatusOutbox;
 use crate::session::{NodeInfo, RecoveryService, Session};
 use crate::shared::Shared;
@@ -164,6 +166,7 @@ struct Agent {
     builder: Arc<gantry_build::Builder>,
     socket: LocalSocket,
     pressure: pressure::Monitor,
+    probes: Arc<NetworkProbes>,
     usage: Arc<usage::Recorder>,
     upgrader: Upgrader,
     data_dir: PathBuf,
@@ -242,6 +245,13 @@ impl Agent {
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
+        let probes = NetworkProbes::new(
+            Arc::clone(&shared),
+            member.id,
+            &node_info.address,
+            channels.clone(),
+            &config.run_dir,
+        );
         containers.adopt_user_ids();
         let standalone = containers.with_dir(config.data_dir.join("containers"));
         standalone.adopt_user_ids();
@@ -293,6 +303,7 @@ impl Agent {
             builder,
             socket,
             pressure,
+            probes: Arc::new(probes),
             upgrader,
             local_run_dir: local_run_dir(&config),
             data_dir: config.data_dir,
@@ -466,6 +477,7 @@ impl Agent {
                 servers: self.servers.clone(),
                 data_dir: self.data_dir.clone(),
                 local_run_dir: self.local_run_dir.clone(),
+                probes: self.probes,
             },
             node: self.node_info.name,
             shutdown: scope.clone(),
@@ -510,16 +522,18 @@ impl Agent {
         });
     }
 
-    /// Monitors shipped files, node pressure, and the network of standalone containers.
+    /// Monitors shipped files, node pressure, the data path, and the network of standalone containers.
     fn spawn_monitors(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
         let (shared, data_dir, scope) = (Arc::clone(&self.shared), self.data_dir.clone(), scope.clone());
         let pressure = self.pressure.clone();
+        let probes = Arc::clone(&self.probes);
         let bridge = Arc::clone(&self.engine.context().bridge);
         tasks.spawn_boxed(async move {
             let files = drivers::volumes::shipped::monitor(data_dir, &shared.dynamic_info);
-            let all = futures::future::join4(
+            let all = futures::future::join5(
                 files,
                 pressure.run(),
+                probes.monitor(),
                 bridge.monitor_host_ports(),
                 bridge.repair_drift(),
             );

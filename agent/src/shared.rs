@@ -125,6 +125,12 @@ impl ClusterView {
         !Arc::ptr_eq(&self.data, &before.data) || before.pods.iter().any(differs)
     }
 
+    /// Returns the other nodes in the order of IDs, starting after `node` and wrapping around.
+    pub fn peers_after(&self, node: NodeId) -> impl Iterator<Item = &Arc<PeerAssignment>> {
+        let after = self.peers.values().filter(move |peer| peer.id > node);
+        after.chain(self.peers.values().filter(move |peer| peer.id < node))
+    }
+
     /// Returns the services that autoscale on request rate, keyed by their name in ingress reports.
     #[must_use]
     pub fn request_scaled(&self) -> BTreeMap<String, ServiceId> {

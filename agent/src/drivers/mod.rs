@@ -376,6 +376,11 @@ pub trait Network: Send + Sync + 'static {
         NetworkProblems::default()
     }
 
+    /// Returns the prober of the data path, if the network is a real one.
+    fn prober(&self) -> Option<Arc<gantry_datapath::Prober>> {
+        None
+    }
+
     /// Returns a replica's client connections, or `None` if it has no network namespace of its own.
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>>;
 

@@ -172,6 +172,10 @@ impl Network for ServiceNetwork {
         self.datapath.problems()
     }
 
+    fn prober(&self) -> Option<Arc<gantry_datapath::Prober>> {
+        Some(self.datapath.prober())
+    }
+
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {
         let counted = self.datapath.connections(replica);
         counted.map(|counted| counted.map_err(|error| problem(&error))).boxed()

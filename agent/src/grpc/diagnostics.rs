@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
@@ -14,6 +15,7 @@ use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::{DegradedPath, FailedConnection, MemberReport};
 use gantry_rpc::{Channels, Credentials, Remote, ServerPool};
 
+use crate::network_probes::NetworkProbes;
 use crate::shared::{ClusterView, Shared};
 
 /// How many other agents an agent connects to. Each takes its successors in the order of IDs, so every agent is also a target.
@@ -31,6 +33,7 @@ pub(crate) struct Diagnostics {
     pub(crate) data_dir: PathBuf,
     /// The run directory of the network of standalone containers.
     pub(crate) local_run_dir: PathBuf,
+    pub(crate) probes: Arc<NetworkProbes>,
 }
 
 impl Diagnostics {
@@ -40,7 +43,7 @@ impl Diagnostics {
         let mut directories = vec![self.data_dir.clone()];
         directories.extend(["images", "replicas", "volumes"].map(|name| self.data_dir.join(name)));
         let common = gantry_rpc::diagnostics::report(&self.credentials, shared.versions, directories).await;
-        let failed_connections = self.failed_connections(&view).await;
+        let (failed_connections, data_path) = tokio::join!(self.failed_connections(&view), self.probes.report());
         let problems = shared.drivers.network.problems();
         let nodes: BTreeMap<_, _> = view.peers.values().map(|peer| (peer.subnet, peer.id)).collect();
         let paths = problems.paths.iter().filter_map(|path| {
@@ -66,6 +69,7 @@ impl Diagnostics {
             unencrypted_paths: problems.unencrypted_paths as u64,
             lacks_kernel_wireguard: is_auto && !shared.drivers.network.tunnels().is_in_kernel,
             firewall_problems: problems.firewall,
+            data_path,
             ..common
         }
     }
@@ -79,9 +83,7 @@ impl Diagnostics {
 
     /// Returns the addresses of the servers, and those of some agents with their nodes.
     fn targets(&self, view: &ClusterView) -> Vec<(String, Option<NodeId>)> {
-        let after = view.peers.values().filter(|peer| peer.id > self.node);
-        let before = view.peers.values().filter(|peer| peer.id < self.node);
-        let peers = after.chain(before).take(PEERS_PROBED_MAX);
+        let peers = view.peers_after(self.node).take(PEERS_PROBED_MAX);
         let peers = peers.map(|peer| (SocketAddr::new(peer.address, peer.port).to_string(), Some(peer.id)));
         let servers = self.servers.addresses();
         servers

@@ -31,10 +31,10 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::node_agent_server::NodeAgent;
 use gantry_proto::internal::{
-    BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, DescribeMoveReply,
-    DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest, PinImageRequest,
-    PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest, RetainBlobRequest, SnapshotList,
-    UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
+    BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, CheckIsolationReply,
+    DescribeMoveReply, DescribeMoveRequest, FetchManifestRequest, FreezeVolumesRequest, GetBlobRequest,
+    PinImageRequest, PrepareRestoreRequest, PullVolumeRequest, PutManifestRequest, RenameVolumeRequest,
+    RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
 use gantry_rpc::status::from_error;
@@ -376,6 +376,12 @@ impl NodeAgent for NodeService {
     async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {
         authorize(&request, &[Role::Server])?;
         Ok(Response::new(self.diagnostics.report(&self.shared).await))
+    }
+
+    async fn check_isolation(&self, request: Request<Empty>) -> Result<Response<CheckIsolationReply>, Status> {
+        let caller = require(&request, &[Role::Agent])?;
+        let is_confirmed = self.diagnostics.probes.confirms_isolation_of(&caller.id).await;
+        Ok(Response::new(CheckIsolationReply { is_confirmed }))
     }
 
     async fn sum_usage(&self, request: Request<UsageQuery>) -> Result<Response<UsageSums>, Status> {

@@ -536,7 +536,7 @@ fn nodes(table: &mut Table) {
     table.add_empty("Check Plan Apply", AUTHENTICATED);
     table.service = "gantry.internal.v1.NodeAgent";
     let methods = "Logs Exec PortForward GetBlob ImportImage ExportImage RemoveImage BeginUpload WriteUpload UploadStatus CancelUpload \
-        RetainBlob PutManifest PinImage UnpinImage Diagnose SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
+        RetainBlob PutManifest PinImage UnpinImage Diagnose CheckIsolation SumUsage GetCurrentUsage DescribeMove PullVolume FreezeVolumes \
         BackUpVolume CheckBackups CancelBackup RenameVolume ListSnapshots PrepareRestore FetchManifest";
     table.add_empty(methods, NONE);
 }

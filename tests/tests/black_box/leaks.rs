@@ -188,7 +188,9 @@ fn snapshot(cluster: &Cluster) -> Resources {
 /// Whether a resource may briefly outlive its container: the kernel destroys a namespace and its link asynchronously.
 fn belongs_to_container(line: &str) -> bool {
     let is_active_shim = line.starts_with("process: ") && line.contains("shim-") && !line.ends_with(IDLE_SHIM_MARKER);
-    line.starts_with("interface: gv") || is_active_shim
+    // The links of the agent's probes are permanent.
+    let is_replica_link = line.starts_with("interface: gv") && !line.starts_with("interface: gv-");
+    is_replica_link || is_active_shim
 }
 
 /// Strips digits: IDs and times vary between snapshots, but counts do not.

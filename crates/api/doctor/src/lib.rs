@@ -6,6 +6,7 @@
 //! it for `Diagnostics.GetFindings`.
 
 pub mod age;
+mod data_path;
 mod findings;
 mod machines;
 mod members;
@@ -34,6 +35,7 @@ pub fn check(survey: &Survey) -> Vec<Check> {
         network::ports(survey),
         network::mtu(survey),
         network::firewall(survey),
+        data_path::data_path(survey),
         network::encryption(survey),
         pools::pools(survey),
         members::backup(survey),

@@ -146,10 +146,7 @@ pub fn nodes(survey: &Survey) -> Check {
             check.add(Status::Error, &name, "runs, but has no session with the leader", remedy);
         }
         for condition in node.conditions.iter().filter(|_| node.down_since_ms.is_none()) {
-            let remedy = format!(
-                "free the resource on that machine; `gantry node inspect {}` has the details",
-                node.name
-            );
+            let remedy = format!("`gantry explain {}` has the effect and the remedy", node.name);
             check.add(Status::Warning, &name, condition.as_str(), remedy);
         }
     }

@@ -2,9 +2,10 @@
 
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_proto::api::degraded_path::Transport;
+use gantry_proto::api::path_probe::{Outcome, Path};
 use gantry_proto::api::{
-    ClusterStatusReply, DegradedPath, DiagnoseReply, FailedConnection, FileSystemSpace, MemberProbe, MemberReport,
-    ServerStatus, VolumeDiagnosis, VolumeProtection,
+    ClusterStatusReply, DataPathReport, DegradedPath, DiagnoseReply, EntryPoint, FailedConnection, FileSystemSpace,
+    FirewallRule, MemberProbe, MemberReport, PathProbe, ServerStatus, VolumeDiagnosis, VolumeProtection,
 };
 
 use super::findings::{Status, render};
@@ -26,6 +27,10 @@ fn report() -> MemberReport {
             ..FileSystemSpace::default()
         }],
         has_session: true,
+        data_path: Some(DataPathReport {
+            uptime_ms: DAY_MS,
+            ..DataPathReport::default()
+        }),
         ..MemberReport::default()
     }
 }
@@ -177,6 +182,132 @@ fn paths_to_a_member_that_is_down_are_not_blamed() {
         silence(&mut reply.nodes[1]);
     });
     assert_eq!(found, "nodes error");
+}
+
+fn data_path(reply: &mut DiagnoseReply, node: usize) -> &mut DataPathReport {
+    let report = reply.nodes[node].report.as_mut().expect("a report");
+    report.data_path.as_mut().expect("the node has sent probes")
+}
+
+/// Returns a probe whose target, if it has one, is port 80 of node `beta`.
+fn path_probe(path: Path, outcome: Outcome) -> PathProbe {
+    PathProbe {
+        path: path.into(),
+        outcome: outcome.into(),
+        node: "2".to_string(),
+        port: "80/tcp".to_string(),
+        ..PathProbe::default()
+    }
+}
+
+fn deny_rule() -> Option<FirewallRule> {
+    Some(FirewallRule {
+        rule: "-j DROP".to_string(),
+        remedy: "remove it".to_string(),
+    })
+}
+
+/// Returns the findings about the data path, as `OBJECT: REASON`, after `alpha` has sent the probes and after a change.
+fn data_path_findings(probes: &[(Path, Outcome)], change: fn(&mut DiagnoseReply)) -> Vec<String> {
+    let mut survey = healthy();
+    let reply = &mut survey.views[0].reply;
+    data_path(reply, 0).probes = probes
+        .iter()
+        .map(|(path, outcome)| path_probe(*path, *outcome))
+        .collect();
+    data_path(reply, 1).entry_points.push(EntryPoint {
+        port: "80/tcp".to_string(),
+        ..EntryPoint::default()
+    });
+    change(reply);
+    let findings = super::data_path::data_path(&survey).findings.into_iter();
+    findings
+        .map(|finding| format!("{}: {}", finding.object, finding.reason))
+        .collect()
+}
+
+#[test]
+fn a_failed_probe_is_reported_once_for_the_node_at_fault() {
+    let expect = |path: Path, change: fn(&mut DiagnoseReply), start: &str, end: &str| {
+        let findings = data_path_findings(&[(path, Outcome::Failed)], change);
+        let is_expected = findings.len() == 1 && findings[0].starts_with(start) && findings[0].ends_with(end);
+        assert!(is_expected, "{findings:?}");
+    };
+    for path in [
+        Path::Dns,
+        Path::VirtualIp,
+        Path::LocalReplica,
+        Path::RemoteReplica,
+        Path::Outbound,
+    ] {
+        expect(path, |_| {}, "node alpha: its replicas cannot", "port 80/tcp)");
+        expect(
+            path,
+            |reply| data_path(reply, 0).probes[0].rule = deny_rule(),
+            "node alpha",
+            "-j DROP",
+        );
+    }
+    expect(
+        Path::RemoteReplica,
+        |reply| data_path(reply, 1).inbound_rule = deny_rule(),
+        "node beta",
+        "-j DROP",
+    );
+    expect(
+        Path::RemoteReplica,
+        |reply| {
+            data_path(reply, 1)
+                .probes
+                .push(path_probe(Path::LocalReplica, Outcome::Failed))
+        },
+        "node beta: its replicas cannot reach each other",
+        ")",
+    );
+    expect(
+        Path::EntryPoint,
+        |_| {},
+        "node beta: port 80/tcp of the ingress",
+        "reached",
+    );
+    expect(
+        Path::EntryPoint,
+        |reply| data_path(reply, 1).entry_points[0].rule = deny_rule(),
+        "node beta",
+        "-j DROP",
+    );
+    let unprobed = data_path_findings(&[], |reply| data_path(reply, 1).entry_points[0].rule = deny_rule());
+    assert_eq!(unprobed.len(), 1);
+}
+
+#[test]
+fn probes_that_prove_nothing_raise_no_alarm() {
+    let expect_none = |probes: &[(Path, Outcome)], change: fn(&mut DiagnoseReply)| {
+        assert_eq!(data_path_findings(probes, change), [""; 0], "{probes:?}");
+    };
+    let to_beta = [
+        (Path::RemoteReplica, Outcome::Failed),
+        (Path::EntryPoint, Outcome::Failed),
+    ];
+    expect_none(&to_beta, |reply| silence(&mut reply.nodes[1]));
+    expect_none(&to_beta, |reply| data_path(reply, 1).uptime_ms = 0);
+    expect_none(&to_beta[..1], |reply| data_path(reply, 0).uptime_ms = 0);
+    expect_none(&to_beta[..1], |reply| cut_path(reply, Transport::Wireguard));
+    expect_none(&to_beta[1..], |reply| data_path(reply, 1).entry_points.clear());
+    expect_none(
+        &[
+            (Path::Outbound, Outcome::Unspecified),
+            (Path::EntryPoint, Outcome::Unspecified),
+        ],
+        |_| {},
+    );
+    expect_none(
+        &[(Path::Outbound, Outcome::Failed), (Path::Outbound, Outcome::Passed)],
+        |_| {},
+    );
+    expect_none(&[(Path::EntryPoint, Outcome::Passed)], |reply| {
+        data_path(reply, 1).entry_points[0].rule = deny_rule()
+    });
 }
 
 #[test]

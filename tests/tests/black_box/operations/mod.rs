@@ -16,6 +16,7 @@ mod keys;
 // Monitoring.
 mod logs;
 mod monitoring;
+mod network_probes;
 mod status;
 
 // Node pressure, the idle test and the soak test.

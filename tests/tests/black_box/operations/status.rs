@@ -252,6 +252,7 @@ fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
         "ports",
         "mtu",
         "firewall",
+        "data-path",
     ];
     assert_eq!(
         until_doctor_finds(&cluster, &all_ok.map(|name| (name, r#""status":"ok""#))),
@@ -292,8 +293,10 @@ fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
         ("ports", "UDP 7602"),
         ("mtu", "carries"),
         ("firewall", "inet host input"),
+        ("data-path", r#""status":"ok""#),
     ];
-    assert_eq!(until_doctor_finds(&cluster, &expected), 1);
+    // These are warnings: replicas are routed directly, and agents reach each other through the server.
+    assert_eq!(until_doctor_finds(&cluster, &expected), 0);
 
     cluster.process("agent", "h3").kill();
     assert_eq!(

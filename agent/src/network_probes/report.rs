@@ -1,0 +1,218 @@
+//! Probes every path for `gantry doctor`.
+//!
+//! Only another machine can probe a node's published ports and ingress as a client does. Each node therefore probes those of its successor
+//! in the order of IDs, and lists its own together with the firewall rules that block them.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::time::Duration;
+
+use gantry_datapath::{BlockingRule, InboundTraffic, Probe, ProbeOutcome, ProbePath, ProbeScope, Prober};
+use gantry_model::NodeId;
+use gantry_model::assignment::{FrontendAssignment, PeerAssignment};
+use gantry_model::spec::{PortMode, Protocol};
+use gantry_proto::api::path_probe::{Outcome, Path};
+use gantry_proto::api::{DataPathReport, EntryPoint, FirewallRule, PathProbe};
+use tokio::time::timeout;
+
+use super::{NetworkProbes, PEERS_PROBED_MAX};
+use crate::shared::ClusterView;
+
+/// The report of an overloaded node omits the probes, rather than missing the server's timeout of 10 s.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(7);
+/// Maximum number of published ports that are tested on a node. With the two of the ingress, that makes 32.
+const PUBLISHED_PORTS_MAX: usize = 30;
+/// The client for which the firewall of a node without peers is inspected (RFC 5737).
+const EXAMPLE_CLIENT: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+
+/// A published port that has a ready replica.
+struct PublishedPort<'a> {
+    service: &'a FrontendAssignment,
+    protocol: Protocol,
+    port: u16,
+    targets: Vec<SocketAddrV4>,
+}
+
+impl NetworkProbes {
+    /// Returns the results of all probes, or `None` if they cannot be sent or do not finish in time.
+    pub(crate) async fn report(&self) -> Option<DataPathReport> {
+        let prober = self.shared.drivers.network.prober()?;
+        let view = self.shared.cluster_view.load_full();
+        let peers: Vec<&PeerAssignment> = view
+            .peers_after(self.node)
+            .take(PEERS_PROBED_MAX)
+            .map(|peer| &**peer)
+            .collect();
+        let successor = peers.first().copied();
+        let scope = ProbeScope {
+            peers: peers.iter().map(|peer| peer.subnet).collect(),
+            entry_points: successor
+                .map(|peer| self.entry_points_of(&view, peer))
+                .unwrap_or_default(),
+            is_thorough: true,
+        };
+        let measure = async { tokio::join!(prober.probe(&scope), self.inspect_inbound(&prober, &view)) };
+        let (probes, inbound) = timeout(REPORT_TIMEOUT, measure).await.ok()?;
+        let probes = probes
+            .ok()?
+            .into_iter()
+            .map(|probe| encode_probe(probe, &peers))
+            .collect();
+        Some(DataPathReport {
+            probes,
+            uptime_ms: prober.uptime().await.0,
+            ..inbound.unwrap_or_default()
+        })
+    }
+
+    /// Returns the TCP ports of another node that accept this node as a client. Its ingress is assumed to have the ports of this one.
+    fn entry_points_of(&self, view: &ClusterView, peer: &PeerAssignment) -> Vec<(SocketAddr, u16)> {
+        let IpAddr::V4(address) = peer.address else {
+            return Vec::new();
+        };
+        let restricted = restricted_replicas(view);
+        let mut published = published_ports(view, peer.id, address);
+        published.retain(|port| {
+            let is_restricted = port.targets.iter().any(|target| restricted.contains(target.ip()));
+            port.protocol == Protocol::Tcp && !is_restricted
+        });
+        let has_rules = peer.runs_ingress && view.services.values().any(|service| service.ingress.is_some());
+        let ingress = self
+            .shared
+            .ingress
+            .addresses()
+            .into_iter()
+            .flatten()
+            .filter(|_| has_rules);
+        let ports = published
+            .iter()
+            .map(|port| port.port)
+            .chain(ingress.map(|listen| listen.port()));
+        ports
+            .map(|port| (SocketAddr::from((address, port)), peer.port))
+            .collect()
+    }
+
+    /// Returns a report with the node's entry points, and with the rules that block traffic from its predecessor.
+    async fn inspect_inbound(&self, prober: &Prober, view: &ClusterView) -> Option<DataPathReport> {
+        let IpAddr::V4(own) = self.address?.ip() else {
+            return None;
+        };
+        let mut entry_points = Vec::new();
+        let mut traffic = Vec::new();
+        for published in published_ports(view, self.node, own) {
+            entry_points.push(EntryPoint {
+                port: format!("{}/{}", published.port, published.protocol),
+                service: format!("{}/{}", published.service.namespace, published.service.name),
+                rule: None,
+            });
+            traffic.push(InboundTraffic::Published {
+                protocol: published.protocol,
+                port: published.port,
+                target: *published.targets.first()?,
+            });
+        }
+        for listen in self.shared.ingress.listening().await.unwrap_or_default() {
+            if listen.ip().is_unspecified() || listen.ip() == own {
+                entry_points.push(EntryPoint {
+                    port: format!("{}/{}", listen.port(), Protocol::Tcp),
+                    ..EntryPoint::default()
+                });
+                traffic.push(InboundTraffic::Ingress(listen.port()));
+            }
+        }
+        let predecessor = view.peers_after(self.node).last();
+        traffic.extend(predecessor.map(|peer| InboundTraffic::Replica(peer.subnet)));
+        let client = match predecessor.map(|peer| peer.address) {
+            Some(IpAddr::V4(address)) => address,
+            Some(IpAddr::V6(_)) | None => EXAMPLE_CLIENT,
+        };
+        let mut rules = prober.inbound_rules(client, own, &traffic).await.ok()?.into_iter();
+        for entry_point in &mut entry_points {
+            entry_point.rule = rules.next().flatten().map(encode_rule);
+        }
+        Some(DataPathReport {
+            entry_points,
+            inbound_rule: rules.next().flatten().map(encode_rule),
+            ..DataPathReport::default()
+        })
+    }
+}
+
+/// Returns the ports that a node publishes at `address` and that lead to a ready replica.
+fn published_ports(view: &ClusterView, node: NodeId, address: Ipv4Addr) -> Vec<PublishedPort<'_>> {
+    let mut published = Vec::new();
+    for service in view.services.values() {
+        for spec in &service.ports {
+            let is_at_address = spec.interface.is_none()
+                && spec
+                    .host_ip
+                    .is_none_or(|bound| bound == address || bound == Ipv4Addr::UNSPECIFIED);
+            let Some(port) = spec.published.filter(|_| is_at_address) else {
+                continue;
+            };
+            let mut backends = service.backends(spec);
+            backends.retain(|(endpoint, _)| spec.mode == PortMode::Ingress || endpoint.node == node);
+            if backends.is_empty() {
+                continue;
+            }
+            published.push(PublishedPort {
+                service,
+                protocol: spec.protocol,
+                port,
+                targets: backends
+                    .iter()
+                    .map(|(endpoint, target)| SocketAddrV4::new(endpoint.address, *target))
+                    .collect(),
+            });
+            if published.len() == PUBLISHED_PORTS_MAX {
+                return published;
+            }
+        }
+    }
+    published
+}
+
+/// Returns the replicas that a network policy may keep a probe from.
+fn restricted_replicas(view: &ClusterView) -> BTreeSet<Ipv4Addr> {
+    let mut restricted = BTreeSet::new();
+    for service in view.services.values() {
+        if service.policy.is_some() || !service.pod_policies.is_empty() {
+            restricted.extend(service.endpoints.iter().map(|endpoint| endpoint.address));
+            restricted.extend(service.members.values().flatten());
+        }
+    }
+    restricted
+}
+
+/// Encodes a probe. Entry points are those of the first of `peers`.
+fn encode_probe(probe: Probe, peers: &[&PeerAssignment]) -> PathProbe {
+    let (path, peer) = match probe.path {
+        ProbePath::Dns => (Path::Dns, None),
+        ProbePath::VirtualIp => (Path::VirtualIp, None),
+        ProbePath::LocalReplica => (Path::LocalReplica, None),
+        ProbePath::RemoteReplica(subnet) => (Path::RemoteReplica, peers.iter().find(|peer| peer.subnet == subnet)),
+        ProbePath::Outbound => (Path::Outbound, None),
+        ProbePath::EntryPoint => (Path::EntryPoint, peers.first()),
+    };
+    let outcome = match probe.outcome {
+        ProbeOutcome::Passed => Outcome::Passed,
+        ProbeOutcome::Failed => Outcome::Failed,
+        ProbeOutcome::Inconclusive => Outcome::Unspecified,
+    };
+    PathProbe {
+        path: path.into(),
+        outcome: outcome.into(),
+        node: peer.map(|peer| peer.id.to_string()).unwrap_or_default(),
+        address: probe.destination.ip().to_string(),
+        port: format!("{}/{}", probe.destination.port(), probe.protocol),
+        rule: probe.rule.map(encode_rule),
+    }
+}
+
+fn encode_rule(rule: BlockingRule) -> FirewallRule {
+    FirewallRule {
+        rule: rule.rule,
+        remedy: rule.remedy,
+    }
+}

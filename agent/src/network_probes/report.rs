@@ -128,9 +128,13 @@ impl NetworkProbes {
             Some(IpAddr::V6(_)) | None => EXAMPLE_CLIENT,
         };
         let mut rules = prober.inbound_rules(client, own, &traffic).await.ok()?.into_iter();
-        for entry_point in &mut entry_points {
-            entry_point.rule = rules.next().flatten().map(encode_rule);
-        }
+        // A port that is open only to certain clients is not meant to be reached by a node.
+        entry_points.retain_mut(|entry_point| {
+            let rule = rules.next().flatten();
+            let is_selective = rule.as_ref().is_some_and(|rule| rule.is_selective);
+            entry_point.rule = rule.map(encode_rule);
+            !is_selective
+        });
         Some(DataPathReport {
             entry_points,
             inbound_rule: rules.next().flatten().map(encode_rule),

@@ -6,7 +6,7 @@ use gantry_model::spec::Protocol;
 use gantry_netplan::VXLAN_PORT;
 
 use super::accepts::{Accept, Edit};
-use super::rule::Family;
+use super::rule::{Family, contains};
 use super::table::{Denial, Hook, ManagedPorts, Table, Tool};
 use super::{BlockingRule, Packet, PacketPath};
 use crate::encrypted::PORTS;
@@ -21,14 +21,14 @@ pub(super) fn blocking_rule(tables: &[Table], packet: &Packet) -> Option<Blockin
         .iter()
         .filter(|table| table.has_family(Family::of(packet.source)));
     tables.find_map(|table| match packet.path {
-        PacketPath::Input => explain(table, Hook::Input, packet),
-        PacketPath::Published => explain(&table.for_published_ports(&managed), Hook::Input, packet),
-        PacketPath::Forward => explain(table, Hook::Forward, packet),
-        PacketPath::Output => explain(table, Hook::Output, packet),
+        PacketPath::Input => explain(table, Hook::Input, packet, &managed),
+        PacketPath::Published => explain(&table.for_published_ports(&managed), Hook::Input, packet, &managed),
+        PacketPath::Forward => explain(table, Hook::Forward, packet, &managed),
+        PacketPath::Output => explain(table, Hook::Output, packet, &managed),
     })
 }
 
-fn explain(table: &Table, hook: Hook, packet: &Packet) -> Option<BlockingRule> {
+fn explain(table: &Table, hook: Hook, packet: &Packet, managed: &ManagedPorts) -> Option<BlockingRule> {
     let mut chains = table.base_chains(hook);
     let (base, denial) = chains.find_map(|(base, _)| Some((base, table.denial(base, packet)?)))?;
     let Packet {
@@ -42,9 +42,11 @@ fn explain(table: &Table, hook: Hook, packet: &Packet) -> Option<BlockingRule> {
         return Some(BlockingRule {
             rule: format!("rule `{}` in chain {} denies {traffic}", rule.text, table.path(chain)),
             remedy: "remove the rule, or accept this traffic before it".to_string(),
+            is_selective: false,
         });
     }
-    let remedy = match packet.port.filter(|_| hook == Hook::Input) {
+    let input_port = packet.port.filter(|_| hook == Hook::Input);
+    let remedy = match input_port {
         Some((protocol, port)) => format!("run `{}`", open_command(table, base, *source, protocol, &[port])),
         None => "accept this traffic in the firewall".to_string(),
     };
@@ -52,6 +54,7 @@ fn explain(table: &Table, hook: Hook, packet: &Packet) -> Option<BlockingRule> {
     Some(BlockingRule {
         rule: format!("chain {path} denies by default and no rule accepts {traffic}"),
         remedy: remedy.replace("NODES", &source.to_string()),
+        is_selective: input_port.is_some_and(|(protocol, port)| contains(managed.ranges(protocol.into()), port)),
     })
 }
 

@@ -43,6 +43,8 @@ pub struct BlockingRule {
     pub rule: String,
     /// What the administrator can do.
     pub remedy: String,
+    /// Whether this is a default deny for a port that the administrator has opened to certain clients.
+    pub is_selective: bool,
 }
 
 impl fmt::Display for BlockingRule {

@@ -176,4 +176,21 @@ fn blocked_probes_fail_and_name_the_rule() {
         matches!(&rules[..], [Some(rule), None, None] if rule.rule.contains("tcp dport 81 drop")),
         "{rules:?}"
     );
+
+    second.machine.command(
+        "nft table inet host { chain in { type filter hook input priority 0 ; policy drop ; \
+         ip saddr 192.0.2.0/24 tcp dport 80 accept ; } ; }",
+    );
+    let prober = second.datapath.prober();
+    let rules = second.machine.run(move || async move {
+        let traffic = [80, 443].map(InboundTraffic::Ingress);
+        prober
+            .inbound_rules(underlay_address(1), underlay_address(2), &traffic)
+            .await
+    });
+    let rules = rules.expect("the firewall is read");
+    assert!(
+        matches!(&rules[..], [Some(http), Some(https)] if http.is_selective && !https.is_selective),
+        "{rules:?}"
+    );
 }

@@ -26,7 +26,10 @@ const ARCHITECTURES: [(u32, &str); 2] = [
     (0x4000_0003, include_str!("i386.txt")),
 ];
 #[cfg(target_arch = "aarch64")]
-const ARCHITECTURES: [(u32, &str); 1] = [(0xc000_00b7, include_str!("aarch64.txt"))];
+const ARCHITECTURES: [(u32, &str); 2] = [
+    (0xc000_00b7, include_str!("aarch64.txt")),
+    (0x4000_0028, include_str!("arm.txt")),
+];
 
 /// The `clone(2)` flags that create namespaces: ipc, mount, net, pid, user, uts and cgroup.
 const CLONE_NAMESPACES: u32 = 0x7e02_0000;
@@ -62,7 +65,7 @@ fn compile(capabilities: u64) -> Vec<u64> {
         .map(|(audit, table)| Architecture {
             audit: *audit,
             verdicts: verdicts(&numbers(table), capabilities),
-            beyond: Verdict::NO_SUCH_CALL,
+            unknown: Verdict::NO_SUCH_CALL,
             rules: Vec::new(),
         })
         .collect();
@@ -77,13 +80,17 @@ fn numbers(table: &str) -> BTreeMap<&str, u32> {
         .collect()
 }
 
-/// Returns a verdict for each system call number from 0 to the highest in the table.
-fn verdicts(numbers: &BTreeMap<&str, u32>, capabilities: u64) -> Vec<Verdict> {
-    let count = numbers.values().max().map_or(0, |highest| *highest as usize + 1);
-    let mut verdicts = vec![Verdict::DENY; count];
+/// Returns the same verdict for each system call in the table.
+fn uniform_verdicts(numbers: &BTreeMap<&str, u32>, verdict: Verdict) -> BTreeMap<u32, Verdict> {
+    numbers.values().map(|number| (*number, verdict)).collect()
+}
+
+/// Returns the verdict of the default profile for each system call in the table.
+fn verdicts(numbers: &BTreeMap<&str, u32>, capabilities: u64) -> BTreeMap<u32, Verdict> {
+    let mut verdicts = uniform_verdicts(numbers, Verdict::DENY);
     let mut set = |name: &str, verdict: Verdict| {
         if let Some(number) = numbers.get(name) {
-            verdicts[*number as usize] = verdict;
+            verdicts.insert(*number, verdict);
         }
     };
     set("clone", Verdict::Test(ArgumentTest::AllOfMaskClear(CLONE_NAMESPACES)));
@@ -163,16 +170,17 @@ mod tests {
         let program: Vec<_> = compile(default).into_iter().map(unpack).collect();
         for (audit, table) in ARCHITECTURES {
             let verdicts = verdicts(&numbers(table), default);
-            for (number, verdict) in verdicts.iter().enumerate() {
+            for (number, verdict) in &verdicts {
                 let expected = match verdict {
                     Verdict::Allow => ALLOW,
                     Verdict::Errno(errno) => 0x0005_0000 | u32::from(*errno),
                     Verdict::Test(_) | Verdict::Return(_) | Verdict::Rules(_) => continue,
                 };
-                assert_eq!(run(&program, number as u32, audit, [0; 6]), expected, "call {number}");
+                assert_eq!(run(&program, *number, audit, [0; 6]), expected, "call {number}");
             }
+            let highest = verdicts.keys().last().expect("the table is not empty");
             assert_eq!(
-                run(&program, verdicts.len() as u32, audit, [0; 6]),
+                run(&program, highest + 1, audit, [0; 6]),
                 ENOSYS,
                 "a system call of a newer kernel"
             );
@@ -183,11 +191,27 @@ mod tests {
     }
 
     #[test]
+    fn the_private_calls_of_32_bit_arm_have_verdicts_beyond_a_gap() {
+        let audit = 0x4000_0028;
+        let numbers = numbers(include_str!("arm.txt"));
+        let program = program::assemble(&[Architecture {
+            audit,
+            verdicts: verdicts(&numbers, 0),
+            unknown: Verdict::NO_SUCH_CALL,
+            rules: Vec::new(),
+        }]);
+        assert_eq!(run(&program, numbers["set_tls"], audit, [0; 6]), ALLOW);
+        assert_eq!(run(&program, numbers["usr26"], audit, [0; 6]), EPERM);
+        assert_eq!(run(&program, 1000, audit, [0; 6]), ENOSYS);
+    }
+
+    #[test]
     fn every_syscall_in_the_profile_exists_on_some_architecture() {
         let tables = [
             include_str!("x86_64.txt"),
             include_str!("i386.txt"),
             include_str!("aarch64.txt"),
+            include_str!("arm.txt"),
         ]
         .map(numbers);
         let lines = ALLOWED.lines().filter(|line| !line.starts_with(['#', '[']));

@@ -9,7 +9,7 @@ use gantry_sys::seccomp::pack;
 use serde::Deserialize;
 
 use super::program::{Architecture, Comparison, Condition, Rule, RuleList, Verdict, assemble};
-use super::{ARCHITECTURES, numbers};
+use super::{ARCHITECTURES, numbers, uniform_verdicts};
 use crate::capability;
 
 /// `BPF_MAXINSNS`, the kernel's limit on program length.
@@ -83,6 +83,7 @@ const NAMES: &[(&str, &str, u32)] = &[
     ("SCMP_ARCH_X86_64", "amd64", 0xc000_003e),
     ("SCMP_ARCH_X86", "x86", 0x4000_0003),
     ("SCMP_ARCH_AARCH64", "arm64", 0xc000_00b7),
+    ("SCMP_ARCH_ARM", "arm", 0x4000_0028),
 ];
 
 /// `SECCOMP_FILTER_FLAG_*` of `linux/seccomp.h`.
@@ -171,18 +172,17 @@ fn architecture(profile: &Profile, audit: u32, table: &str, capabilities: u64) -
             by_number.entry(*number).or_default().extend(rules.iter().cloned());
         }
     }
-    let count = numbers.values().max().map_or(0, |highest| *highest as usize + 1);
     let mut lists = Vec::new();
-    let mut verdicts = vec![Verdict::Return(default); count];
+    let mut verdicts = uniform_verdicts(&numbers, Verdict::Return(default));
     for (number, rules) in by_number {
-        verdicts[number as usize] = verdict(rules, default, &mut lists);
+        verdicts.insert(number, verdict(rules, default, &mut lists));
     }
     Ok(Architecture {
         audit,
         verdicts,
         // A system call that is newer than the profile returns ENOSYS instead of being denied, so that programs fall
         // back.
-        beyond: if default >> 16 == ERRNO >> 16 {
+        unknown: if default >> 16 == ERRNO >> 16 {
             Verdict::NO_SUCH_CALL
         } else {
             Verdict::Return(default)

@@ -1,6 +1,8 @@
 //! Compiles per-syscall verdicts to classic BPF: a binary search over runs of equal verdicts, so that no system call
 //! needs more than a dozen comparisons.
 
+use std::collections::BTreeMap;
+
 use gantry_sys::seccomp::Instruction;
 
 /// The action for a system call.
@@ -40,9 +42,10 @@ pub(super) enum ArgumentTest {
 #[derive(Debug)]
 pub(super) struct Architecture {
     pub(super) audit: u32,
-    pub(super) verdicts: Vec<Verdict>,
-    /// The verdict for numbers beyond the list.
-    pub(super) beyond: Verdict,
+    /// The verdicts by system call number.
+    pub(super) verdicts: BTreeMap<u32, Verdict>,
+    /// The verdict for all other numbers.
+    pub(super) unknown: Verdict,
     pub(super) rules: Vec<RuleList>,
 }
 
@@ -95,7 +98,7 @@ mod op {
     pub(super) const RETURN: u16 = 0x06;
 }
 
-/// Offsets in `struct seccomp_data`; both architectures are little-endian.
+/// Offsets in `struct seccomp_data`; all supported architectures are little-endian.
 const NUMBER: u32 = 0;
 const ARCHITECTURE: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
@@ -130,13 +133,13 @@ pub(super) fn assemble(architectures: &[Architecture]) -> Vec<Instruction> {
 
 /// Returns the first number and the verdict of each run of equal verdicts.
 fn runs(architecture: &Architecture) -> Vec<(u32, Verdict)> {
-    let mut runs: Vec<(u32, Verdict)> = Vec::new();
-    let beyond = std::iter::once(&architecture.beyond);
-    for (number, verdict) in architecture.verdicts.iter().chain(beyond).enumerate() {
-        if runs.last().is_none_or(|(_, last)| last != verdict) {
-            runs.push((number as u32, *verdict));
-        }
+    let mut starts = BTreeMap::from([(0, architecture.unknown)]);
+    for (number, verdict) in &architecture.verdicts {
+        starts.insert(*number, *verdict);
+        starts.insert(number + 1, architecture.unknown);
     }
+    let mut runs: Vec<(u32, Verdict)> = starts.into_iter().collect();
+    runs.dedup_by_key(|(_, verdict)| *verdict);
     runs
 }
 

@@ -33,7 +33,9 @@ fn env_var(name: &str) -> String {
 
 /// Symlinks one of the compiler's libraries into the directory. Returns false if the compiler does not have it.
 fn link_into(dir: &Path, library: &str) -> bool {
-    let compiler = std::env::var_os("CC").unwrap_or_else(|| "cc".into());
+    // Cargo sets RUSTC_LINKER if a linker is configured for the target, as in a cross-build.
+    let compiler = std::env::var_os("RUSTC_LINKER").or_else(|| std::env::var_os("CC"));
+    let compiler = compiler.unwrap_or_else(|| "cc".into());
     let mut command = Command::new(compiler);
     command.arg(format!("-print-file-name={library}"));
     let output = command

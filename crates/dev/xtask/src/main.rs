@@ -2,6 +2,7 @@
 //!
 //! Depends only on the standard library, so that it builds in seconds from an empty cache.
 
+mod architecture;
 mod connections;
 mod cycles;
 mod headers;
@@ -26,7 +27,9 @@ commands:
             Generate the table of Kubernetes types from the kube-apiserver executable FILE, which must be running as the
             current context of kubectl
   package   Build and sign a Debian package, a tarball and their checksums
-              --binary FILE        package this binary instead of building a release
+              --architecture NAME  amd64 or arm64; default: that of this machine
+              --profile NAME       Cargo profile; default: release
+              --binary FILE        package this binary instead of building one
               --key NAME.key       minisign secret key, next to NAME.pub; default: ~/.minisign/gantry.key, created if missing
               --out DIR            default: package in the target directory
               --compression LEVEL  gzip level, or 0 for none; default: 9

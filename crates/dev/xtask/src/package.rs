@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::architecture::Architecture;
 use crate::signing::SigningKey;
 
 /// Where each shell loads the completions of a package from.
@@ -15,6 +16,9 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 struct Options {
+    architecture: Architecture,
+    /// The Cargo profile.
+    profile: String,
     binary: Option<PathBuf>,
     key: Option<PathBuf>,
     out: PathBuf,
@@ -27,14 +31,15 @@ pub fn build(workspace: &Path, arguments: impl Iterator<Item = String>) -> Resul
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| workspace.join("target"), PathBuf::from);
     let target = std::path::absolute(&target).map_err(failed("resolve", &target))?;
     let options = Options::parse(arguments, target.join("package"))?;
+    options.architecture.check_tools()?;
     let key = SigningKey::open(options.key.clone())?;
     let binary = match &options.binary {
         Some(binary) => binary.clone(),
-        None => build_release(workspace, &target)?,
+        None => build_binary(workspace, &target, &options)?,
     };
     let tree = options.out.join(".gantry-tree");
     run(Command::new("rm").arg("-rf").arg(&tree))?;
-    let version = stage(workspace, &binary, &tree)?;
+    let version = stage(workspace, &binary, options.architecture, &tree)?;
     let signing = tree.join("usr/share/gantry");
     copy(&key.public, &signing.join("release.pub"), 0o644)?;
     // Members read the release from this comment; see `crates/api/upgrade/src/signature.rs`.
@@ -64,6 +69,8 @@ pub fn build(workspace: &Path, arguments: impl Iterator<Item = String>) -> Resul
 impl Options {
     fn parse(mut arguments: impl Iterator<Item = String>, out: PathBuf) -> Result<Self, String> {
         let mut options = Self {
+            architecture: Architecture::native()?,
+            profile: "release".to_string(),
             binary: None,
             key: None,
             out,
@@ -73,6 +80,8 @@ impl Options {
             let value = arguments.next().ok_or_else(|| format!("{flag} requires a value"))?;
             let path = || std::path::absolute(&value).map_err(failed("resolve", Path::new(&value)));
             match flag.as_str() {
+                "--architecture" => options.architecture = Architecture::parse(&value)?,
+                "--profile" => options.profile = value,
                 "--binary" => options.binary = Some(path()?),
                 "--key" => options.key = Some(path()?),
                 "--out" => options.out = path()?,
@@ -83,7 +92,7 @@ impl Options {
                 }
                 _ => {
                     return Err(format!(
-                        "unknown option {flag}: expected --binary, --key, --out or --compression"
+                        "unknown option {flag}: expected --architecture, --profile, --binary, --key, --out or --compression"
                     ));
                 }
             }
@@ -92,24 +101,40 @@ impl Options {
     }
 }
 
-fn build_release(workspace: &Path, target: &Path) -> Result<PathBuf, String> {
+fn build_binary(workspace: &Path, target: &Path, options: &Options) -> Result<PathBuf, String> {
     run(&mut Command::new(workspace.join("deploy/build-console")))?;
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
-        .args(["build", "--release", "--locked", "-p", "gantry-cli"])
+        .args(["build", "--profile", &options.profile, "--locked", "-p", "gantry-cli"])
         .args(["--features", "jemalloc", "--target-dir"])
         .arg(target);
-    // A release uses the fully optimized build of librocksdb-sys, not the development cache.
-    run(cargo
-        .current_dir(workspace)
-        .env_remove("ROCKSDB_LIB_DIR")
-        .env_remove("ROCKSDB_STATIC"))?;
-    Ok(target.join("release/gantry"))
+    let output_dir = options.architecture.select_target(&mut cargo, target);
+    match cached_rocksdb(options) {
+        Some(dir) => cargo.env("ROCKSDB_LIB_DIR", dir),
+        None => cargo.env_remove("ROCKSDB_LIB_DIR").env_remove("ROCKSDB_STATIC"),
+    };
+    run(cargo.current_dir(workspace))?;
+    let profile_dir = match options.profile.as_str() {
+        "dev" | "test" => "debug",
+        "bench" => "release",
+        profile => profile,
+    };
+    Ok(output_dir.join(profile_dir).join("gantry"))
+}
+
+/// Returns the directory of the development cache's RocksDB. That for another architecture has the architecture's name as a suffix.
+/// A release uses the fully optimized build of librocksdb-sys instead.
+fn cached_rocksdb(options: &Options) -> Option<PathBuf> {
+    let mut dir = std::env::var_os("ROCKSDB_LIB_DIR").filter(|_| options.profile != "release")?;
+    if !options.architecture.is_native() {
+        dir.push(format!("-{}", options.architecture.debian_name));
+    }
+    Some(PathBuf::from(dir)).filter(|dir| dir.join("librocksdb.a").exists())
 }
 
 /// Writes the installed files below `tree`, and returns the binary's version.
-fn stage(workspace: &Path, binary: &Path, tree: &Path) -> Result<String, String> {
-    let version = last_word(&run(Command::new(binary).arg("--version"))?);
+fn stage(workspace: &Path, binary: &Path, architecture: Architecture, tree: &Path) -> Result<String, String> {
+    let version = last_word(&run(architecture.command(binary).arg("--version"))?);
     copy(binary, &tree.join("usr/bin/gantry"), 0o755)?;
     copy(
         &workspace.join("LICENSE"),
@@ -123,18 +148,18 @@ fn stage(workspace: &Path, binary: &Path, tree: &Path) -> Result<String, String>
     for (shell, path) in COMPLETIONS {
         write(
             &tree.join(path),
-            run(Command::new(binary).args(["completion", shell]))? + "\n",
+            run(architecture.command(binary).args(["completion", shell]))? + "\n",
         )?;
     }
     let pages = tree.join("usr/share/man/man1");
-    run(Command::new(binary).arg("man").arg(&pages))?;
+    run(architecture.command(binary).arg("man").arg(&pages))?;
     run(Command::new("gzip").arg("-9nr").arg(&pages))?;
     Ok(version)
 }
 
 fn tarball(tree: &Path, version: &str, options: &Options) -> Result<String, String> {
     normalize_modes(tree)?;
-    let mut name = format!("gantry-{version}-linux-{}.tar", std::env::consts::ARCH);
+    let mut name = format!("gantry-{version}-linux-{}.tar", options.architecture.gnu_name);
     let mut tar = Command::new("tar");
     tar.args(["--create", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
     if options.compression > 0 {
@@ -157,7 +182,8 @@ fn deb(workspace: &Path, tree: &Path, version: &str, options: &Options) -> Resul
         .map_err(failed("create", &private))?;
     // In Debian, `~` sorts before the release.
     let version = version.replacen('-', "~", 1);
-    let architecture = run(Command::new("dpkg").arg("--print-architecture"))?;
+    let architecture = options.architecture.debian_name;
+    // A distribution's cross compilers come with the same version of glibc as its own.
     let glibc = last_word(&run(Command::new("getconf").arg("GNU_LIBC_VERSION"))?);
     let usage = run(Command::new("du")
         .args(["-sk", "--apparent-size", "usr"])
@@ -166,7 +192,7 @@ fn deb(workspace: &Path, tree: &Path, version: &str, options: &Options) -> Resul
     let control = fs::read_to_string(&template)
         .map_err(failed("read", &template))?
         .replace("@VERSION@", &version)
-        .replace("@ARCHITECTURE@", &architecture)
+        .replace("@ARCHITECTURE@", architecture)
         .replace("@GLIBC@", &glibc)
         .replace("@KIB@", usage.trim_end_matches("\tusr"));
     write(&tree.join("DEBIAN/control"), control)?;

@@ -247,8 +247,7 @@ impl NodeDatapath {
             if applied.is_none() && nft::has_table(&self.names.table).await? {
                 self.ensure_links(plan).await?;
                 // The firewall may have been reloaded while no agent ran.
-                let allowed = self.firewall.allow(Requirements::of_plan(plan));
-                self.watch.check_firewall(allowed).await?;
+                self.firewall.allow(Requirements::of_plan(plan)).await?;
                 return Ok(Report::default());
             }
         }
@@ -284,10 +283,8 @@ impl NodeDatapath {
         if drift.rules {
             self.repair_rules(plan).await?;
         }
-        if drift.firewall {
-            self.watch
-                .check_firewall(self.firewall.allow(Requirements::of_plan(plan)))
-                .await?;
+        if drift.firewall && self.firewall.allow(Requirements::of_plan(plan)).await? {
+            self.watch.record_repair(DriftKind::Firewall);
         }
         if drift.links {
             self.repair_links(plan).await?;

@@ -100,8 +100,8 @@ impl DriftKind {
                  and make it leave them alone"
             }
             Self::Firewall => {
-                "the rules of the host firewall keep changing, so Gantry's rules in it are restored with a delay: find the program \
-                 that changes them with `nft monitor`"
+                "another program keeps removing Gantry's accept rules from the host firewall, so repairs are delayed: find it with \
+                 `nft monitor`, and make it leave these rules alone"
             }
         }
     }
@@ -252,17 +252,8 @@ impl DriftWatcher {
         }
     }
 
-    /// Runs a check of the host firewall. It counts as a repair if any rules changed meanwhile.
-    pub(crate) async fn check_firewall<T, E>(&self, check: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        let before = self.generation();
-        let value = check.await?;
-        if self.generation() != before {
-            self.record_repair(DriftKind::Firewall);
-        }
-        Ok(value)
-    }
-
-    fn record_repair(&self, kind: DriftKind) {
+    /// Counts a repair towards the backoff of its kind.
+    pub(crate) fn record_repair(&self, kind: DriftKind) {
         let starts_backoff = self.seen.checks()[kind as usize].backoff.record(System.monotonic());
         if starts_backoff {
             tracing::error!("{}", kind.conflict());

@@ -111,8 +111,8 @@ impl Firewall {
         }
     }
 
-    /// Brings the added rules and the copied denies up to date, and logs newly found problems.
-    pub(crate) async fn allow(&self, requirements: Requirements) -> Result<(), NetworkError> {
+    /// Brings the added rules and the copied denies up to date, and logs newly found problems. Returns whether an accept rule was added.
+    pub(crate) async fn allow(&self, requirements: Requirements) -> Result<bool, NetworkError> {
         let tables = read_tables(&self.name).await?;
         let managed = ManagedPorts::of(&tables);
         let mut report = FirewallReport::default();
@@ -123,6 +123,7 @@ impl Firewall {
             )),
             result => result?,
         }
+        let mut has_added = false;
         for table in &tables {
             if let Some(peer) = requirements.peer {
                 report
@@ -131,9 +132,12 @@ impl Firewall {
             }
             for edit in accepts::edits(table, &requirements, &managed, &self.name) {
                 match apply(table, &edit).await {
-                    Ok(()) => report
-                        .chains
-                        .extend((!edit.wanted.is_empty()).then(|| table.path(edit.chain))),
+                    Ok(()) => {
+                        has_added |= !edit.added.is_empty();
+                        report
+                            .chains
+                            .extend((!edit.wanted.is_empty()).then(|| table.path(edit.chain)));
+                    }
                     Err(NetworkError::Rules { message, .. }) => {
                         report
                             .blocking_rules
@@ -148,7 +152,7 @@ impl Firewall {
             tracing::warn!("host firewall may block cluster traffic: {hint}");
         }
         self.last.store(report.into());
-        Ok(())
+        Ok(has_added)
     }
 
     async fn ensure_mirror(

@@ -190,8 +190,8 @@ impl LocalNetwork {
         if drift.rules {
             self.repair_rules(pool).await?;
         }
-        if drift.firewall {
-            self.watch.check_firewall(self.allow_in_firewall(pool)).await?;
+        if drift.firewall && self.firewall.allow(Requirements::of_pool(pool)).await? {
+            self.watch.record_repair(DriftKind::Firewall);
         }
         if drift.links {
             let names = [self.names.link.as_str()];
@@ -237,14 +237,10 @@ impl LocalNetwork {
     }
 
     async fn apply(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {
-        self.allow_in_firewall(pool).await?;
+        self.firewall.allow(Requirements::of_pool(pool)).await?;
         let link_settings = self.ensure_links(pool).await?;
         self.commit(&self.render(pool)).await?;
         Ok(link_settings)
-    }
-
-    async fn allow_in_firewall(&self, pool: Ipv4Net) -> Result<(), NetworkError> {
-        self.firewall.allow(Requirements::of_pool(pool)).await
     }
 
     async fn ensure_links(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {

@@ -14,7 +14,7 @@ use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_proto::MethodType;
 use gantry_rpc::Remote;
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, to_error};
 use gantry_state::State;
 use tonic::Status;
 use tonic::body::Body;
@@ -78,7 +78,8 @@ impl EngineRelay {
         let name = node.name.clone();
         drop(state);
         channel.oneshot(request).await.map_err(|error| {
-            let reason = format!("failed to reach its agent: {error}");
+            let cause = to_error(&Status::from_error(Box::new(error)), "").reason;
+            let reason = format!("failed to reach its agent: {cause}");
             from_error(&ApiError::new(ErrorCode::Unavailable, format!("node {name}"), reason))
         })
     }

@@ -174,7 +174,7 @@ impl Table {
                 && self.is_dispatch(rule, hook)
                 && rule.can_match()
             {
-                // firewalld 2 applies a zone's target in the rule after the jump to the zone.
+                // firewalld 2.3 applies a zone's target in the rule after the jump to the zone.
                 let next = rules[index + 1..].iter().find(|next| next.verdict != Verdict::Log);
                 let is_zone = self.is_firewalld()
                     && chain.ends_with("_POLICIES")
@@ -257,11 +257,9 @@ impl Table {
         let is_structural = |condition: &Condition| match condition.field {
             // In the forward hook, Docker, Podman and libvirt isolate their networks in a chain per link.
             Field::InputLink(_) => hook == Hook::Input || self.is_firewalld(),
-            Field::OutputLink(_) => self.is_firewalld(),
-            // firewalld bans a source by binding it to the zone `drop` or `block`.
-            Field::Source(_) | Field::Destination(_) => {
-                self.is_firewalld() && !target.ends_with("_drop") && !target.ends_with("_block")
-            }
+            Field::OutputLink(_) | Field::Destination(_) => self.is_firewalld(),
+            // firewalld bans a source by binding it to one of these zones. The chains are named `filter_HOOK_ZONE…`.
+            Field::Source(_) => self.is_firewalld() && !matches!(target.split('_').nth(2), Some("drop" | "block")),
             Field::SourcePort(_) | Field::DestinationPort(_) => false,
         };
         !rule.has_unknown_condition

@@ -324,7 +324,20 @@ fn the_target_of_a_firewalld_zone_is_a_default_unless_it_bans_a_source() {
             ("chain filter_IN_drop", &[]),
         ],
     );
-    for table in [version_1, version_2] {
+    let dispatch = [
+        "ip saddr 192.0.2.66 jump filter_IN_drop_to_HOST",
+        "iifname \"eth0\" jump filter_IN_public",
+    ];
+    let after_version_2_5 = nftables(
+        "inet firewalld",
+        &[
+            ("chain filter_INPUT", base),
+            ("chain filter_INPUT_POLICIES", &dispatch),
+            ("chain filter_IN_public", &["tcp dport 8082 reject", "reject"]),
+            ("chain filter_IN_drop_to_HOST", &["drop"]),
+        ],
+    );
+    for table in [version_1, version_2, after_version_2_5] {
         assert_eq!(
             positions(&table, Hook::Input),
             [("filter_INPUT", 2), ("filter_IN_public", 1)]

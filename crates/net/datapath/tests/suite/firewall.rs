@@ -107,8 +107,19 @@ fn check_iptables(backend: &str) {
     expect_replica(&client, &server, Err(ErrorKind::ConnectionRefused));
     expect_outside(&lab, OPEN, Ok(()));
 
+    // A reload removes the added rules. A connection waits until an agent restores them.
     drop(repairing);
     check_all(node);
+    let published = SocketAddr::from((node.address, OPEN));
+    let connected = lab.outside.run(move || async move { TcpStream::connect(published) });
+    let stream = connected.expect("the port is open");
+    let greeting = response(&stream).expect("the server responds");
+    run("-F FORWARD");
+    run("-A FORWARD -j REJECT");
+    (&stream).write_all(b"?").expect("the connection is open");
+    check_all(node);
+    assert_eq!(response(&stream).expect("the connection has survived"), greeting);
+
     let handles = || node.machine.command("nft -a -s list table inet gantry_firewall") + &run("-S");
     let settled = handles();
     check_all(node);

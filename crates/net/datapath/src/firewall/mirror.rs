@@ -15,6 +15,8 @@ use super::table::{Hook, ManagedPorts, Table};
 
 /// The hook of the base chains. They precede those of the network's own table.
 const HOOK: &str = "{ type filter hook forward priority -12; }";
+/// The chain that rejects a connection. A TCP client can miss an ICMP error, but not a reset.
+const REFUSE_CHAIN: &str = "refuse";
 /// The chain that Docker sends the packets for each of its bridges to.
 const DOCKER_CHAIN: &str = "DOCKER";
 
@@ -68,6 +70,10 @@ pub(super) fn render(tables: &[Table], managed: &ManagedPorts, subnets: &[IpNet]
                 }
             }
         }
+    }
+    if !chains.is_empty() {
+        let rules = ["meta l4proto tcp reject with tcp reset", "reject"];
+        chains.push((REFUSE_CHAIN.to_string(), rules.map(String::from).into()));
     }
     let mut commands: Vec<String> = Vec::new();
     commands.extend(
@@ -133,7 +139,7 @@ impl<'a> ChainCopier<'a> {
         let verdict = match &rule.verdict {
             Verdict::Accept => "accept",
             Verdict::Drop => "drop",
-            Verdict::Reject => "reject",
+            Verdict::Reject => return Some(format!("goto {REFUSE_CHAIN}")),
             Verdict::Return => "return",
             Verdict::Jump(target) => return Some(format!("jump {}", self.copy(target)?)),
             Verdict::Goto(target) => match self.copy(target) {

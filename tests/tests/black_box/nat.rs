@@ -14,9 +14,9 @@ const SHAPE: ClusterSpec = ClusterSpec {
 
 const PRIVATE_HOSTS: [&str; 2] = ["h5", "h6"];
 
-/// Runs on `h7`.
+/// Runs on `h7`. Both networks share one link, so a redirect would show a host that does not forward a way around the router.
 const ROUTER: &str = "ip addr add 192.168.50.1/24 dev eth0
-    sysctl -qw net.ipv4.ip_forward=1
+    sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0
     nft 'table ip router {
         chain forward { type filter hook forward priority 0; ip daddr 192.168.50.0/24 ct state new drop; }
         chain postrouting { type nat hook postrouting priority 100; ip saddr 192.168.50.0/24 masquerade; }

@@ -193,6 +193,11 @@ impl RunningAgent {
 
 impl Drop for Host {
     fn drop(&mut self) {
+        // The owner of the anchor table outlives the agent. Opening both ends of its pipe never blocks.
+        let pipe = self.dir.path().join("run/anchor/commands");
+        if let Ok(mut commands) = fs::OpenOptions::new().read(true).write(true).open(pipe) {
+            let _ = commands.write_all(b"quit\n");
+        }
         let _ = Command::new("umount")
             .args(["-R", "-l"])
             .arg(self.dir.path())

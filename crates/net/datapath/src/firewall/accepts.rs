@@ -132,10 +132,6 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
     let mut accepts = BTreeSet::new();
     let pools = requirements.pools.iter().copied();
     for pool in pools.filter(|pool| table.has_family(Family::of(pool.addr()))) {
-        let from_pool = Accept {
-            source: Some(pool),
-            ..Accept::default()
-        };
         let to_pool = Accept {
             destination: Some(pool),
             ..Accept::default()
@@ -147,7 +143,6 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
             port,
         };
         match hook {
-            Hook::Forward => accepts.extend([from_pool, to_pool]),
             Hook::Output => accepts.extend([to_pool]),
             Hook::Input if pool.addr().is_ipv4() => {
                 accepts.extend(Transport::WITH_PORTS.map(|transport| to_gateway(transport, Some(DNS_PORT))));
@@ -157,7 +152,21 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
                     accepts.insert(to_gateway(Transport::Udp, Some(VXLAN_PORT)));
                 }
             }
-            Hook::Input => {}
+            Hook::Input | Hook::Forward => {}
+        }
+    }
+    if hook == Hook::Forward {
+        // Whole pools would make the node a router for the other machines that use their addresses.
+        let subnets = requirements.subnets.iter().copied();
+        for subnet in subnets.filter(|subnet| table.has_family(Family::of(subnet.addr()))) {
+            accepts.insert(Accept {
+                source: Some(subnet),
+                ..Accept::default()
+            });
+            accepts.insert(Accept {
+                destination: Some(subnet),
+                ..Accept::default()
+            });
         }
     }
     if hook == Hook::Input {

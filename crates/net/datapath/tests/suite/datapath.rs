@@ -498,7 +498,8 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
     assert_eq!(report.firewall.chains, ["iptables FORWARD", "iptables INPUT"]);
     assert_eq!(node.machine.command("iptables -S DOCKER-USER"), "-N DOCKER-USER\n");
     let accepted = node.machine.command("iptables -S FORWARD");
-    assert_eq!(accepted.matches("ACCEPT").count(), 2, "{accepted}");
+    assert_eq!(accepted.matches("ACCEPT").count(), 4, "{accepted}");
+    assert!(!accepted.contains("/10"), "only subnets are forwarded: {accepted}");
     let names = node.machine.command("iptables -S INPUT");
     assert_eq!(names.matches("--dport 53").count(), 2, "{names}");
     // Simulate a firewall reload, which keeps only the firewall's own rules.
@@ -513,7 +514,7 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
         datapath.repair(&plan, drift).await.expect("repair succeeds");
     });
     let accepted = node.machine.command("iptables -S FORWARD");
-    assert_eq!(accepted.matches("ACCEPT").count(), 2, "{accepted}");
+    assert_eq!(accepted.matches("ACCEPT").count(), 4, "{accepted}");
     let one = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = at(two.address, 80);

@@ -75,7 +75,7 @@ fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     eventually("traffic passes the tunnel", || is_served(&lab, 1));
     let to = SocketAddr::from((mapped_ipv6(two.address), 80));
     one.run(move || request_tcp(to)).expect("IPv6 passes");
-    assert_eq!(listed().matches("gantry: ").count(), 8, "{}", listed());
+    assert_eq!(listed().matches("gantry: ").count(), 12, "{}", listed());
     drop(repairing);
     node.teardown();
     assert!(
@@ -102,7 +102,7 @@ fn owned_firewall_table_is_reported_with_the_rules_it_needs() {
     writeln!(owner.stdin.as_ref().expect("stdin is piped"), "{table}").expect("nft reads");
     eventually("a blocking rule is reported", || {
         let problems = node.apply().firewall.blocking_rules.concat();
-        problems.contains("chain inet kept through") && problems.contains("`ip saddr 10.128.0.0/10`")
+        problems.contains("chain inet kept through") && problems.contains("`ip saddr 10.128.1.0/24`")
     });
     owner.wait().expect("nft exits on EOF");
 }

@@ -247,7 +247,7 @@ impl NodeDatapath {
             if applied.is_none() && nft::has_table(&self.names.table).await? {
                 self.ensure_links(plan).await?;
                 // The firewall may have been reloaded while no agent ran.
-                self.firewall.allow(Requirements::of_plan(plan)).await?;
+                self.firewall.allow(Requirements::of_plan(plan)).await;
                 return Ok(Report::default());
             }
         }
@@ -283,7 +283,7 @@ impl NodeDatapath {
         if drift.rules {
             self.repair_rules(plan).await?;
         }
-        if drift.firewall && self.firewall.allow(Requirements::of_plan(plan)).await? {
+        if drift.firewall && self.firewall.allow(Requirements::of_plan(plan)).await {
             self.watch.record_repair(DriftKind::Firewall);
         }
         if drift.links {
@@ -370,7 +370,7 @@ impl NodeDatapath {
     }
 
     async fn apply_all(&self, plan: &Plan) -> Result<Report, NetworkError> {
-        self.firewall.allow(Requirements::of_plan(plan)).await?;
+        self.firewall.allow(Requirements::of_plan(plan)).await;
         self.ensure_links(plan).await?;
         self.remove_stale_routes(plan).await?;
         self.ensure_tunnels(plan).await?;
@@ -402,7 +402,7 @@ impl NodeDatapath {
     async fn apply_change(&self, before: &AppliedPlan, plan: &Plan) -> Result<Report, NetworkError> {
         let change = diff(&before.plan, plan);
         if Requirements::of_plan(plan) != Requirements::of_plan(&before.plan) {
-            self.firewall.allow(Requirements::of_plan(plan)).await?;
+            self.firewall.allow(Requirements::of_plan(plan)).await;
         }
         if change.links {
             self.ensure_links(plan).await?;

@@ -51,6 +51,14 @@ pub enum NetworkError {
         /// The underlying error.
         source: io::Error,
     },
+    /// A program exited with an error.
+    #[error("{program} failed: {message}")]
+    ProgramFailed {
+        /// The program name.
+        program: &'static str,
+        /// Its standard error.
+        message: String,
+    },
     /// A program timed out.
     #[error("{program} timed out")]
     ProgramTimeout {

@@ -127,10 +127,10 @@ impl Backend {
             return Ok(None);
         }
         let output = self.run(self.save, &["-t", "filter"], "").await?;
-        let Some(output) = output.filter(|output| output.status.success()) else {
-            return Ok(None);
-        };
-        let text = String::from_utf8_lossy(&output.stdout);
+        // The nft backend fails on a table with rules that only nft can write, which nft then reads.
+        let output = output.filter(|output| output.status.success() || self.legacy_tables.is_some());
+        let listed = output.map(|output| program::listing(self.save[0], &output));
+        let text = listed.transpose()?.flatten().unwrap_or_default();
         let lines = text.lines().filter_map(|line| match line.chars().next()? {
             ':' => Some(line.rsplit_once(" [")?.0),
             '-' => Some(line),
@@ -149,7 +149,7 @@ impl Backend {
         if let Some(output) = program::run(specific, arguments, input).await? {
             return Ok(Some(output));
         }
-        let version = program::read(generic, &["--version"]).await?;
+        let version = program::read(generic, &["--version"]).await.unwrap_or_default();
         match version.is_some_and(|version| version.contains("nf_tables") == self.legacy_tables.is_none()) {
             true => program::run(generic, arguments, input).await,
             false => Ok(None),

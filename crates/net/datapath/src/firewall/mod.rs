@@ -112,10 +112,26 @@ impl Firewall {
     }
 
     /// Brings the added rules and the copied denies up to date, and logs newly found problems. Returns whether an accept rule was added.
-    pub(crate) async fn allow(&self, requirements: Requirements) -> Result<bool, NetworkError> {
+    ///
+    /// If a tool fails or hangs, the rules stay as they are until the next check. That is reported, and does not stop the rest of the network.
+    pub(crate) async fn allow(&self, requirements: Requirements) -> bool {
+        let mut report = FirewallReport::default();
+        let result = self.update(&requirements, &mut report).await;
+        if let Err(error) = &result {
+            let hint = format!("it cannot be read or changed ({error}): published ports keep its earlier rules");
+            report.blocking_rules.push(hint);
+        }
+        let known = self.report().blocking_rules;
+        for hint in report.blocking_rules.iter().filter(|hint| !known.contains(hint)) {
+            tracing::warn!("host firewall may block cluster traffic: {hint}");
+        }
+        self.last.store(report.into());
+        result.unwrap_or(false)
+    }
+
+    async fn update(&self, requirements: &Requirements, report: &mut FirewallReport) -> Result<bool, NetworkError> {
         let tables = read_tables(&self.name).await?;
         let managed = ManagedPorts::of(&tables);
-        let mut report = FirewallReport::default();
         // The denies come first, so that no packet is accepted without them.
         match self.ensure_mirror(&tables, &managed, &requirements.subnets).await {
             Err(NetworkError::Rules { message, .. }) => report.blocking_rules.push(format!(
@@ -130,7 +146,7 @@ impl Firewall {
                     .blocking_rules
                     .extend(diagnosis::closed_tunnel_ports(table, peer));
             }
-            for edit in accepts::edits(table, &requirements, &managed, &self.name) {
+            for edit in accepts::edits(table, requirements, &managed, &self.name) {
                 match apply(table, &edit).await {
                     Ok(()) => {
                         has_added |= !edit.added.is_empty();
@@ -147,11 +163,6 @@ impl Firewall {
                 }
             }
         }
-        let known = self.report().blocking_rules;
-        for hint in report.blocking_rules.iter().filter(|hint| !known.contains(hint)) {
-            tracing::warn!("host firewall may block cluster traffic: {hint}");
-        }
-        self.last.store(report.into());
         Ok(has_added)
     }
 

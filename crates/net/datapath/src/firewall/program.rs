@@ -10,11 +10,24 @@ use tokio::time::timeout;
 use crate::NetworkError;
 use crate::nft::PROGRAM_TIMEOUT;
 
-/// Returns a program's standard output, or `None` if it fails or is not installed.
+/// Returns a program's standard output, or `None` if it is not installed or the object to list does not exist.
 pub(super) async fn read(program: &'static str, arguments: &[&str]) -> Result<Option<String>, NetworkError> {
-    let output = run(program, arguments, "").await?;
-    let output = output.filter(|output| output.status.success());
-    Ok(output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()))
+    match run(program, arguments, "").await? {
+        Some(output) => listing(program, &output),
+        None => Ok(None),
+    }
+}
+
+/// Returns what a program has listed, or `None` if the object does not exist. Any other failure must not count as an empty firewall.
+pub(super) fn listing(program: &'static str, output: &Output) -> Result<Option<String>, NetworkError> {
+    if output.status.success() {
+        return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
+    }
+    let message = String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ");
+    if message.contains("No such file") || message.contains("does not exist") {
+        return Ok(None);
+    }
+    Err(NetworkError::ProgramFailed { program, message })
 }
 
 /// Runs a program with `input`. Returns `None` if it is not installed.
@@ -45,4 +58,17 @@ pub(super) async fn run(
     output
         .map(Some)
         .map_err(|source| NetworkError::Program { program, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failure_differs_from_a_missing_object() {
+        let missing = read("sh", &["-c", "echo 'Error: No such file or directory' >&2; exit 1"]).await;
+        assert_eq!(missing.unwrap(), None);
+        let failed = read("sh", &["-c", "echo 'out of memory' >&2; exit 1"]).await;
+        assert_eq!(failed.unwrap_err().to_string(), "sh failed: out of memory");
+    }
 }

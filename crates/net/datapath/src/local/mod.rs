@@ -190,7 +190,7 @@ impl LocalNetwork {
         if drift.rules {
             self.repair_rules(pool).await?;
         }
-        if drift.firewall && self.firewall.allow(Requirements::of_pool(pool)).await? {
+        if drift.firewall && self.firewall.allow(Requirements::of_pool(pool)).await {
             self.watch.record_repair(DriftKind::Firewall);
         }
         if drift.links {
@@ -237,7 +237,7 @@ impl LocalNetwork {
     }
 
     async fn apply(&self, pool: Ipv4Net) -> Result<LinkSettings, NetworkError> {
-        self.firewall.allow(Requirements::of_pool(pool)).await?;
+        self.firewall.allow(Requirements::of_pool(pool)).await;
         let link_settings = self.ensure_links(pool).await?;
         self.commit(&self.render(pool)).await?;
         Ok(link_settings)

@@ -37,15 +37,13 @@ use responder::{Decision, Query, Responder, Transport};
 
 pub use forward::Upstreams;
 pub use process::{DnsConfig, ZoneUpdate, run_dns_process};
-use slots::Slots;
+use slots::{Slot, Slots};
 
 /// Maximum query size. Real queries are below 512 bytes (RFC 1035, 4.2.1) plus EDNS options.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Receive buffer size. Holds about 5,000 queries, so that a single client cannot fill it (see `flows` in
 /// `gantry_netplan`).
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
-/// Maximum concurrent TCP connections. Further connections wait in the listen backlog.
-const CONNECTIONS_MAX: usize = 64;
 /// Idle timeout of TCP connections (RFC 7766, 6.2.3 leaves it to the server).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed receive or accept, such as when out of file descriptors, to avoid spinning.
@@ -64,7 +62,11 @@ struct Service {
     zone: Arc<ArcSwap<Zone>>,
     responder: Responder,
     forwarder: Forwarder,
+    /// Queries to the node's resolvers.
     forwards: Arc<Slots>,
+    /// Queries to the clients' own servers. Any user can name a server that never responds, so these are counted apart.
+    own_forwards: Arc<Slots>,
+    connections: Arc<Slots>,
 }
 
 impl DnsServer {
@@ -120,6 +122,8 @@ impl DnsServer {
             responder: Responder::default(),
             forwarder: Forwarder::new(upstreams, address),
             forwards: Arc::default(),
+            own_forwards: Arc::default(),
+            connections: Arc::default(),
         };
         Self { udp, tcp, service }
     }
@@ -183,7 +187,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
                 Decision::Drop => {}
                 Decision::Reply(reply) => responses.push((reply, from)),
                 Decision::Forward(query) => {
-                    let Some(slot) = service.forwards.try_acquire(from.ip()) else {
+                    let Some(slot) = service.try_forward(&query, from.ip()) else {
                         responses.push((query.servfail(), from));
                         continue;
                     };
@@ -194,7 +198,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
                     });
                 }
                 Decision::Follow(alias) => {
-                    let Some(slot) = service.forwards.try_acquire(from.ip()) else {
+                    let Some(slot) = service.try_forward(&alias.query, from.ip()) else {
                         responses.push((alias.reply(&alias.query.servfail()), from));
                         continue;
                     };
@@ -214,33 +218,41 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
 async fn serve_tcp(listener: TcpListener, service: &Arc<Service>, connections: &mut JoinSet<()>) {
     loop {
         while connections.try_join_next().is_some() {}
-        if connections.len() >= CONNECTIONS_MAX {
-            connections.join_next().await;
-        }
         let Ok((stream, from)) = listener.accept().await else {
             sleep(RETRY_DELAY).await;
+            continue;
+        };
+        let Some(slot) = service.connections.try_acquire(from.ip()) else {
             continue;
         };
         let service = Arc::clone(service);
         connections.spawn(async move {
             // Returns on EOF, idle timeout or the first malformed query.
             let _ = service.serve_connection(stream, from.ip()).await;
+            drop(slot);
         });
     }
 }
 
 impl Service {
+    fn try_forward(&self, query: &Query, client: IpAddr) -> Option<Slot> {
+        match query.owner() {
+            Some(_) => self.own_forwards.try_acquire(client),
+            None => self.forwards.try_acquire(client),
+        }
+    }
+
     async fn serve_connection(&self, mut stream: TcpStream, from: IpAddr) -> std::io::Result<()> {
         loop {
             let query = timeout(IDLE_TIMEOUT, read_framed(&mut stream, QUERY_BYTES_MAX)).await??;
             let reply = match self.decide(&query, from, Transport::Tcp) {
                 Decision::Drop => return Ok(()),
                 Decision::Reply(reply) => reply,
-                Decision::Forward(query) => match self.forwards.try_acquire(from) {
+                Decision::Forward(query) => match self.try_forward(&query, from) {
                     Some(_slot) => self.forwarder.resolve(&query).await,
                     None => query.servfail(),
                 },
-                Decision::Follow(alias) => alias.reply(&match self.forwards.try_acquire(from) {
+                Decision::Follow(alias) => alias.reply(&match self.try_forward(&alias.query, from) {
                     Some(_slot) => self.forwarder.resolve(&alias.query).await,
                     None => alias.query.servfail(),
                 }),

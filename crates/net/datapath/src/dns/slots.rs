@@ -1,10 +1,10 @@
-//! Limits concurrent forwarded queries, per client and in total.
+//! Limits concurrent forwarded queries or TCP connections, per client and in total.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Maximum concurrent forwarded queries, each of which holds a socket. Further queries get SERVFAIL.
+/// Maximum in total; each holds a socket. Further queries get SERVFAIL, and further connections are closed.
 const TOTAL_MAX: usize = 256;
 /// Maximum per client, so that a client whose queries time out cannot starve the others.
 const PER_CLIENT_MAX: usize = 64;
@@ -13,11 +13,11 @@ const _: () = assert!(
     "one client must not be able to take all slots"
 );
 
-/// The number of in-flight forwarded queries per client.
+/// The number of slots that each client holds.
 #[derive(Debug, Default)]
 pub(super) struct Slots(Mutex<BTreeMap<IpAddr, usize>>);
 
-/// A permit for one forwarded query, released on drop.
+/// A permit for one query or connection, released on drop.
 #[derive(Debug)]
 pub(super) struct Slot {
     slots: Arc<Slots>,

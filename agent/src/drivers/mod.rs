@@ -381,6 +381,11 @@ pub trait Network: Send + Sync + 'static {
         None
     }
 
+    /// Returns why the DNS server does not serve the current names, if that is so.
+    fn dns_error(&self) -> Option<ApiError> {
+        None
+    }
+
     /// Returns a replica's client connections, or `None` if it has no network namespace of its own.
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>>;
 

@@ -176,6 +176,10 @@ impl Network for ServiceNetwork {
         Some(self.datapath.prober())
     }
 
+    fn dns_error(&self) -> Option<ApiError> {
+        self.served.borrow().error.clone()
+    }
+
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {
         let counted = self.datapath.connections(replica);
         counted.map(|counted| counted.map_err(|error| problem(&error))).boxed()

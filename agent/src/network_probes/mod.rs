@@ -99,6 +99,10 @@ impl NetworkProbes {
     }
 
     async fn check(&self, prober: &Prober, unreached_checks: &mut usize) -> Observation {
+        // The probes cannot show this, because their control goes to the same server.
+        if let Some(error) = self.shared.drivers.network.dns_error() {
+            return Observation::Broken(format!("its DNS server does not run: {}", error.reason));
+        }
         let peers = self.peers_to_probe(*unreached_checks);
         let scope = ProbeScope {
             peers: peers.iter().map(|peer| peer.subnet).collect(),

@@ -8,11 +8,9 @@ use super::Checker;
 
 impl Checker {
     pub(super) fn check_claims(&mut self, now: u64, service: &Service) {
-        let wanted: BTreeSet<&String> = service.spec.networks.values().map(|one| &one.network).collect();
-        let attached: BTreeSet<&String> = service.networks.keys().collect();
-        // The networks of outgoing revisions are retained until the rollout completes.
-        let may_retain = service.rollout.as_deref().is_some_and(|rollout| rollout.is_open());
-        if attached != wanted && !(may_retain && attached.is_superset(&wanted)) {
+        let wanted = wanted_networks(service);
+        // Former networks are retained during rollouts. `find_leftover_network` checks that they are released.
+        if !wanted.iter().all(|network| service.networks.contains_key(*network)) {
             let message = format!(
                 "{} is not attached to {wanted:?}: {:?}",
                 service.object(),
@@ -24,4 +22,22 @@ impl Checker {
             self.violation(now, "claims", contested.message);
         }
     }
+
+    /// Describes a network that a service is on although neither its spec nor any rollout needs that.
+    pub(super) fn find_leftover_network(&self) -> Option<String> {
+        let is_updating = |service: &Service| service.rollout.as_deref().is_some_and(|rollout| rollout.is_open());
+        if self.state.services().any(is_updating) {
+            return None;
+        }
+        self.state.services().find_map(|service| {
+            let wanted = wanted_networks(service);
+            let network = service.networks.keys().find(|network| !wanted.contains(network))?;
+            Some(format!("{} is still on network {network}", service.object()))
+        })
+    }
+}
+
+fn wanted_networks(service: &Service) -> BTreeSet<&String> {
+    let attachments = service.spec.networks.values();
+    attachments.map(|attachment| &attachment.network).collect()
 }

@@ -77,6 +77,6 @@ impl Checker {
                 ));
             }
         }
-        None
+        self.find_leftover_network()
     }
 }

@@ -20,7 +20,8 @@ impl Clock {
     /// Creates a clock that starts at the current wall-clock time.
     #[must_use]
     pub fn new(env: Arc<dyn Env>) -> Self {
-        let (started_at, offset) = (env.now(), env.monotonic());
+        let started_at = env.now();
+        let offset = env.monotonic();
         Self {
             env,
             started_at,

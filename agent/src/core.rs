@@ -402,10 +402,8 @@ impl Core {
             self.tasks.spawn_boxed(worker.run());
             return;
         }
-        let (stopped, shutdown) = (
-            all_stopped(Arc::clone(&self.shared), self.orphans.clone()),
-            self.shutdown.clone(),
-        );
+        let stopped = all_stopped(Arc::clone(&self.shared), self.orphans.clone());
+        let shutdown = self.shutdown.clone();
         self.tasks.spawn_boxed(async move {
             match shutdown.run_until_cancelled(stopped).await {
                 Some(()) => worker.run().await,

@@ -117,7 +117,8 @@ impl Datapath {
 
     async fn select(&mut self) -> Wake {
         let retry_at = self.retry_at;
-        let (clock, network) = (&self.shared.clock, &self.shared.drivers.network);
+        let clock = &self.shared.clock;
+        let network = &self.shared.drivers.network;
         let drifted = async {
             clock.sleep_until(Some(self.repair_after)).await;
             network.wait_for_drift().await

@@ -188,7 +188,8 @@ impl Disk {
     pub(crate) fn save_boot(&self, container: ReplicaId, options: WriteOptions) -> Result<(), ApiError> {
         let dir = self.replica(container);
         create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
-        let (path, text) = (dir.join("boot.json"), serde_json::json!(boot_id()).to_string());
+        let path = dir.join("boot.json");
+        let text = serde_json::json!(boot_id()).to_string();
         write_atomic(&path, text.as_bytes(), options).map_err(|error| io_error("write", &path, &error))
     }
 
@@ -444,10 +445,8 @@ mod tests {
 
     #[test]
     fn set_round_trips_and_secrets_stay_out_of_the_data_dir() {
-        let (data_dir, run_dir) = (
-            tempfile::tempdir().expect("a temp dir"),
-            tempfile::tempdir().expect("a temp dir"),
-        );
+        let data_dir = tempfile::tempdir().expect("a temp dir");
+        let run_dir = tempfile::tempdir().expect("a temp dir");
         let disk = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
         assert_eq!(disk.load_set(), []);
         let items = [data(1, DataKind::Config), data(2, DataKind::Secret)];
@@ -464,10 +463,8 @@ mod tests {
 
     #[test]
     fn open_waits_for_the_previous_agent_to_exit() {
-        let (data_dir, run_dir) = (
-            tempfile::tempdir().expect("a temp dir"),
-            tempfile::tempdir().expect("a temp dir"),
-        );
+        let data_dir = tempfile::tempdir().expect("a temp dir");
+        let run_dir = tempfile::tempdir().expect("a temp dir");
         let first = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
         std::thread::scope(|scope| {
             let second = scope.spawn(|| Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).is_ok());
@@ -479,10 +476,8 @@ mod tests {
 
     #[test]
     fn second_agent_is_rejected() {
-        let (data_dir, run_dir) = (
-            tempfile::tempdir().expect("a temp dir"),
-            tempfile::tempdir().expect("a temp dir"),
-        );
+        let data_dir = tempfile::tempdir().expect("a temp dir");
+        let run_dir = tempfile::tempdir().expect("a temp dir");
         let first = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
         let problem = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT)
             .err()

@@ -216,7 +216,9 @@ impl Claim {
 }
 
 fn claims(shared: &Shared, network: &NodeNetwork) -> Vec<Claim> {
-    let (mut claims, mut has_rules, mut has_tls) = (Vec::new(), false, false);
+    let mut claims = Vec::new();
+    let mut has_rules = false;
+    let mut has_tls = false;
     for service in network.services.values() {
         let is_here = || service.endpoints.iter().any(|endpoint| endpoint.node == network.node);
         let ports = service.ports.iter().chain(service.retained_ports());

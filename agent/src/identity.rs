@@ -82,7 +82,8 @@ async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, A
     let secret = RetrySecret::load_or_create(&config.data_dir, &System)?;
     let enrolling = enroll_with_secret(&join.servers, &join.token, name, &secret, RetryPolicy::DAEMON);
     let enrolled = gantry_rpc::systemd::supervised("joining the cluster", || async {}, enrolling).await?;
-    let (identity, dir) = (enrolled.identity.clone(), disk.identity());
+    let identity = enrolled.identity.clone();
+    let dir = disk.identity();
     let mut servers = enrolled.servers;
     if servers.is_empty() {
         servers.clone_from(&join.servers);
@@ -120,7 +121,9 @@ pub(crate) async fn renew_certificate(
     shutdown: CancellationToken,
 ) {
     let renew = |csr_der: Vec<u8>| {
-        let (servers, identity, token) = (servers.clone(), credentials.identity(), token.as_str());
+        let servers = servers.clone();
+        let identity = credentials.identity();
+        let token = token.as_str();
         let is_valid = identity.peer().is_ok_and(|peer| peer.is_valid_at(env.now()));
         async move {
             if !is_valid {

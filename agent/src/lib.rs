@@ -121,7 +121,8 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     // When the agent stops on its own, it must cancel the engine but not the caller.
     let shutdown = shutdown.child_token();
     let disk = {
-        let (data_dir, run_dir) = (config.data_dir.clone(), config.run_dir.clone());
+        let data_dir = config.data_dir.clone();
+        let run_dir = config.run_dir.clone();
         let versions = config.versions;
         blocking(move || Disk::open(&data_dir, &run_dir, versions)).await?
     };
@@ -315,13 +316,15 @@ impl Agent {
     async fn run(self, listener: TcpListener) -> Result<(), ApiError> {
         let scope = self.shutdown.clone();
         let mut tasks: JoinSet<Result<(), ApiError>> = JoinSet::new();
-        let (id, state) = (self.id, Arc::clone(&self.shared));
+        let id = self.id;
+        let state = Arc::clone(&self.shared);
         let Some((core, session, datapath)) = self.connect(&scope).await? else {
             return Ok(());
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
         let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port, self.local_run_dir.clone()));
-        let (sessions, recovery) = (session.opened(), session.recovery_service());
+        let sessions = session.opened();
+        let recovery = session.recovery_service();
         let tunnel_requests = session.tunnel_requests();
         self.spawn_persistence(&mut tasks, session.opened(), &scope);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
@@ -339,12 +342,14 @@ impl Agent {
             Ok(())
         });
         self.spawn_renewal(&mut tasks, &scope);
-        let (recorder, stop) = (Arc::clone(&self.usage), scope.clone());
+        let recorder = Arc::clone(&self.usage);
+        let stop = scope.clone();
         tasks.spawn_boxed(async move {
             stop.run_until_cancelled(recorder.run()).await;
             Ok(())
         });
-        let (shared, stop) = (Arc::clone(&self.shared), scope.clone());
+        let shared = Arc::clone(&self.shared);
+        let stop = scope.clone();
         tasks.spawn_boxed(async move {
             let devices = dynamic_info::monitor_devices(&shared.dynamic_info);
             let monitors = futures::future::join(devices, dynamic_info::monitor_routes(&shared));
@@ -398,7 +403,8 @@ impl Agent {
             scope.clone(),
         )
         .await;
-        let (disk, instance) = (&self.shared.disk, &self.node_info.facts.instance);
+        let disk = &self.shared.disk;
+        let instance = &self.node_info.facts.instance;
         if !membership::is_known_instance(disk, instance) {
             if !records.is_empty()
                 && let Some(rejected) = session.verify().await
@@ -499,7 +505,8 @@ impl Agent {
             ..service.clone()
         });
         let credentials = self.credentials;
-        let (own, remote) = (scope.clone(), scope.clone());
+        let own = scope.clone();
+        let remote = scope.clone();
         let socket = self.socket;
         tasks.spawn_boxed(async move {
             socket.serve(local_routes, own).await;
@@ -509,12 +516,14 @@ impl Agent {
             gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
             Ok(())
         });
-        let (naming, ends) = (service.clone(), scope.clone());
+        let naming = service.clone();
+        let ends = scope.clone();
         tasks.spawn_boxed(async move {
             grpc::names::sync(&naming, sessions, &ends).await;
             Ok(())
         });
-        let (engine, scope) = (self.engine, scope.clone());
+        let engine = self.engine;
+        let scope = scope.clone();
         tasks.spawn_boxed(async move {
             grpc::run_maintenance(&service, &scope).await;
             engine.finished().await;
@@ -524,7 +533,9 @@ impl Agent {
 
     /// Monitors shipped files, node pressure, the data path, and the network of standalone containers.
     fn spawn_monitors(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
-        let (shared, data_dir, scope) = (Arc::clone(&self.shared), self.data_dir.clone(), scope.clone());
+        let shared = Arc::clone(&self.shared);
+        let data_dir = self.data_dir.clone();
+        let scope = scope.clone();
         let pressure = self.pressure.clone();
         let probes = Arc::clone(&self.probes);
         let bridge = Arc::clone(&self.engine.context().bridge);
@@ -543,8 +554,11 @@ impl Agent {
     }
 
     fn spawn_renewal(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
-        let (shared, credentials, servers) = (Arc::clone(&self.shared), self.credentials.clone(), self.servers.clone());
-        let (token, scope) = (self.token.clone(), scope.clone());
+        let shared = Arc::clone(&self.shared);
+        let credentials = self.credentials.clone();
+        let servers = self.servers.clone();
+        let token = self.token.clone();
+        let scope = scope.clone();
         tasks.spawn_boxed(async move {
             let env: &dyn Env = &System;
             identity::renew_certificate(credentials, &shared.disk, (servers, token), env, scope.clone()).await;
@@ -595,7 +609,8 @@ async fn engine(
         bridge: Arc::new(LocalBridge::new(network, forwarder)),
         store: RecordStore::open(&config.data_dir)?,
     };
-    let (shared, env) = (Arc::clone(shared), Arc::new(System));
+    let shared = Arc::clone(shared);
+    let env = Arc::new(System);
     Engine::open(
         shared,
         machine,

@@ -145,8 +145,10 @@ pub(crate) async fn stop_replicas(shared: &Shared) {
 }
 
 async fn stop_replica(shared: &Shared, record: &Record) {
-    let (runtime, spec) = (&shared.drivers.runtime, &record.item.spec);
-    let (id, members) = (record.item.id, &record.machine.policy().members);
+    let runtime = &shared.drivers.runtime;
+    let spec = &record.item.spec;
+    let id = record.item.id;
+    let members = &record.machine.policy().members;
     // Each stage takes at most its longest grace period, which adds up to `ServiceSpec::shutdown_time`.
     let stages: [fn(Role) -> bool; 2] = [Role::is_main, Role::is_auxiliary];
     for is_in_stage in stages {
@@ -163,7 +165,8 @@ async fn stop_replica(shared: &Shared, record: &Record) {
 
 /// Runs the pre-stop hooks and sends the stop signal. Kills the container if both together exceed the grace period.
 async fn stop_container(shared: &Shared, record: &Record, index: usize) {
-    let (runtime, (container, id)) = (shared.drivers.runtime.as_ref(), record.container(index));
+    let runtime = shared.drivers.runtime.as_ref();
+    let (container, id) = record.container(index);
     let machine = &record.machine.containers()[index];
     let attempt = machine.attempt();
     let needs_hooks = matches!(
@@ -217,7 +220,8 @@ pub(crate) async fn persist(
         blocking(move || save_token(&shared.disk, token_id)).await;
     }
     while revocations.changed().await.is_ok() {
-        let (shared, list) = (Arc::clone(&shared), revocations.borrow_and_update().clone());
+        let shared = Arc::clone(&shared);
+        let list = revocations.borrow_and_update().clone();
         blocking(move || save(&shared.disk, REVOCATIONS_FILE, &list)).await;
     }
 }

@@ -128,7 +128,8 @@ async fn start_attached(
     attempt: Attempt,
     stdin: bool,
 ) -> Result<(StartedContainer, AttachedStreams), LaunchFailure> {
-    let (id, stdin) = (held.id, stdin && (held.container.stdin_open || held.container.tty));
+    let id = held.id;
+    let stdin = stdin && (held.container.stdin_open || held.container.tty);
     let mut running = runtime.launch(Arc::new(held), attempt).await?;
     let started = match runtime.attach(id, stdin).await {
         Ok(streams) => runtime.start_created(id).await.map(|at| (at, streams)),

@@ -34,14 +34,16 @@ impl Process {
     /// Executes an operation and returns its result, if it has one. A failed signal is only logged, because the machine
     /// kills the container when the grace period expires, and again until it has exited.
     pub(crate) async fn execute(self, operation: Operation) -> Option<ContainerEvent> {
-        let (id, attempt) = (self.id, self.attempt);
+        let id = self.id;
+        let attempt = self.attempt;
         let sent = match operation {
             Operation::Wait => {
                 let exit = self.wait().await;
                 return Some(ContainerEvent::Exited { attempt, exit });
             }
             Operation::Check(check) => {
-                let (kind, result) = (check.kind(), self.check(check).await);
+                let kind = check.kind();
+                let result = self.check(check).await;
                 return Some(ContainerEvent::Checked { attempt, kind, result });
             }
             Operation::Hooks(kind, hooks) => {

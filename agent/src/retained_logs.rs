@@ -48,7 +48,8 @@ impl RetainedLogs {
 
     /// Takes the logs out of a replica's directories. If that fails, they are deleted with the replica.
     pub(crate) fn retain(&self, item: &ReplicaAssignment, now: Timestamp) {
-        let (template, dir) = (&item.spec.template, self.root().join(item.id.to_string()));
+        let template = &item.spec.template;
+        let dir = self.root().join(item.id.to_string());
         let record = RemovedReplica {
             id: item.id,
             namespace: item.namespace.to_string(),

@@ -173,7 +173,8 @@ impl Session {
         let hello = self
             .node_info
             .hello(&dynamic_info.borrow_and_update(), revocations_seen);
-        let (hello_ms, known_servers) = (since_boot_ms(), self.servers.addresses());
+        let hello_ms = since_boot_ms();
+        let known_servers = self.servers.addresses();
         let mut link = match dialer.open(address, Hello { digest, ..hello }).await {
             Ok(link) => link,
             Err(status) => return self.refused(address, &status),
@@ -265,7 +266,8 @@ async fn publish_server(shared: Arc<Shared>, address: String) {
 }
 
 fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {
-    let (shared, servers) = (Arc::clone(shared), servers.clone());
+    let shared = Arc::clone(shared);
+    let servers = servers.clone();
     task::spawn_blocking(move || {
         if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
             tracing::warn!(%problem, "failed to save the server addresses");

@@ -86,7 +86,8 @@ impl Announcer<'_> {
     /// Returns the address to announce. A detected one replaces only an address that no longer works, since a machine may have
     /// several, or none yet.
     async fn choose(&self, stored: &str) -> Result<String, ApiError> {
-        let (context, advertise) = (self.context, &self.config.advertise);
+        let context = self.context;
+        let advertise = &self.config.advertise;
         if stored == advertise.as_str() {
             return Ok(advertise.clone());
         }
@@ -116,7 +117,8 @@ impl Announcer<'_> {
             let target = context.peer_addresses.resolve(member.id, &member.address);
             requests.push(async move { send(context, &target, Remote::Server(member.id), address).await });
         }
-        let (mut failures, mut is_any_missing) = (Vec::new(), false);
+        let mut failures = Vec::new();
+        let mut is_any_missing = false;
         for (member, reply) in pending.iter().zip(join_all(requests).await) {
             if reply.as_ref().is_err_and(|status| status.code() != Code::Unimplemented) {
                 is_any_missing = true;

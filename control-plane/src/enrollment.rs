@@ -158,7 +158,8 @@ impl EnrollmentService {
     /// Records a certificate before it is handed out, so that a revocation covers its whole lifetime. A single-use token is
     /// used up, and an enrollment is audited, in the same transaction.
     async fn record(&self, subject: &Subject, join: Option<&Join<'_>>, reply: &EnrollReply) -> Result<(), ApiError> {
-        let (role, id) = (subject.role, subject.id.as_str());
+        let role = subject.role;
+        let id = subject.id.as_str();
         let expires_at = Validity::from_pem(&reply.certificate_pem)?.not_after;
         let decide = |state: &State| -> Result<Decision, ApiError> {
             if state.is_revoked(id) {
@@ -224,7 +225,8 @@ impl EnrollmentService {
             return Err(revoked(subject.role, &subject.id));
         }
         let reply = self.sign(self.context.cluster(&state)?, subject.clone(), hosts, csr_der)?;
-        let (service, issued) = (self.clone(), reply.clone());
+        let service = self.clone();
+        let issued = reply.clone();
         task::spawn(async move {
             let is_transient = |problem: &ApiError| matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
             let recording = RetryPolicy::DAEMON.retry(is_transient, || service.record(&subject, None, &issued));
@@ -323,7 +325,8 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
         let hint = format!("create an agent token with `{}`", token_command(Role::Agent));
         return Err(ApiError::new(ErrorCode::Denied, "token", reason).hint(hint));
     }
-    let (certificate, proof) = (&request.previous_certificate_pem, &request.previous_key_proof);
+    let certificate = &request.previous_certificate_pem;
+    let proof = &request.previous_key_proof;
     let peer = gantry_pki::endorser(&cluster.trusted_pem(), certificate, proof, &request.csr_der);
     let peer = peer.filter(|peer| peer.role == Role::Agent).ok_or_else(|| {
         let reason =

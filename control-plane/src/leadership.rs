@@ -101,7 +101,8 @@ pub async fn follow(context: Arc<Context>, stop: CancellationToken) {
     let mut standby: Option<Standby> = None;
     loop {
         let now = leadership.borrow_and_update().clone();
-        let (monotonic, grace) = (context.env.monotonic(), grace(context.timing().lease));
+        let monotonic = context.env.monotonic();
+        let grace = grace(context.timing().lease);
         let lifetime = leading.as_mut().map(|leading| leading.lifetime(&now, monotonic, grace));
         if lifetime.is_none_or(|lifetime| lifetime == TermLifetime::Expired) {
             stop_term(&context, leading.take()).await;
@@ -151,7 +152,8 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     task::spawn(collect_watches(context.clone(), handle.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
-    let (own_context, own_handle) = (context.clone(), handle.clone());
+    let own_context = context.clone();
+    let own_handle = handle.clone();
     let controller = task::spawn(async move {
         if !awaited.is_empty() {
             recovery::await_sessions(&own_handle, awaited).await;

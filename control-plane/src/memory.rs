@@ -19,7 +19,8 @@ const IDLE_POLLS: u32 = 7;
 
 /// Releases memory after each burst until `stop` is cancelled.
 pub async fn release_after_bursts(context: Arc<Context>, stop: CancellationToken) {
-    let (mut seen, mut idle_polls) = (0, IDLE_POLLS);
+    let mut seen = 0;
+    let mut idle_polls = IDLE_POLLS;
     while stop
         .run_until_cancelled(tokio::time::sleep(POLL_INTERVAL))
         .await

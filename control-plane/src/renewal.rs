@@ -60,7 +60,8 @@ pub async fn renew_server(
     certificate: ServerCertificate,
     stop: CancellationToken,
 ) {
-    let (env, dir) = (context.env.clone(), certificate.dir.clone());
+    let env = context.env.clone();
+    let dir = certificate.dir.clone();
     let authority = LocalAuthority {
         service: EnrollmentService::new(context.clone()),
         credentials: credentials.clone(),

@@ -47,9 +47,12 @@ pub async fn restore(
     versions: VersionRange,
     env: &dyn Env,
 ) -> Result<Identity, ApiError> {
-    let (raft_dir, marker) = (data_dir.join("raft"), data_dir.join(RESTORING_FILE));
+    let raft_dir = data_dir.join("raft");
+    let marker = data_dir.join(RESTORING_FILE);
     check_unused(data_dir)?;
-    let (cluster, now, id) = (cluster_of(&backup.state)?, env.now(), env.server_id());
+    let cluster = cluster_of(&backup.state)?;
+    let now = env.now();
+    let id = env.server_id();
     let issue = |role, id: String, hosts: &[String], lifetime| -> Result<Identity, ApiError> {
         let ca = CertificateAuthority::signer(cluster, role)?;
         Ok(ca.issue_for_hosts(&Subject { role, id }, hosts, Validity::starting(now, lifetime), env)?)

@@ -104,7 +104,8 @@ impl Debian {
 
     /// Serves the packages on the lab's first host, which the root file system uses as its package source.
     pub fn serve(&self, lab: &Lab) {
-        let (port, dir) = (PORT.to_string(), self.dir.join("packages"));
+        let port = PORT.to_string();
+        let dir = self.dir.join("packages");
         let dir = dir.to_string_lossy();
         let _ = lab.spawn(
             "h1",

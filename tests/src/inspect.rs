@@ -84,7 +84,8 @@ impl Cluster {
                 None | Some("completed") => Ok(()),
                 Some("running") if waiting.elapsed() < DEADLINE => Err(seen["rollout"].to_string()),
                 Some("running") => {
-                    let (why, all) = (self.gantry(&["explain", service]).out, self.gantry(&["ps", "-a"]).out);
+                    let why = self.gantry(&["explain", service]).out;
+                    let all = self.gantry(&["ps", "-a"]).out;
                     Err(format!("{}\n{why}\n{all}", seen["rollout"]))
                 }
                 Some(other) => panic!("the rollout is {other}: {}", seen["rollout"]),

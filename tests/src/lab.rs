@@ -287,7 +287,8 @@ impl Process {
         let status = std::fs::read_to_string(format!("/proc/{}/stat", self.0)).unwrap_or_default();
         // Fields 3 and 20 of proc_pid_stat(5). The other threads of a zombie may still hold its sockets and locks.
         let mut fields = status.rsplit(')').next().unwrap_or_default().split_whitespace();
-        let (state, threads) = (fields.next(), fields.nth(16));
+        let state = fields.next();
+        let threads = fields.nth(16);
         state.is_some_and(|state| !matches!(state, "Z" | "X"))
             || threads.is_some_and(|count| !matches!(count, "0" | "1"))
     }

@@ -145,8 +145,11 @@ fn forward_frames(
     ready.send(()).expect("the receiver is waiting");
     let start = Stopwatch::start();
     let now_us = || start.elapsed().as_micros() as u64;
-    let (mut in_flight, mut stats) = (BinaryHeap::<Reverse<Frame>>::new(), FrameStats::default());
-    let (mut random, mut latest, mut buffer) = (1u64, 0, [0; FRAME_BYTES_MAX]);
+    let mut in_flight = BinaryHeap::<Reverse<Frame>>::new();
+    let mut stats = FrameStats::default();
+    let mut random = 1u64;
+    let mut latest = 0;
+    let mut buffer = [0; FRAME_BYTES_MAX];
     let mut draw = |below: u64| {
         // Knuth's MMIX generator.
         random = random

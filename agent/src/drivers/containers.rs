@@ -371,7 +371,8 @@ impl Inner {
     fn allocate_devices(&self, launch: &LaunchSpec) -> Result<Vec<String>, LaunchError> {
         let reserved = &launch.resources.generic_reservations;
         let chosen = allocation::choose(reserved, &cdi::names(), &self.devices_in_use());
-        let (action, path) = ("write", self.dir(launch.id).join(allocation::FILE));
+        let action = "write";
+        let path = self.dir(launch.id).join(allocation::FILE);
         fs::write(&path, chosen.join("\n")).map_err(|source| LaunchError::Io { action, path, source })?;
         Ok(chosen)
     }
@@ -613,7 +614,8 @@ impl Runtime for Containers {
     ) -> BoxFuture<'_, Result<StartedContainer, LaunchFailure>> {
         let inner = Arc::clone(&self.inner);
         async move {
-            let (launching, again) = (Arc::clone(&inner), inner);
+            let launching = Arc::clone(&inner);
+            let again = inner;
             let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
             let claim = self.exclude_freezes(launch.id, names).await;
             let start = move || {

@@ -233,7 +233,8 @@ impl Freezer {
         if self.claims.borrow().is_closed {
             return Err(FreezeError::Shutdown);
         }
-        let ((on_frozen, is_frozen), (on_thawed, outcome)) = (oneshot::channel(), oneshot::channel());
+        let (on_frozen, is_frozen) = oneshot::channel();
+        let (on_thawed, outcome) = oneshot::channel();
         let ended = CancellationToken::new();
         let hold = Hold {
             ended: ended.clone(),

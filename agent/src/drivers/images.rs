@@ -151,7 +151,8 @@ impl NodeImages {
     }
 
     async fn acknowledged(&self, reported: Vec<(String, Digest)>) {
-        let (names, store) = (self.names.clone(), Arc::clone(&self.store));
+        let names = self.names.clone();
+        let store = Arc::clone(&self.store);
         blocking(move || names.record(&store, reported)).await;
     }
 

@@ -76,7 +76,8 @@ fn resolve(address: &SyslogAddress) -> Result<ForwardAddress, String> {
 }
 
 fn syslog(settings: &LogDriverSettings, tag: &str) -> ForwardFormat {
-    let (system, pid) = (rustix::system::uname(), std::process::id());
+    let system = rustix::system::uname();
+    let pid = std::process::id();
     let host = system.nodename().to_string_lossy();
     let rfc5424 = format!("{host} {tag} {pid} {tag} -");
     let (time, header) = match settings.format {
@@ -90,7 +91,8 @@ fn syslog(settings: &LogDriverSettings, tag: &str) -> ForwardFormat {
 }
 
 fn journal(launch: &LaunchSpec, settings: &LogDriverSettings, tag: &str) -> ForwardFormat {
-    let (id, container) = (launch.id.to_string(), &launch.container);
+    let id = launch.id.to_string();
+    let container = &launch.container;
     let mut fields = String::new();
     let mut add = |name: &str, value: &str| fields.push_str(&journal_field(name, value));
     add("CONTAINER_ID", &id);

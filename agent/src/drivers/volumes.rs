@@ -325,11 +325,13 @@ impl LocalVolumes {
             .flatten()
             .flatten();
         let volume = |entry: fs::DirEntry| {
-            let (name, dir) = (entry.file_name().into_string().ok()?, entry.path());
+            let name = entry.file_name().into_string().ok()?;
+            let dir = entry.path();
             if name.starts_with('.') || !is_selected(&name) {
                 return None;
             }
-            let (path, metadata) = (dir.join("_data"), entry.metadata().ok()?);
+            let path = dir.join("_data");
+            let metadata = entry.metadata().ok()?;
             let created_at = metadata.created().or_else(|_| metadata.modified()).ok()?;
             let labels = fs::read(dir.join(LABELS)).ok();
             let labels = labels.and_then(|text| serde_json::from_slice(&text).ok());
@@ -588,7 +590,9 @@ impl Volumes for LocalVolumes {
         mounts: &'a [Mount],
         image: &'a ImageConfig,
     ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>> {
-        let (owner, mounts, volumes) = (owner.clone(), mounts.to_vec(), image.volumes.clone());
+        let owner = owner.clone();
+        let mounts = mounts.to_vec();
+        let volumes = image.volumes.clone();
         let has_volumes = !volumes.is_empty()
             || mounts
                 .iter()

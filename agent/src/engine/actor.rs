@@ -416,7 +416,8 @@ impl Actor {
             Some(Task::Recovering | Task::Releasing) | None => {
                 self.pending.push_back(Command::Remove { force, volumes, reply });
                 if !self.is_at_rest() {
-                    let (grace, signal) = (Some(DurationMs::ZERO), None);
+                    let grace = Some(DurationMs::ZERO);
+                    let signal = None;
                     self.on_event(ContainerEvent::Stop(Stop { grace, signal }));
                 }
             }
@@ -457,7 +458,8 @@ impl Actor {
     }
 
     fn on_started(&mut self, launched: Launched) {
-        let (event, now) = (self.record_launch(launched), self.now());
+        let event = self.record_launch(launched);
+        let now = self.now();
         let actions = self.record.step(event, now);
         // The journal must show the start before the signal of a stop that was waiting for it.
         self.changed();
@@ -469,7 +471,9 @@ impl Actor {
 
     fn on_start_failed(&mut self, failure: LaunchFailure) {
         let problem = ApiError::new(ErrorCode::Invalid, self.record.object(), failure.reason.clone());
-        let (exit_code, policy, now) = (failure.exit_code, self.record.policy(), self.now());
+        let exit_code = failure.exit_code;
+        let policy = self.record.policy();
+        let now = self.now();
         self.record
             .lifecycle
             .start_failed(failure.into(), exit_code, &policy, now);
@@ -538,7 +542,8 @@ impl Actor {
             let timeout = SHUTDOWN_GRACE.to_std();
             while let Ok(Some(outcome)) = tokio::time::timeout(timeout, self.tasks.join_next()).await {
                 if let Ok(Outcome::Started(Ok(started))) = outcome {
-                    let (event, now) = (self.record_launch(*started), self.now());
+                    let event = self.record_launch(*started);
+                    let now = self.now();
                     self.record.step(event, now);
                     break;
                 } else if !is_busy {
@@ -546,7 +551,8 @@ impl Actor {
                 }
             }
         }
-        let (store, record) = (self.context.store.clone(), self.record);
+        let store = self.context.store.clone();
+        let record = self.record;
         let _saved = crate::drivers::blocking(move || store.save(&record)).await;
     }
 }

@@ -242,7 +242,8 @@ impl EngineContext {
     pub(super) fn replica(&self, text: &str) -> Result<ReplicaRecord, ApiError> {
         let records = self.shared.disk.records()?;
         let found = records.into_iter().find(|record| {
-            let (id, name) = (record.item.id.to_string(), record.item.name());
+            let id = record.item.id.to_string();
+            let name = record.item.name();
             id == text || name == text || format!("{}/{name}", record.item.namespace) == text
         });
         found.ok_or_else(|| {

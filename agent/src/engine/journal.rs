@@ -107,7 +107,8 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         let extra = extra.iter().map(|(name, value)| ((*name).to_string(), value.clone()));
         found.push((action.to_string(), extra.collect()));
     };
-    let (was, is) = (&before.lifecycle.state, &after.lifecycle.state);
+    let was = &before.lifecycle.state;
+    let is = &after.lifecycle.state;
     if before.name != after.name {
         emit("rename", &[("oldName", before.name.clone())]);
     }
@@ -132,7 +133,8 @@ fn changes(before: &Record, after: &Record) -> Vec<(String, Attributes)> {
         Health::Unhealthy => emit("health_status: unhealthy", &[]),
         Health::None | Health::Starting => {}
     }
-    let (old, new) = (&before.spec, &after.spec);
+    let old = &before.spec;
+    let new = &after.spec;
     if old.resources != new.resources || old.restart != new.restart || old.unless_stopped != new.unless_stopped {
         emit("update", &[]);
     }
@@ -240,7 +242,8 @@ mod tests {
         journal.emit_container(&record("web"), "create", Attributes::new());
         let (history, mut receiver) = journal.follow();
         journal.emit(Subject::Image, "busybox", "pull", Attributes::new());
-        let (detached, mut joined) = (record("web"), record("web"));
+        let detached = record("web");
+        let mut joined = record("web");
         joined.addresses.bridge = Some([10, 0, 0, 2].into());
         journal.emit_changes(&detached, &joined);
         journal.emit_changes(&joined, &detached);

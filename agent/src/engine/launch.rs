@@ -79,7 +79,9 @@ pub(super) async fn launch(
     let content = content(context, &record, ready);
     // Await all of them even if one fails: a half-finished operation could not be cleaned up.
     let (content, attachment, saved) = tokio::join!(content, network(context, &record), save);
-    let ((image, mounts), attachment, ()) = (content?, attachment?, saved?);
+    let (image, mounts) = content?;
+    let attachment = attachment?;
+    let () = saved?;
     let options = options(context, &record, attach.as_ref()).map_err(|problem| engine_failure(&problem))?;
     let launch = LaunchSpec {
         id: record.id,
@@ -209,7 +211,8 @@ async fn content(
 
 /// Reports new volumes to the cluster, since a manifest may refer to them as external.
 fn report_volumes(context: &EngineContext, record: &Record) {
-    let (shared, names) = (&context.shared, volumes::named(None, &record.spec.container));
+    let shared = &context.shared;
+    let names = volumes::named(None, &record.spec.container);
     let now = shared.clock.now();
     shared.dynamic_info.send_if_modified(|dynamic_info| {
         let known = dynamic_info.volumes.len();
@@ -282,7 +285,8 @@ pub(super) fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<
 }
 
 fn injected_files(context: &EngineContext, record: &Record, setup: &NetworkSetup) -> Vec<InjectedFile> {
-    let (container, hostname) = (&record.spec.container, setup.hostname.as_str());
+    let container = &record.spec.container;
+    let hostname = setup.hostname.as_str();
     let attachment = setup.attachment.as_ref();
     match &record.spec.network {
         NetworkMode::Host => {

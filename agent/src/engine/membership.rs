@@ -163,7 +163,8 @@ fn allocate_address(
         ApiError::new(ErrorCode::Exhausted, object(), reason)
             .hint("run it on the default network, or as a service with `gantry apply`")
     })?;
-    let (mut taken, mut conflict) = (None, None);
+    let mut taken = None;
+    let mut conflict = None;
     context.shared.dynamic_info.send_if_modified(|dynamic_info| {
         // The leader grants a static address to the node, and does not distinguish its containers.
         let others = dynamic_info.attached.iter().filter(|((id, _), _)| *id != record.id);

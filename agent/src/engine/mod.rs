@@ -208,7 +208,8 @@ impl Engine {
 
     /// Syncs the record to disk so that the container survives a power loss.
     async fn persist(&self, entry: &ContainerHandle) -> Result<(), ApiError> {
-        let (store, record) = (self.context.store.clone(), Arc::clone(&entry.view.borrow().record));
+        let store = self.context.store.clone();
+        let record = Arc::clone(&entry.view.borrow().record);
         blocking(move || store.sync(&record)).await
     }
 
@@ -229,7 +230,8 @@ impl Engine {
             name,
             spec,
         };
-        let (store, saved) = (self.context.store.clone(), record.clone());
+        let store = self.context.store.clone();
+        let saved = record.clone();
         if let Err(problem) = blocking(move || store.create(&saved)).await {
             self.context.unregister(id);
             return Err(problem);
@@ -577,7 +579,8 @@ fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiEr
 fn conflicting_options(spec: &RunSpec) -> Option<(&'static str, &'static str)> {
     let shares_network = matches!(spec.network, NetworkMode::Container(_));
     let has_own_name = spec.container.hostname.is_some();
-    let (limit, reserved) = (spec.resources.memory_limit, spec.resources.memory_reservation);
+    let limit = spec.resources.memory_limit;
+    let reserved = spec.resources.memory_reservation;
     if shares_network && !spec.ports.is_empty() {
         return Some((
             "cannot publish ports while sharing another container's network",

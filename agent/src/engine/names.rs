@@ -71,7 +71,8 @@ const SURNAMES: [&str; 56] = [
 /// Generates an unused name such as `brisk_hopper` from a random number. Appends a number if all combinations are
 /// taken.
 pub(super) fn generate(random: u64, is_taken: impl Fn(&str) -> bool) -> String {
-    let (adjectives, surnames) = (ADJECTIVES.len() as u64, SURNAMES.len() as u64);
+    let adjectives = ADJECTIVES.len() as u64;
+    let surnames = SURNAMES.len() as u64;
     let pairs = adjectives * surnames;
     let start = random % pairs;
     for round in 0u64.. {

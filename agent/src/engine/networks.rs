@@ -319,7 +319,8 @@ pub(super) fn host_info<'a>(record: &Record, hostname: &'a str, attachment: Opti
 
 /// Updates a running container's `resolv.conf`, unless the file has been modified.
 async fn update_resolv_conf(context: &EngineContext, record: &Record, before: &Attachment, after: &Attachment) {
-    let (before, after) = (resolver_of(record, Some(before)), resolver_of(record, Some(after)));
+    let before = resolver_of(record, Some(before));
+    let after = resolver_of(record, Some(after));
     if before == after {
         return;
     }

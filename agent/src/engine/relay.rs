@@ -41,7 +41,8 @@ impl Relays {
             let (Some(published), Some(address)) = (port.published, address(port)) else {
                 continue;
             };
-            let (at, to) = (SocketAddrV6::new(address, published, 0, 0), (to, port.target));
+            let at = SocketAddrV6::new(address, published, 0, 0);
+            let to = (to, port.target);
             let served = match port.protocol {
                 Protocol::Tcp => listener(at).map(|listener| drop(task::spawn(serve(listener, to, cancel.clone())))),
                 Protocol::Udp => datagrams::listener(at)

@@ -13,7 +13,8 @@ use crate::shared::Shared;
 
 /// Returns the replica as if it were a standalone container on this node.
 pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
-    let (item, observed) = (&record.item, record.machine.observed());
+    let item = &record.item;
+    let observed = record.machine.observed();
     let spec = &item.spec;
     let networks: Vec<NetworkMembership> = spec
         .networks

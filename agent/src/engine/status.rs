@@ -57,7 +57,8 @@ impl ContainerLifecycle {
         policy: &ContainerPolicy,
         now: Timestamp,
     ) -> Vec<ContainerAction> {
-        let (exits, had_process) = (self.machine.exits(), self.has_process());
+        let exits = self.machine.exits();
+        let had_process = self.has_process();
         if let ContainerEvent::Checked { attempt, result, .. } = &event
             && *attempt == self.attempt()
             && had_process
@@ -67,7 +68,9 @@ impl ContainerLifecycle {
             checks.drain(..checks.len().saturating_sub(HEALTH_LOG_MAX));
         }
         let actions = self.machine.step(event, policy, now);
-        let (status, machine, state) = (self.status(), &self.machine, &mut self.state);
+        let status = self.status();
+        let machine = &self.machine;
+        let state = &mut self.state;
         if let Some(exit) = machine.last_exit().filter(|_| machine.exits() > exits) {
             self.exits += 1;
             (state.exit_code, state.oom_killed, state.finished_at) = (Some(exit.code), exit.oom_killed, Some(exit.at));
@@ -267,7 +270,8 @@ mod tests {
                 output: format!("{healthy}"),
                 ..HealthResult::default()
             };
-            let (attempt, kind) = (record.lifecycle.attempt(), CheckKind::Health);
+            let attempt = record.lifecycle.attempt();
+            let kind = CheckKind::Health;
             assert_eq!(record.step(ContainerEvent::Checked { attempt, kind, result }, at), []);
             seen.push(record.lifecycle.state.health);
         }

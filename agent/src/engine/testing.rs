@@ -54,12 +54,14 @@ pub(crate) fn begin(record: &mut Record) {
 }
 
 pub(crate) fn started(record: &mut Record) {
-    let (attempt, at) = (record.lifecycle.attempt(), Timestamp(1));
+    let attempt = record.lifecycle.attempt();
+    let at = Timestamp(1);
     record.step(ContainerEvent::Started { attempt, pid: 7, at }, at);
 }
 
 pub(crate) fn exit(record: &mut Record, code: i32, oom_killed: bool) {
-    let (attempt, at) = (record.lifecycle.attempt(), Timestamp(5));
+    let attempt = record.lifecycle.attempt();
+    let at = Timestamp(5);
     let exit = Exit { code, oom_killed, at };
     record.step(ContainerEvent::Exited { attempt, exit }, at);
 }

@@ -76,7 +76,8 @@ impl Fixture {
             store: RecordStore::open(self.data.path()).expect("opened"),
         };
         let shutdown = CancellationToken::new();
-        let (node, host) = ("alpha".to_string(), "alpha.local".to_string());
+        let node = "alpha".to_string();
+        let host = "alpha.local".to_string();
         let engine = Engine::open(shared, machine, Arc::new(System), node, host, shutdown.clone()).await;
         Agent {
             engine: engine.expect("opened"),

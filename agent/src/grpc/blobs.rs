@@ -109,7 +109,8 @@ pub(super) async fn begin(service: &NodeService) -> Result<UploadReply, ApiError
 
 /// Returns the current size of an upload.
 pub(super) async fn status(service: &NodeService, request: &UploadRequest) -> Result<UploadReply, ApiError> {
-    let (store, id) = (Arc::clone(service.images.store()), upload_id(&request.upload)?);
+    let store = Arc::clone(service.images.store());
+    let id = upload_id(&request.upload)?;
     let size = blocking(move || store.upload_len(id)).await?;
     Ok(UploadReply {
         upload: id.to_string(),
@@ -119,7 +120,8 @@ pub(super) async fn status(service: &NodeService, request: &UploadRequest) -> Re
 
 /// Cancels an upload.
 pub(super) async fn cancel(service: &NodeService, request: &UploadRequest) -> Result<(), ApiError> {
-    let (store, id) = (Arc::clone(service.images.store()), upload_id(&request.upload)?);
+    let store = Arc::clone(service.images.store());
+    let id = upload_id(&request.upload)?;
     Ok(blocking(move || store.cancel_upload(id)).await?)
 }
 
@@ -196,7 +198,8 @@ fn append(store: &Store, start: &UploadStart, source: impl Read) -> Result<Uploa
 
 /// Retains an existing blob for as long as an upload.
 pub(super) async fn retain_blob(service: &NodeService, request: &RetainBlobRequest) -> Result<UploadReply, ApiError> {
-    let (store, digest) = (Arc::clone(service.images.store()), parse(&request.digest)?);
+    let store = Arc::clone(service.images.store());
+    let digest = parse(&request.digest)?;
     blocking(move || -> Result<UploadReply, ApiError> {
         let lease = store.lease(UPLOAD_TTL)?;
         lease.retain(GcNode::Blob(digest))?;
@@ -237,8 +240,10 @@ pub(super) async fn unpin_image(service: &NodeService, request: &PinImageRequest
     let _removal = service.images.lock_for_removal().await;
     let now = service.shared.clock.now();
     let no_uploads = service.images.uploads().lock_for_unpin(digest, now)?;
-    let (shared, store) = (Arc::clone(&service.shared), Arc::clone(service.images.store()));
-    let (pinned, containers) = (service.images.pinned().clone(), service.engine.images());
+    let shared = Arc::clone(&service.shared);
+    let store = Arc::clone(service.images.store());
+    let pinned = service.images.pinned().clone();
+    let containers = service.engine.images();
     let dropped = blocking(move || -> Result<(), ApiError> {
         // The deletion continues if the request is cancelled.
         let _no_uploads = no_uploads;

@@ -121,8 +121,11 @@ async fn build(
     remote: &Arc<RemoteClient>,
     cancel: &Cancel,
 ) -> Result<BuildOutput, ApiError> {
-    let (builder, client, cancelled) = (Arc::clone(&service.builder), Arc::clone(remote), cancel.clone());
-    let (build, request) = (Arc::new(request.clone()), request);
+    let builder = Arc::clone(&service.builder);
+    let client = Arc::clone(remote);
+    let cancelled = cancel.clone();
+    let build = Arc::new(request.clone());
+    let request = request;
     let running = blocking(move || builder.build(&build, client, &cancelled));
     tokio::pin!(running);
     let mut result = tokio::select! {
@@ -234,7 +237,9 @@ async fn push_one(
         if let Some(result) = &step.result {
             digest = result.images.first().map(|image| image.digest.clone());
         } else {
-            let (what, current, total) = (format!("{} {}", step.phase, step.what), step.current, step.total);
+            let what = format!("{} {}", step.phase, step.what);
+            let current = step.current;
+            let total = step.total;
             remote
                 .emit(BuildEvent::Progress {
                     id,

@@ -54,14 +54,16 @@ pub(super) async fn open(
         let object = format!("container {}", target.name);
         return Err(ApiError::new(ErrorCode::Conflict, object, "is paused").hint("unpause it with `gantry unpause`"));
     }
-    let (id, containers) = (target.id, target.containers);
+    let id = target.id;
+    let containers = target.containers;
     let handle = blocking(move || containers.handle(id))
         .await
         .map_err(|problem| ApiError {
             reason: "has no running container".to_string(),
             ..problem
         })?;
-    let (size, is_detached) = (start.size, start.detached);
+    let size = start.size;
+    let is_detached = start.detached;
     let cancel = service.shutdown.child_token();
     let session = if is_detached {
         start_detached(id, handle, spec(start)).await?
@@ -240,8 +242,10 @@ async fn follow(
     feeding: impl Future<Output = InputEnd>,
     sender: &mpsc::Sender<Result<ExecOutput, Status>>,
 ) -> ExecOutcome {
-    let (mut exit, mut feeding) = (std::pin::pin!(exit), std::pin::pin!(feeding));
-    let (mut input_done, mut output_done) = (false, false);
+    let mut exit = std::pin::pin!(exit);
+    let mut feeding = std::pin::pin!(feeding);
+    let mut input_done = false;
+    let mut output_done = false;
     loop {
         tokio::select! {
             result = &mut exit => return ExecOutcome::Exited(result),

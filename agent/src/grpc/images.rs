@@ -208,8 +208,10 @@ fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Re
 /// Removes an image, but never one that a replica of this node may still need.
 pub(super) async fn remove(service: &NodeService, request: RemoveImageRequest) -> Result<RemoveImageReply, ApiError> {
     let _guard = service.images.lock_for_removal().await;
-    let (shared, store) = (Arc::clone(&service.shared), Arc::clone(service.images.store()));
-    let (containers, pinned) = (service.engine.images(), service.images.pinned().clone());
+    let shared = Arc::clone(&service.shared);
+    let store = Arc::clone(service.images.store());
+    let containers = service.engine.images();
+    let pinned = service.images.pinned().clone();
     let removed = blocking(move || -> Result<_, ApiError> {
         let selector = store.find(&request.image)?;
         let mut used: BTreeSet<Digest> = in_use(&shared, &store)?.into_iter().chain(containers).collect();

@@ -41,8 +41,10 @@ pub(super) async fn open(service: &NodeService, request: LogsRequest) -> Result<
 
 /// Sends the logs of the removed replicas that the request names, one replica after another.
 async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc::Sender<Result<LogRecord, Status>>) {
-    let (logs, wanted) = (service.shared.disk.retained_logs(), request.clone());
-    let (id, node) = (service.diagnostics.node, service.node.clone());
+    let logs = service.shared.disk.retained_logs();
+    let wanted = request.clone();
+    let id = service.diagnostics.node;
+    let node = service.node.clone();
     for (name, path) in blocking(move || find_retained(&logs, &wanted, id, &node)).await {
         match open_reader(path, &request).await {
             Ok(reader) => {

@@ -135,7 +135,8 @@ impl NodeService {
             let problem = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
             return Err(problem.hint(format!("available containers: {}", names.join(", "))));
         };
-        let (id, shared) = (record.item.id, Arc::clone(&self.shared));
+        let id = record.item.id;
+        let shared = Arc::clone(&self.shared);
         Ok(Target {
             id: template.container_id(id, &found.name),
             name: format!("{}/{container}", record.item.name()),
@@ -163,7 +164,8 @@ impl NodeService {
     }
 
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
-        let (shared, wanted) = (Arc::clone(&self.shared), text.to_string());
+        let shared = Arc::clone(&self.shared);
+        let wanted = text.to_string();
         let record = blocking(move || -> Result<Option<Record>, ApiError> {
             let (namespace, id) = wanted.split_once('/').unwrap_or(("", wanted.as_str()));
             // Servers authorize a call for the namespace that it names.
@@ -185,7 +187,8 @@ impl NodeService {
 
     async fn replica(&self, text: &str) -> Result<Target, ApiError> {
         let record = self.record(text).await?;
-        let (id, shared) = (record.item.id, Arc::clone(&self.shared));
+        let id = record.item.id;
+        let shared = Arc::clone(&self.shared);
         Ok(Target {
             id,
             name: record.item.name(),

@@ -253,7 +253,8 @@ impl Transfer {
                 keychain: &self.keychain,
             };
             let sent = self.client.push(self.store(), request, progress.as_ref()).await?;
-            let (store, name) = (Arc::clone(self.store()), reference.clone());
+            let store = Arc::clone(self.store());
+            let name = reference.clone();
             blocking(move || store.record_push(&name, sent.digest)).await?;
             let mut info = self.info(sent.digest).await?;
             // For an index, report the digest that others can pull by.
@@ -278,7 +279,9 @@ impl Transfer {
             total: 0,
             message: String::new(),
         });
-        let (store, reference, lease) = (Arc::clone(self.store()), reference.clone(), Arc::clone(lease));
+        let store = Arc::clone(self.store());
+        let reference = reference.clone();
+        let lease = Arc::clone(lease);
         blocking(move || {
             let target = store.target(&reference);
             Ok(target.map(|target| store.compressed(&lease, target)).transpose()?)

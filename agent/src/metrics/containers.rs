@@ -62,7 +62,8 @@ pub(super) fn describe(scrape: &mut Scrape, outbox: &StatusOutbox, containers: &
 }
 
 fn samples(outbox: &StatusOutbox, containers: &Containers, record: &Record) -> Vec<(Labels, Sample)> {
-    let (item, template) = (&record.item, &record.item.spec.template);
+    let item = &record.item;
+    let template = &record.item.spec.template;
     let Some(observed) = outbox.observed(item.id).filter(|own| !own.phase.is_terminal()) else {
         return Vec::new();
     };

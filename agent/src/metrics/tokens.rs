@@ -67,7 +67,8 @@ impl TokenCache {
         let secret = header.and_then(AccessSecret::from_authorization);
         let secret = secret.ok_or_else(Refusal::unauthenticated)?;
         let key = format!("{}.{}", secret.id(), secret.sha256());
-        let (now, monotonic) = (System.now(), System.monotonic());
+        let now = System.now();
+        let monotonic = System.monotonic();
         let known = self.grants().get(&key).cloned();
         let Some(known) = known.filter(|grant| grant.is_within(STALE_MAX, now, monotonic)) else {
             return self.review(&self.first_reviews, key, secret).await;
@@ -111,7 +112,8 @@ impl TokenCache {
     }
 
     fn remember(&self, key: String, reply: AuthorizeScrapeReply) -> Result<Visibility, Refusal> {
-        let (now, monotonic) = (System.now(), System.monotonic());
+        let now = System.now();
+        let monotonic = System.monotonic();
         let mut grants = self.grants();
         grants.remove(&key);
         let grant = Grant::of(reply, monotonic)?;

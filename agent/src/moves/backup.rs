@@ -221,7 +221,8 @@ impl Moves {
 
     /// Registers the backup before it checks the volume, so that a seal or a removal is either found or cancels it.
     fn begin_backup(&self, name: &str) -> Result<Arc<Activity>, ApiError> {
-        let (gate, dir) = (&self.shared.volume_gate, self.store.volume(name));
+        let gate = &self.shared.volume_gate;
+        let dir = self.store.volume(name);
         let activity = gate.begin(name);
         let refused = |reason: String| volume_problem(ErrorCode::Conflict, name, reason);
         gate.check(name).map_err(|failure| refused(failure.reason))?;
@@ -248,7 +249,8 @@ impl Moves {
             activity: Arc::clone(&activity),
             frozen: None,
         };
-        let (repository, series) = (Arc::clone(repository), name.to_string());
+        let repository = Arc::clone(repository);
+        let series = name.to_string();
         let work = in_repository(name, move || writers.back_up(&repository, &series, keep_tag));
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|problem| match activity.is_cancelled.load(Ordering::SeqCst) {
@@ -260,7 +262,8 @@ impl Moves {
     /// Runs a command in the first running container of the services that mounts the volume, if there is one.
     async fn run_hook(&self, name: &str, services: &[u64], kind: &str, command: &[String]) -> Result<(), ApiError> {
         let Some(program) = command.first() else { return Ok(()) };
-        let (own, scope) = (self.clone(), scope_of(name));
+        let own = self.clone();
+        let scope = scope_of(name);
         let mut users = blocking(move || own.running_users(&scope)).await?.into_iter();
         let Some(user) = users.find(|user| user.service.is_some_and(|own| services.contains(&own.0))) else {
             return Ok(());
@@ -352,8 +355,10 @@ struct Writers {
 
 impl Writers {
     fn back_up(mut self, repository: &Repository, name: &str, keep_tag: String) -> Result<Snapshot, Error> {
-        let (store, activity) = (self.moves.store.clone(), Arc::clone(&self.activity));
-        let (dir, data) = (store.volume(name), store.volume(name).join("_data"));
+        let store = self.moves.store.clone();
+        let activity = Arc::clone(&self.activity);
+        let dir = store.volume(name);
+        let data = store.volume(name).join("_data");
         let failed = |action, cause| Error::Io {
             action,
             path: dir.clone(),

@@ -101,7 +101,8 @@ impl Moves {
         if due.is_empty() {
             return;
         }
-        let (shared, store) = (Arc::clone(&self.shared), self.store.clone());
+        let shared = Arc::clone(&self.shared);
+        let store = self.store.clone();
         let fork = move || -> Result<(), ApiError> {
             let used = used_data(&shared)?;
             let is_used = |name: &&String| {
@@ -171,7 +172,8 @@ impl Moves {
     }
 
     async fn measure_regularly(&self) {
-        let (clock, mut measure_at) = (&self.shared.clock, Timestamp(0));
+        let clock = &self.shared.clock;
+        let mut measure_at = Timestamp(0);
         loop {
             tokio::time::sleep(POLL_INTERVAL.to_std()).await;
             self.expire_restores();
@@ -198,7 +200,8 @@ impl Moves {
 
     /// Measures the copies whose size is not `known`.
     async fn measure(&self, known: BTreeMap<String, ByteSize>) {
-        let (store, reported) = (self.store.clone(), self.reported_sizes());
+        let store = self.store.clone();
+        let reported = self.reported_sizes();
         let measure = move |control: &Control| {
             let size = |name: String| {
                 let data = store.volume(&name).join("_data");
@@ -227,7 +230,8 @@ impl Moves {
 
 /// Returns the volume names and the prefixes of anonymous volumes of the replicas that the leader wants to run.
 fn used_data(shared: &Shared) -> Result<Vec<(LocalKind, String)>, ApiError> {
-    let (view, mut used) = (shared.cluster_view.load(), Vec::new());
+    let view = shared.cluster_view.load();
+    let mut used = Vec::new();
     for record in shared.disk.records()? {
         let item = &record.item;
         if item.desired == Desired::Run && view.running.iter().any(|(id, _)| *id == item.id) {

@@ -142,7 +142,8 @@ impl Moves {
 
     async fn follow_all(&self) -> Result<(), ApiError> {
         let mut assignments = self.shared.volume_moves.subscribe();
-        let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeSet::new();
         let inventory = self.shutdown.run_until_cancelled(self.maintain_inventory());
         tokio::pin!(inventory);
         loop {
@@ -321,7 +322,8 @@ impl Moves {
         action: &str,
         operation: impl FnOnce(&MoveStore, &Transfer) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (store, own) = (self.store.clone(), transfer.clone());
+        let store = self.store.clone();
+        let own = transfer.clone();
         let outcome = blocking(move || operation(&store, &own)).await;
         outcome.map_err(|error| conflict(transfer, format!("failed to {action}: {error}")))
     }

@@ -113,7 +113,8 @@ impl Moves {
             secret_access_key: some(given.secret_access_key),
             region: some(given.region),
         };
-        let (data_dir, volume) = (self.volumes.data_dir(), self.store.volume(name));
+        let data_dir = self.volumes.data_dir();
+        let volume = self.store.volume(name);
         let excluded = [volume.join("_data"), volume, data_dir.join("volumes"), data_dir.into()];
         let dialer = self.dialer.clone();
         let checked = move || match &location {

@@ -58,7 +58,8 @@ impl Moves {
             snapshots.push(self.restore_readers.run(&namespace, &name, read).await?);
         }
         let found = snapshots.iter().map(|(_, snapshot)| to_proto(snapshot)).collect();
-        let (prepared_at, mut restores) = (self.shared.clock.now(), self.restores());
+        let prepared_at = self.shared.clock.now();
+        let mut restores = self.restores();
         if restores.len() >= PREPARED_MAX {
             let reason = format!("the node has {PREPARED_MAX} unfinished restores: try again later");
             return refused(ErrorCode::Exhausted, reason);
@@ -126,11 +127,10 @@ impl Moves {
         snapshot: Snapshot,
         cancel: &CancellationToken,
     ) -> Result<(), ApiError> {
-        let (name, labels) = (snapshot.series.clone(), labels(&snapshot));
-        let (dir, identity) = (
-            self.store.staged(transfer, &name),
-            identity_of(&snapshot).map(String::from),
-        );
+        let name = snapshot.series.clone();
+        let labels = labels(&snapshot);
+        let dir = self.store.staged(transfer, &name);
+        let identity = identity_of(&snapshot).map(String::from);
         let create = move |_: &MoveStore, _: &Transfer| {
             metadata::write_restored(&dir, &labels, identity.as_deref())?;
             std::fs::create_dir(dir.join("_data"))?;

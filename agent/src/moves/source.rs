@@ -120,7 +120,9 @@ impl Moves {
         let Some(assignment) = self.assignment(access.id) else {
             return Ok(None);
         };
-        let (transfer, phase, state) = (&assignment.transfer, assignment.phase, self.state(access.id));
+        let transfer = &assignment.transfer;
+        let phase = assignment.phase;
+        let state = self.state(access.id);
         if transfer.source != self.node || transfer.target.to_string() != access.caller {
             return Err(denied(access.id, "the caller is not the target of this move"));
         }
@@ -242,7 +244,8 @@ impl Moves {
             Some(Piece::Data(data)) => data,
             Some(Piece::Start(_)) | None => bytes::Bytes::new(),
         });
-        let (own, cancel) = (self.clone(), self.shutdown.child_token());
+        let own = self.clone();
+        let cancel = self.shutdown.child_token();
         let stream = CallStream::new(
             incoming.boxed(),
             outgoing.clone(),

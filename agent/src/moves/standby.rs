@@ -59,7 +59,8 @@ impl Moves {
 
     /// Waits for the next round. After one that took too long, the users still run undisturbed for half an interval.
     async fn await_turn(&self, id: MoveId, started_at: Timestamp) {
-        let (clock, mut assignments) = (&self.shared.clock, self.shared.volume_moves.subscribe());
+        let clock = &self.shared.clock;
+        let mut assignments = self.shared.volume_moves.subscribe();
         let ended_at = clock.now();
         loop {
             let interval = self.interval(id);
@@ -184,7 +185,8 @@ impl Moves {
         }
         self.frozen
             .send_modify(|all| drop(all.insert(access.id, frozen.ended())));
-        let (own, (outgoing, responses)) = (self.clone(), mpsc::channel(2));
+        let own = self.clone();
+        let (outgoing, responses) = mpsc::channel(2);
         task::spawn(async move {
             drop(outgoing.try_send(Ok(Empty {})));
             let outcome = own.hold(&access, (frozen, frozen_at), input).await;

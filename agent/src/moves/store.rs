@@ -288,7 +288,8 @@ impl MoveStore {
 
     /// Removes the copies of a move, but not its record.
     pub(super) fn remove_copies(&self, transfer: &Transfer) -> io::Result<()> {
-        let (dir, complete) = (self.dir(transfer.id), self.complete(transfer));
+        let dir = self.dir(transfer.id);
+        let complete = self.complete(transfer);
         if self.taken_at(transfer)?.is_some() {
             fs::remove_file(complete.join(TAKEN_AT))?;
             sync_dir(&complete)?;
@@ -334,7 +335,8 @@ impl MoveStore {
     /// Atomically and durably makes the work copy the complete one. The previous complete copy becomes the work copy.
     pub(super) fn publish(&self, transfer: &Transfer, taken_at: Timestamp) -> io::Result<()> {
         self.complete_work(transfer, taken_at)?;
-        let (work, complete) = (self.work(transfer), self.complete(transfer));
+        let work = self.work(transfer);
+        let complete = self.complete(transfer);
         match complete.try_exists()? {
             true => exchange(&work, &complete)?,
             false => rename_new(&work, &complete)?,
@@ -424,7 +426,8 @@ impl MoveStore {
 
     fn adopt(&self, transfer: &Transfer, replaced: &[ReplacedCopy]) -> io::Result<()> {
         for (volume, copy) in &transfer.adopted {
-            let (dir, current) = (self.volume(copy), self.volume(volume));
+            let dir = self.volume(copy);
+            let current = self.volume(volume);
             // An earlier attempt has renamed it.
             if !dir.try_exists()? {
                 continue;
@@ -447,7 +450,8 @@ impl MoveStore {
 
     /// Exchanges a volume with its copy in `staging`, so that its name always exists, and keeps the former data.
     fn replace(&self, transfer: &Transfer, name: &str, staging: &Path) -> io::Result<()> {
-        let (staged, volume) = (staging.join(name), self.volume(name));
+        let staged = staging.join(name);
+        let volume = self.volume(name);
         if !self.is_exchanged(transfer, name)? {
             exchange(&staged, &volume)?;
         }

@@ -163,7 +163,8 @@ impl Moves {
     ) -> Result<(), ApiError> {
         // The figures are the source's or a repository's, and must leave room for the overhead.
         let sum = |part: fn(&Usage) -> u64| volumes.iter().map(part).fold(0, u64::saturating_add).min(1 << 50);
-        let (bytes, inodes) = (sum(|volume| volume.bytes), sum(|volume| volume.inodes));
+        let bytes = sum(|volume| volume.bytes);
+        let inodes = sum(|volume| volume.inodes);
         let dir = self.store.work(transfer);
         let measure = move |control: &Control| {
             let reserve = crate::pressure::disk_reserve_bytes(&dir);
@@ -271,7 +272,8 @@ impl<'a> Round<'a> {
                 .check_space(self.transfer, sizes.collect(), self.cancel)
                 .await?;
         }
-        let (mut scanned, mut sent) = (0_u64, 0_u64);
+        let mut scanned = 0_u64;
+        let mut sent = 0_u64;
         for volume in &volumes {
             let control = Control::default();
             let pulled = tokio::select! {
@@ -292,7 +294,8 @@ impl<'a> Round<'a> {
     }
 
     pub(super) fn client(&self) -> Result<NodeAgentClient<Channel>, ApiError> {
-        let (view, source) = (self.moves.shared.cluster_view.load(), self.transfer.source);
+        let view = self.moves.shared.cluster_view.load();
+        let source = self.transfer.source;
         let unknown = || ApiError::new(ErrorCode::Unavailable, "source", "the address of the source is unknown");
         let peer = view.peers.get(&source).ok_or_else(unknown)?;
         let address = SocketAddr::new(peer.address, peer.port).to_string();
@@ -329,8 +332,10 @@ impl<'a> Round<'a> {
         let incoming = self.call(self.client()?.pull_volume(requests)).await?;
         let incoming = incoming.map_ok(|chunk| chunk.data).boxed();
         let stream = CallStream::new(incoming, outgoing, Piece::Data, self.cancel.clone());
-        let (store, transfer) = (&self.moves.store, self.transfer);
-        let (staging, index) = (store.staged(transfer, name).join("_data"), store.index(transfer, name));
+        let store = &self.moves.store;
+        let transfer = self.transfer;
+        let staging = store.staged(transfer, name).join("_data");
+        let index = store.index(transfer, name);
         let receive = move |control: &Control| gantry_volume_sync::receive(stream, &staging, &index, control);
         let report = controlled(control.clone(), self.cancel, receive).await;
         let report = report.map_err(|error| transfer_error(name, &error))?;

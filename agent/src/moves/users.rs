@@ -24,7 +24,8 @@ impl Moves {
     /// Freezes the users of the volumes in `scope`.
     pub(super) async fn freeze(&self, scope: &Scope) -> Result<Frozen, FreezeError> {
         let find = || {
-            let (own, mut scope) = (self.clone(), scope.clone());
+            let own = self.clone();
+            let mut scope = scope.clone();
             blocking(move || {
                 let users = own.users(&scope).map_err(|problem| FreezeError::List(problem.reason))?;
                 scope.containers = users.into_iter().map(|user| (user.id, user.bundle)).collect();

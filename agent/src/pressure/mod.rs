@@ -80,7 +80,8 @@ impl Monitor {
 
     /// Measures the resources once, and updates the node's conditions.
     pub(crate) async fn check(&mut self) {
-        let (data_dir, containers) = (self.data_dir.clone(), self.containers.clone());
+        let data_dir = self.data_dir.clone();
+        let containers = self.containers.clone();
         let readings = blocking(move || signals::read(&data_dir, &containers)).await;
         let now = self.shared.clock.now();
         for resource in Resource::ALL {
@@ -190,7 +191,8 @@ impl Monitor {
 /// Returns the status message for a replica with a container whose writable layer is too large.
 fn exceeded_layer_limit(containers: &Containers, id: ReplicaId, spec: &ServiceSpec) -> Option<String> {
     spec.template.all().find_map(|container| {
-        let (name, limit) = (&container.name, container.spec.writable_layer_limit?);
+        let name = &container.name;
+        let limit = container.spec.writable_layer_limit?;
         let used = ByteSize(signals::usage(
             containers,
             spec.template.container_id(id, name),

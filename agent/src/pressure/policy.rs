@@ -107,7 +107,8 @@ pub(super) struct Tracker {
 impl Tracker {
     /// Takes the current headroom below each of the resource's limits.
     pub(super) fn update(&mut self, readings: impl Iterator<Item = Reading>, now: Timestamp) {
-        let (mut worst, mut has_recovered) = (None::<Shortage>, now >= self.held_until);
+        let mut worst = None::<Shortage>;
+        let mut has_recovered = now >= self.held_until;
         for reading in readings {
             let Headroom { available, total } = reading.headroom;
             let threshold = reading.resource.threshold(total);
@@ -181,7 +182,8 @@ mod tests {
     use super::*;
 
     fn update(tracker: &mut Tracker, available_mib: u64, total_mib: u64, at: u64) -> bool {
-        let (available, total) = (available_mib << 20, total_mib << 20);
+        let available = available_mib << 20;
+        let total = total_mib << 20;
         let reading = Reading {
             resource: Resource::DiskSpace,
             headroom: Headroom { available, total },

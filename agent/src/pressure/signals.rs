@@ -44,7 +44,8 @@ pub(super) fn read(data_dir: &Path, containers: &Containers) -> Vec<Reading> {
             Some(Headroom { available, total }),
             name == "replicas",
         );
-        let (available, total) = (stat.f_favail, stat.f_files);
+        let available = stat.f_favail;
+        let total = stat.f_files;
         add(
             Resource::Inodes,
             Some(Headroom { available, total }),
@@ -84,7 +85,8 @@ pub(super) fn usage(containers: &Containers, id: ReplicaId, resource: Resource) 
 
 /// Returns the allocated bytes and the number of entries below a directory. The links to a file share its size.
 fn tree_usage(path: &Path) -> (u64, u64) {
-    let (mut bytes, mut entries) = (0_u64, 0_u64);
+    let mut bytes = 0_u64;
+    let mut entries = 0_u64;
     let count = |entry: &Entry<'_>| -> Result<(), Errno> {
         let links = match entry.visit {
             Visit::Leave => return Ok(()),

@@ -102,7 +102,8 @@ async fn add_namespace(
     launch: &mut LaunchSpec,
 ) -> Result<(), Failure> {
     if let (JoinSource::Standalone(name), JoinKind::Network) = (&join.source, join.kind) {
-        let (engine, name) = (standalone(shared)?, name.clone());
+        let engine = standalone(shared)?;
+        let name = name.clone();
         let joined = blocking(move || engine.joined_network(&name))
             .await
             .map_err(standalone_failure)?;
@@ -114,7 +115,8 @@ async fn add_namespace(
         return Ok(());
     }
     let (name, pid) = source_process(shared, item, &join.source).await?;
-    let (spec, peers) = (&mut launch.container, &mut launch.options.peers);
+    let spec = &mut launch.container;
+    let peers = &mut launch.options.peers;
     match join.kind {
         JoinKind::Pid => (*spec.pid, peers.pid) = (NamespaceMode::Container(name), Some(pid)),
         JoinKind::Ipc => (*spec.ipc, peers.ipc) = (NamespaceMode::Container(name), Some(pid)),
@@ -168,12 +170,14 @@ async fn source_process(
 ) -> Result<(String, u32), Failure> {
     match source {
         JoinSource::Standalone(name) => {
-            let (engine, own) = (standalone(shared)?, name.clone());
+            let engine = standalone(shared)?;
+            let own = name.clone();
             let pid = blocking(move || engine.init_process(&own)).await;
             Ok((name.clone(), pid.map_err(standalone_failure)?))
         }
         JoinSource::Container(name) => {
-            let (own, id) = (Arc::clone(shared), item.id);
+            let own = Arc::clone(shared);
+            let id = item.id;
             let record = blocking(move || own.disk.record(id)).await.map_err(retry)?;
             let record = record.ok_or_else(|| retry("it is not running"))?;
             Ok((name.to_string(), init_process(shared, &record, name).await?))

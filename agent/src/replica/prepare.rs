@@ -140,7 +140,8 @@ async fn pod_content(
     let mut content = content(shared, item, target, node).await?;
     // Fetching the image may have taken long, so the variables come from newer assignments.
     if let Some(pod) = Pod::of(shared, item) {
-        let (spec, user) = (&mut content.container, &content.image.config.user);
+        let spec = &mut content.container;
+        let user = &content.image.config.user;
         content.mounts = pod.complete(target, spec, user, content.mounts).await?;
     }
     Ok(content)
@@ -231,7 +232,8 @@ async fn limit_volumes(shared: &Shared, item: &ReplicaAssignment, container: &Co
         let mount = mounts.iter().find(|one| volumes::name_of(one).as_ref() == Some(&name));
         let reason = match mount.map(|mount| &mount.source) {
             Some(ReadySource::Volume { path, .. }) => {
-                let (data, service) = (path.clone(), format!("{}/{}", item.namespace, item.service_name));
+                let data = path.clone();
+                let service = format!("{}/{}", item.namespace, item.service_name);
                 let apply = move || volumes::quota::apply(&data, &service, size.map(|size| size.0));
                 let Err(error) = crate::drivers::blocking(apply).await else {
                     continue;
@@ -486,7 +488,8 @@ fn warn_of_empty_mounts(
 /// Reports the replica's volumes as in use, so that later replicas of the slot find them, even after the service is
 /// recreated.
 fn report_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec) {
-    let (volumes, now) = (volumes::named(Some(&item.namespace), container), shared.clock.now());
+    let volumes = volumes::named(Some(&item.namespace), container);
+    let now = shared.clock.now();
     if !volumes.is_empty() {
         let used = volumes.into_iter().map(|volume| (volume, now));
         shared

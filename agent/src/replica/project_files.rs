@@ -178,7 +178,8 @@ async fn install(
             retryable: false,
         });
     };
-    let (source, destination) = (layer.clone(), destination.to_path_buf());
+    let source = layer.clone();
+    let destination = destination.to_path_buf();
     let copied = blocking(move || copy_atomically(&source, &destination, id)).await;
     copied.map_err(|error| Failure {
         reason: format!("failed to copy {} on this node: {error}", mount.source),

@@ -358,8 +358,10 @@ impl Worker {
             State::Assigned | State::Active | State::Stopping { .. }
         );
         if is_live && settings.is_some_and(|settings| !settings.projections.is_empty()) {
-            let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
-            let (changes, lock) = (self.pod_data.clone(), Arc::clone(&self.prepare_lock));
+            let shared = Arc::clone(&self.shared);
+            let item = self.record.item.clone();
+            let changes = self.pod_data.clone();
+            let lock = Arc::clone(&self.prepare_lock);
             self.spawn(async move {
                 pod::follow_changes(&shared, &item, changes, &lock).await;
                 None
@@ -404,7 +406,8 @@ impl Worker {
     /// Saves the record. A failure must not keep a container running that should stop; the next agent finds the
     /// container anyway.
     fn save(&mut self) {
-        let (shared, record) = (Arc::clone(&self.shared), self.record.clone());
+        let shared = Arc::clone(&self.shared);
+        let record = self.record.clone();
         self.current = Some(Box::pin(async move {
             let saved = blocking(move || shared.disk.save_record(&record)).await;
             if let Err(problem) = saved {
@@ -416,8 +419,10 @@ impl Worker {
 
     fn prepare(&mut self, index: usize) {
         self.cancel_hooks(index);
-        let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
-        let (container, lock) = (self.record.container(index).0.clone(), Arc::clone(&self.prepare_lock));
+        let shared = Arc::clone(&self.shared);
+        let item = self.record.item.clone();
+        let container = self.record.container(index).0.clone();
+        let lock = Arc::clone(&self.prepare_lock);
         let handover = self.handover_of(index);
         self.tasks.spawn_boxed(async move {
             let guard = lock.lock().await;
@@ -452,7 +457,8 @@ impl Worker {
                 ContainerEvent::StartFailed { attempt, failure },
             ));
         };
-        let (shared, reruns) = (Arc::clone(&self.shared), self.reruns_after_reboot(index));
+        let shared = Arc::clone(&self.shared);
+        let reruns = self.reruns_after_reboot(index);
         // A server is asked to exit only by an orderly shutdown, which syncs the disks, so its start need not wait for them.
         let options = match self.record.machine.policy().members[index].policy.role {
             Role::Service => gantry_env::WriteOptions::PRIVATE.unsynced(),
@@ -464,7 +470,8 @@ impl Worker {
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
         self.starts.spawn_boxed(async move {
             // The host may have lost power after the start of a one-off command and before that was recorded.
-            let (node, id) = (Arc::clone(&shared), launch.id);
+            let node = Arc::clone(&shared);
+            let id = launch.id;
             let may_have_run = runs_once && blocking(move || node.disk.has_rebooted_since_start(id)).await;
             let joined = match &joining {
                 _ if may_have_run => Err(Failure {
@@ -482,7 +489,8 @@ impl Worker {
                 }
             };
             if reruns || runs_once {
-                let (shared, id) = (Arc::clone(&shared), launch.id);
+                let shared = Arc::clone(&shared);
+                let id = launch.id;
                 if let Err(problem) = blocking(move || shared.disk.save_boot(id, options)).await {
                     tracing::warn!(%problem, container = %id, "failed to save the boot ID");
                 }
@@ -557,7 +565,8 @@ impl Worker {
         let (Some(pid), attempt) = (container.pid(), container.attempt()) else {
             return;
         };
-        let (shared, id) = (Arc::clone(&self.shared), self.id());
+        let shared = Arc::clone(&self.shared);
+        let id = self.id();
         self.spawn(async move {
             if let Err(problem) = shared.drivers.runtime.wait_process(pid).await {
                 tracing::warn!(%problem, replica = %id, "failed to watch the container process; its exit will be noticed once it is recorded");
@@ -580,7 +589,8 @@ impl Worker {
         let is_fresh = self.launches.contains_key(&index);
         let used = self.record.container(index).0.joins.clone();
         for join in used.into_inner() {
-            let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
+            let shared = Arc::clone(&self.shared);
+            let item = self.record.item.clone();
             self.spawn(async move {
                 if !joins::is_left_behind(&shared, &item, &join, pid, is_fresh).await {
                     return None;
@@ -592,7 +602,8 @@ impl Worker {
     }
 
     fn watch_ports(&mut self, attempt: Attempt, phase: ListenPhase) {
-        let (shared, id) = (Arc::clone(&self.shared), self.id());
+        let shared = Arc::clone(&self.shared);
+        let id = self.id();
         let ports = self.record.machine.policy().ports.clone();
         let task = self.spawn(async move {
             let warning = traffic::wait_listening(&shared, id, &ports, phase).await;
@@ -620,7 +631,8 @@ impl Worker {
     fn release(&mut self) {
         self.tasks.abort_all();
         self.launches.clear();
-        let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
+        let shared = Arc::clone(&self.shared);
+        let item = self.record.item.clone();
         self.current = Some(Box::pin(async move {
             if let Err(problem) = process::with_retries(|| release(&shared, &item)).await {
                 tracing::warn!(%problem, replica = %item.id, "failed to release replica");
@@ -631,7 +643,8 @@ impl Worker {
 
     fn remove(&mut self) {
         self.tasks.abort_all();
-        let (shared, item) = (Arc::clone(&self.shared), self.record.item.clone());
+        let shared = Arc::clone(&self.shared);
+        let item = self.record.item.clone();
         self.current = Some(Box::pin(async move {
             Some(match remove(&shared, &item).await {
                 Ok(()) => Event::Removed,
@@ -643,7 +656,9 @@ impl Worker {
     }
 
     fn forget(&mut self) {
-        let (shared, id, unassigned) = (Arc::clone(&self.shared), self.id(), self.unassigned);
+        let shared = Arc::clone(&self.shared);
+        let id = self.id();
+        let unassigned = self.unassigned;
         self.current = Some(Box::pin(async move {
             let disk = Arc::clone(&shared);
             if let Err(problem) = blocking(move || disk.disk.remove_replica(id)).await {
@@ -732,7 +747,9 @@ async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiErr
 /// Retains the logs and removes anonymous volumes. The directory of the first container holds the record, so it remains.
 async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), ApiError> {
     release(shared, item).await?;
-    let (logs, removed, now) = (shared.disk.retained_logs(), item.clone(), shared.clock.now());
+    let logs = shared.disk.retained_logs();
+    let removed = item.clone();
+    let now = shared.clock.now();
     blocking(move || logs.retain(&removed, now)).await;
     for id in container_ids(item).into_iter().rev() {
         if item.spec.has_recoverable_job_volumes() {

@@ -107,9 +107,12 @@ impl<'a> SessionStream<'a> {
     /// Returns the next event, or `None` if the core has stopped.
     async fn select(&mut self) -> Option<Wake> {
         let clock = &self.shared.clock;
-        let (flush_at, resend_at, heartbeat_at) = (self.flush_at, self.resend_at, self.heartbeat_at);
+        let flush_at = self.flush_at;
+        let resend_at = self.resend_at;
+        let heartbeat_at = self.heartbeat_at;
         // Read the next message only when the core has capacity for it.
-        let (core, link) = (self.channels.incoming.clone(), &mut *self.link);
+        let core = self.channels.incoming.clone();
+        let link = &mut *self.link;
         let receive = async move {
             let permit = core.reserve_owned().await.ok()?;
             Some(Wake::Received(link.receive().await.map(Box::new), permit))
@@ -135,7 +138,8 @@ impl<'a> SessionStream<'a> {
             Wake::Received(message, permit) => self.receive(*message?, permit)?,
             Wake::Heartbeat => {
                 self.heartbeat_at = now.after(self.link.heartbeat_interval());
-                let (sent_ms, renew) = (since_boot_ms(), self.shared.cluster_view.load().is_leased);
+                let sent_ms = since_boot_ms();
+                let renew = self.shared.cluster_view.load().is_leased;
                 self.link.heartbeat(internal::Heartbeat { sent_ms, renew })?;
             }
             Wake::Announced => self.link.request_probe(),

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn waiting_for_a_confirmation_never_times_out() {
-        let (now, next_day) = (Timestamp(0), Timestamp(86_400_000));
+        let now = Timestamp(0);
+        let next_day = Timestamp(86_400_000);
         let verification = Verification::start(now).contested(&problem(ErrorCode::Conflict), now);
         assert!(!verification.has_timed_out(next_day));
         let after_failover = verification.contested(&problem(ErrorCode::Unavailable), now);

@@ -182,7 +182,8 @@ impl Server {
     /// Returns whether the last set was acknowledged.
     pub(crate) fn is_acknowledged(&self) -> bool {
         let state = self.state();
-        let (session, number) = (state.sessions, state.number);
+        let session = state.sessions;
+        let number = state.number;
         state.received.iter().any(|(of, message)| {
             matches!(message, agent_message::Message::Applied(applied)
                 if *of == session && applied.set == number && !applied.resync)

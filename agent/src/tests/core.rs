@@ -327,7 +327,8 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
             });
             Assignment::Frontend(Arc::new(serde_json::from_value(frontend).expect("a frontend")))
         };
-        let (own, other) = (frontend(1, has_successor, false), frontend(2, true, has_selector));
+        let own = frontend(1, has_successor, false);
+        let other = frontend(2, true, has_selector);
         agent
             .send_delta(vec![own, other, wanted(1, Desired::Stop)], vec![])
             .await;

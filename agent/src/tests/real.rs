@@ -337,7 +337,8 @@ async fn exec(client: &mut NodeAgentClient<Channel>, id: u64, command: &[&str], 
         .await
         .expect("it runs")
         .into_inner();
-    let (mut printed, mut code) = (Vec::new(), None);
+    let mut printed = Vec::new();
+    let mut code = None;
     while let Some(output) = stream.message().await.expect("readable") {
         match output.output {
             Some(exec_output::Output::Stdout(bytes) | exec_output::Output::Stderr(bytes)) => {
@@ -663,7 +664,8 @@ fn missing_image_is_fetched_from_another_node() {
         let cluster = Arc::new(Cluster::new());
         let source = Host::in_cluster(Arc::clone(&cluster), "fetch", 1).await;
         let target = Host::in_cluster(cluster, "fetch", 2).await;
-        let (source_agent, target_agent) = (source.start(), target.start());
+        let source_agent = source.start();
+        let target_agent = target.start();
         let (_, digest) = source.with_image().await;
 
         target.server.state().holders = vec![gantry_proto::internal::Holder {

@@ -127,7 +127,8 @@ async fn lost_session_is_reopened_and_all_statuses_are_resent() {
 #[tokio::test]
 async fn relayed_session_moves_to_a_reachable_leader() {
     let cluster = Cluster::new();
-    let (follower, leader) = (cluster.server().await, cluster.server().await);
+    let follower = cluster.server().await;
+    let leader = cluster.server().await;
     follower.state().relays_to = Some(leader.address.to_string());
     let fixture = Fixture::new();
     let agent = fixture.start_in(&cluster, vec![follower.address.to_string()]);
@@ -139,7 +140,8 @@ async fn relayed_session_moves_to_a_reachable_leader() {
 #[tokio::test]
 async fn silent_relay_is_replaced_by_another_server() {
     let cluster = Cluster::new();
-    let (silent, other) = (cluster.server().await, cluster.server().await);
+    let silent = cluster.server().await;
+    let other = cluster.server().await;
     // Nothing listens on this port.
     silent.state().relays_to = Some("127.0.0.1:1".to_string());
     silent.state().is_silent = true;
@@ -153,7 +155,8 @@ async fn silent_relay_is_replaced_by_another_server() {
 #[tokio::test]
 async fn agent_fails_over_to_a_server_that_joined_during_its_session() {
     let cluster = Cluster::new();
-    let (known, joined) = (cluster.server().await, cluster.server().await);
+    let known = cluster.server().await;
+    let joined = cluster.server().await;
     // A relayed session is probed, so the agent notices the silence. Nothing listens on this port.
     known.state().relays_to = Some("127.0.0.1:1".to_string());
     let fixture = Fixture::new();
@@ -168,8 +171,10 @@ async fn agent_fails_over_to_a_server_that_joined_during_its_session() {
 
 #[tokio::test]
 async fn server_of_another_cluster_is_not_trusted() {
-    let (cluster, other_cluster) = (Cluster::new(), Cluster::new());
-    let (impostor, server) = (other_cluster.server().await, cluster.server().await);
+    let cluster = Cluster::new();
+    let other_cluster = Cluster::new();
+    let impostor = other_cluster.server().await;
+    let server = cluster.server().await;
     impostor.state().first = first(vec![item(1)]);
     server.state().first = first(vec![]);
     let fixture = Fixture::new();

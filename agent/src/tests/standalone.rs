@@ -92,7 +92,9 @@ async fn attached(client: &mut EngineClient<Channel>, spec: &RunSpec, stdin: &[u
         .await
         .expect("it runs")
         .into_inner();
-    let (mut out, mut err, mut code) = (Vec::new(), Vec::new(), None);
+    let mut out = Vec::new();
+    let mut err = Vec::new();
+    let mut code = None;
     while let Some(message) = stream.message().await.expect("readable") {
         match message.output {
             Some(attach_output::Output::Stdout(data)) => out.extend_from_slice(&data),

@@ -77,7 +77,8 @@ impl<K: Ord + Clone> History<K> {
 
     /// Removes what is older than `oldest`, and returns the size of the rest in points.
     fn discard_old(&mut self) -> usize {
-        let (oldest, mut size) = (self.oldest, 0);
+        let oldest = self.oldest;
+        let mut size = 0;
         self.series.retain(|_, points| {
             while points.front().is_some_and(|(tick, _)| *tick < oldest) {
                 points.pop_front();

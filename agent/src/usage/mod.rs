@@ -113,7 +113,8 @@ impl Recorder {
             let Some(counts) = self.shared.ingress.take_responses().await else {
                 continue;
             };
-            let (mut histories, parts) = (self.histories(), ends.len() as u64);
+            let mut histories = self.histories();
+            let parts = ends.len() as u64;
             for (part, end) in (0..).zip(ends) {
                 let rows = counts.iter().map(|(service, by_class)| {
                     let totals = [by_class.iter().sum::<u64>(), by_class[3], by_class[4]];
@@ -152,7 +153,8 @@ impl Recorder {
             key.split_once('/')
                 .is_some_and(|(namespace, name)| is_named(namespace, name))
         };
-        let (histories, now) = (self.histories(), self.shared.clock.now());
+        let histories = self.histories();
+        let now = self.shared.clock.now();
         let step = DurationMs(query.axis.unwrap_or_default().step_ms.into());
         match (query.is_traffic, step) {
             (false, STEP) => Ok(histories.resources.sum(query, now, is_replica)),

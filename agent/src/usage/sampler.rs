@@ -43,7 +43,8 @@ impl Sampler {
 
     /// Returns the usage of each replica that has a container. Blocks.
     pub(super) fn sample(mut self) -> (Self, Vec<(ReplicaKey, Values)>) {
-        let (view, before) = (self.shared.cluster_view.load_full(), std::mem::take(&mut self.readings));
+        let view = self.shared.cluster_view.load_full();
+        let before = std::mem::take(&mut self.readings);
         let mut rows = Vec::new();
         for (key, spec) in &view.assigned {
             let observed = self.shared.outbox.observed(key.id);

@@ -102,7 +102,8 @@ impl OpenCall {
     /// Completes when the call would no longer be admitted with the same privileges, and returns the reason.
     pub async fn until_denied(self) -> Status {
         let history = self.context.raft.resource_history();
-        let (mut changed, mut applied) = (history.subscribe(ACCESS_TOPICS), self.context.raft.revision());
+        let mut changed = history.subscribe(ACCESS_TOPICS);
+        let mut applied = self.context.raft.revision();
         loop {
             let recorded = history.revision();
             drop(applied.wait_for(|revision| *revision >= recorded).await);

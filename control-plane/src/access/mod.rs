@@ -103,8 +103,10 @@ async fn intercept(LayerState(layer): LayerState<Arc<Layer>>, request: Request, 
     }
     let caller = caller.clone();
     let mut auditor = Auditor::new(&layer.context, &caller, request.uri().path());
-    let (env, label) = (&layer.context.env, Instruments::method(request.uri().path()));
-    let (started_us, span) = (env.monotonic_us(), call_span(label, &request));
+    let env = &layer.context.env;
+    let label = Instruments::method(request.uri().path());
+    let started_us = env.monotonic_us();
+    let span = call_span(label, &request);
     let serving = Box::pin(layer.serve(method, &caller, (request, next), &mut auditor));
     let mut response = serving.instrument(span.clone()).await.unwrap_or_else(Status::into_http);
     auditor.mark_repeatable(&mut response);
@@ -282,7 +284,8 @@ impl Layer {
 
     /// Starts an authorized call. Returns it with the check that applies if it stays open.
     async fn begin(&self, admitted: Admitted, auditor: &mut Auditor) -> Result<(Arc<Call>, OpenCall), Status> {
-        let (principal, grant) = (&admitted.identity.principal, admitted.grant);
+        let principal = &admitted.identity.principal;
+        let grant = admitted.grant;
         if auditor.audit == Audit::Before {
             auditor.record_now(principal).await?;
         }

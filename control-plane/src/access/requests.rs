@@ -73,10 +73,8 @@ impl Requirement {
 
     /// Returns each permission with the principal that must have it.
     pub fn checks<'a>(&'a self, caller: &'a Principal) -> impl Iterator<Item = (&'a Principal, &'a Attributes)> {
-        let (own, acting) = (
-            self.impersonation.iter().flat_map(|other| &other.permissions),
-            self.acting(caller),
-        );
+        let own = self.impersonation.iter().flat_map(|other| &other.permissions);
+        let acting = self.acting(caller);
         let needed = self.permissions.iter().filter(move |_| !self.is_self_service);
         own.map(move |one| (caller, one))
             .chain(needed.map(move |one| (acting, one)))

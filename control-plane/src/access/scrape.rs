@@ -47,7 +47,8 @@ fn decide(
     credential: Option<Credential>,
     source: SocketAddr,
 ) -> Result<(Visibility, Timestamp), Refusal> {
-    let (state, now) = (context.raft.state(), context.env.now());
+    let state = context.raft.state();
+    let now = context.env.now();
     let identity = credential.as_ref().and_then(|own| own.authenticate(&state, now).ok());
     let (principal, refusal) = match identity {
         Some(identity) => match visibility(&state, &identity.principal) {

@@ -46,7 +46,8 @@ pub(crate) async fn take(context: &Context, protection: Protection) -> Result<Ta
     let taken_at = context.env.now();
     let state = context.raft.linearizable().await?;
     let unlock_key = context.cluster(&state)?.keys.unlock_key.clone();
-    let (members, revision) = (context.raft.members(), state.revision());
+    let members = context.raft.members();
+    let revision = state.revision();
     let backup = Backup {
         taken_at,
         term: members.term,

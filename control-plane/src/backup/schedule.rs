@@ -65,7 +65,9 @@ async fn back_up(context: &Context, schedule: &BackupSchedule) -> Result<(), Api
     if !is_encrypted(&taken.file) {
         tracing::warn!("the backup holds the CA key and all secrets unencrypted; set --backup-recipient");
     }
-    let (own, server, taken_at) = (schedule.clone(), context.server, taken.taken_at);
+    let own = schedule.clone();
+    let server = context.server;
+    let taken_at = taken.taken_at;
     let stored = spawn_blocking(move || store(&own, server, taken_at, &taken.file));
     let path = stored.await.map_err(internal)?.map_err(|error| {
         let object = format!("backup directory {}", schedule.dir.display());

@@ -64,10 +64,12 @@ impl AccessService {
         let mut response = api::CreateTokenResponse::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
             let ttl = token_ttl(request.ttl_ms, self.context.cluster(state)?.config.max_token_ttl)?;
-            let (env, user) = (self.context.env.as_ref(), resources::find_user(state, &request.user)?);
+            let env = self.context.env.as_ref();
+            let user = resources::find_user(state, &request.user)?;
             let (token, id, expires_at, transaction) = match request.token_type() {
                 api::TokenType::Bearer => {
-                    let (secret, expires_at) = (AccessSecret::create(env), env.now().after(ttl));
+                    let secret = AccessSecret::create(env);
+                    let expires_at = env.now().after(ttl);
                     let spec = AccessTokenSpec {
                         user,
                         secret_sha256: secret.sha256(),

@@ -14,7 +14,8 @@ const NODES_NAMED_MAX: usize = 10;
 /// Adds the conditions of ready nodes that affect the service, each with the names of its nodes.
 pub(super) fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Service) {
     let replicas = state.replicas_of(service.id);
-    let (mut hosts, mut is_pending) = (BTreeSet::<NodeId>::new(), false);
+    let mut hosts = BTreeSet::<NodeId>::new();
+    let mut is_pending = false;
     for replica in replicas.filter(|replica| replica.is_active()) {
         hosts.extend(replica.node);
         is_pending |= replica.node.is_none();

@@ -30,7 +30,8 @@ pub async fn delete(context: &Context, request: DeleteServicesRequest) -> Result
         true => Some(inventories(context).await),
         false => None,
     };
-    let (env, mut reply) = (context.env.as_ref(), DeleteServicesReply::default());
+    let env = context.env.as_ref();
+    let mut reply = DeleteServicesReply::default();
     let mut admit = |state: &State| -> Result<Decision, ApiError> {
         let named: &[String] = if request.volumes {
             &request.manifest_volumes

@@ -122,7 +122,8 @@ fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -
         .copied()
         .collect::<Vec<&str>>()
         .join(", ");
-    let (namespace, name) = (&replica.namespace, replica_name(state, replica));
+    let namespace = &replica.namespace;
+    let name = replica_name(state, replica);
     match names.len() {
         0 if context.watches.cluster.load().status(state, replica) == WatchStatus::Pending => Some(format!(
             "{namespace}/{name}: waiting until the clients that watch its endpoints, such as proxies, have been sent its removal"
@@ -182,7 +183,8 @@ fn describe_headroom(state: &State, service: &Service, now: Timestamp) -> Option
     let room = headroom(&SchedulerCache::from_state(state), state, service, now);
     let demand = demand_of_new_slot(state, service);
     if let Some([home]) = demand.nodes.as_deref().filter(|_| !demand.keys.is_empty()) {
-        let (more, node) = (plural(room.more, "more replica"), node_name(state, *home));
+        let more = plural(room.more, "more replica");
+        let node = node_name(state, *home);
         return Some(format!(
             "capacity for {more} on node {node}, which has {}",
             demand.description
@@ -348,7 +350,8 @@ mod tests {
 
     #[test]
     fn headroom_is_omitted_while_a_slot_is_not_ready() {
-        let (id, now) = (ServiceId(5), Timestamp(1));
+        let id = ServiceId(5);
+        let now = Timestamp(1);
         for (replicas, is_shown) in [(2, false), (0, true)] {
             let state = with_pending_replica(id, replicas, now);
             let service = state.service(id).expect("it exists");
@@ -358,7 +361,8 @@ mod tests {
 
     #[test]
     fn probe_request_uses_pending_replica_or_else_a_new_one() {
-        let (service, now) = (ServiceId(5), Timestamp(1));
+        let service = ServiceId(5);
+        let now = Timestamp(1);
         let state = with_pending_replica(service, 2, now);
         let slot = |target| probe_request(&state, target, now).map(|request| request.slot);
         assert_eq!(slot(Target::Service(service)), Some(Slot::Index(2)));

@@ -221,7 +221,9 @@ async fn open_all(mut opening: Vec<BoxFuture<'_, Opened>>) -> Vec<Opened> {
 
 /// Merges the streams, followed by one warning for each unreachable node. Fails if there are only failures.
 fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
-    let (mut streams, mut warnings, mut last_error) = (Vec::new(), BTreeMap::new(), None);
+    let mut streams = Vec::new();
+    let mut warnings = BTreeMap::new();
+    let mut last_error = None;
     for one in opened {
         match one {
             Ok(stream) => streams.push(stream),
@@ -325,7 +327,8 @@ async fn open(
     })?;
     let records = open_on(connections, node, agent_request).await?;
     // The agent names a global replica after its node's id.
-    let (by_id, by_name) = (replica.name(), gantry_reconcile::replica_name(state, replica));
+    let by_id = replica.name();
+    let by_name = gantry_reconcile::replica_name(state, replica);
     if by_id == by_name {
         return Ok(records);
     }
@@ -464,7 +467,8 @@ impl LogFollower {
     /// Opens the log streams of newly started replicas and returns the last error. Failed streams are retried on the
     /// next change.
     async fn open_new_streams(&mut self, state: &State) -> Option<ApiError> {
-        let (ids, mut opening) = (self.new_sources(state), Vec::new());
+        let ids = self.new_sources(state);
+        let mut opening = Vec::new();
         for (id, container) in &ids {
             let replica = state.replica(*id).expect("the sources are from this state");
             opening.push(open(&self.connections, state, (replica, container.as_str()), &self.request).boxed());

@@ -66,7 +66,8 @@ async fn describe(context: &Context, health: Health) -> ClusterStatusReply {
         true => lagging_followers(context).await,
         false => Vec::new(),
     };
-    let (state, members) = (context.raft.state(), context.raft.members());
+    let state = context.raft.state();
+    let members = context.raft.members();
     let server = |member: &Member| {
         let is_own = member.id == context.server;
         // A leader that has lost its quorum still has its last observations.

@@ -67,7 +67,8 @@ impl EngineRelay {
             None => select_node(&state, &requested, &method),
         };
         let node = node.map_err(|problem| from_error(&problem))?;
-        let (channels, agent) = (&self.context.channels, Remote::Agent(node.id));
+        let channels = &self.context.channels;
+        let agent = Remote::Agent(node.id);
         // A few stalled streams or unread replies would exhaust the flow control window of the shared connection.
         let definition = MethodType::of(request.uri().path());
         let is_stream = definition.is_some_and(|method| method.has_request_stream() || method.has_response_stream());

@@ -33,7 +33,9 @@ pub async fn get(context: &Context, request: &api::GetRequest) -> Result<api::Re
 
 /// Returns a resource of the view's state. Services and nodes are resolved like the arguments of a command.
 fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiError> {
-    let (kind, namespace, name) = (request.kind(), request.namespace.as_str(), request.name.as_str());
+    let kind = request.kind();
+    let namespace = request.namespace.as_str();
+    let name = request.name.as_str();
     let generic_type = request.generic_type.as_ref();
     let (namespace, name) = match kind {
         api::Kind::Service => {
@@ -94,7 +96,9 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
         resource_version: view.version,
         ..api::ListResponse::default()
     };
-    let (mut bytes, mut last, mut has_more) = (0, Position::default(), page.has_more);
+    let mut bytes = 0;
+    let mut last = Position::default();
+    let mut has_more = page.has_more;
     for (position, resource) in page.resources {
         if bytes >= PAGE_BYTES {
             has_more = true;
@@ -107,8 +111,11 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
     }
     if has_more {
         let (place, name) = last;
-        let (namespace, group, ordinal) = (place.namespace, place.group, place.ordinal);
-        let (query, length) = (query_digest(request), group.len());
+        let namespace = place.namespace;
+        let group = place.group;
+        let ordinal = place.ordinal;
+        let query = query_digest(request);
+        let length = group.len();
         response.next_page_token = format!("{}/{query}/{namespace}/{ordinal}/{length}/{group}{name}", view.version);
     }
     Ok(response)
@@ -133,7 +140,8 @@ fn endpoint_statuses(state: &State, resource: &api::Resource) -> Option<Vec<Endp
         _ => return None,
     };
     let metadata = resource.metadata.as_ref()?;
-    let (namespace, name) = (Name::new(&metadata.namespace).ok()?, Name::new(&metadata.name).ok()?);
+    let namespace = Name::new(&metadata.namespace).ok()?;
+    let name = Name::new(&metadata.name).ok()?;
     let owner = || state.service_named(&namespace, &name).map(Claimant::from);
     let claimant = state.stored_claimant(kind, &namespace, &name).or_else(owner)?;
     if kind == Kind::Frontend {

@@ -88,8 +88,10 @@ impl Watch {
         if let Some(view) = initial {
             self.send_initial_state(&view).await?;
         }
-        let (history, topics) = (self.context.raft.resource_history(), self.selection.topics());
-        let (mut changed, mut applied) = (history.subscribe(&topics), self.context.raft.revision());
+        let history = self.context.raft.resource_history();
+        let topics = self.selection.topics();
+        let mut changed = history.subscribe(&topics);
+        let mut applied = self.context.raft.revision();
         let mut bookmarks = tokio::time::interval(self.bookmark_interval);
         bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         bookmarks.reset();
@@ -134,7 +136,8 @@ impl Watch {
     }
 
     async fn send_initial_state(&self, view: &View) -> Result<(), Status> {
-        let (earlier, mut after) = (self.selection.undo(view)?, Position::default());
+        let earlier = self.selection.undo(view)?;
+        let mut after = Position::default();
         loop {
             let page = self.selection.page(view, &earlier, &after, INITIAL_PAGE_SIZE);
             let _held = self.reserve(page.resources.iter().map(|(_, resource)| resource.encoded_len()).sum())?;

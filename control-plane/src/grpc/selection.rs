@@ -185,7 +185,8 @@ impl Selection {
         };
         let mut resources = Vec::new();
         for source in &self.sources {
-            let (start, mut bytes) = (resources.len(), 0);
+            let start = resources.len();
+            let mut bytes = 0;
             for stored in self.objects(view, *source, &after.0) {
                 if earlier.contains_key(&stored.object.key()) {
                     continue;

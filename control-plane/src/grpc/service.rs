@@ -178,7 +178,8 @@ impl Cluster for ClusterService {
     }
 
     async fn find_replicas(&self, request: Request<api::FindReplicasRequest>) -> RpcResult<api::FindReplicasReply> {
-        let (request, state) = (request.into_inner(), self.state().await?);
+        let request = request.into_inner();
+        let state = self.state().await?;
         let found = find::replicas(&state, &request.namespace, &request.name).map_err(to_status)?;
         let replicas = found.into_iter().map(Convert::to_proto).collect();
         Ok(Response::new(api::FindReplicasReply { replicas }))
@@ -443,7 +444,8 @@ impl Cluster for ClusterService {
     }
 
     async fn revoke_identity(&self, request: Request<RevokeIdentityRequest>) -> RpcResult<api::IdentityRecord> {
-        let (actor, call) = (actor(&request)?, current_call()?);
+        let actor = actor(&request)?;
+        let call = current_call()?;
         let revoked = identities::revoke(&self.context, &actor, &call.credential, request.get_ref()).await;
         wire::respond(revoked.map(|record| record.to_proto()))
     }

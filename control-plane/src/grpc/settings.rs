@@ -121,11 +121,9 @@ const LEASE_MAX: DurationMs = DurationMs::secs(3600);
 
 fn edit_timing(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<(), ApiError> {
     let before = (config.heartbeat, config.lease, config.election_timeout());
-    let (heartbeat, lease, election_timeout) = (
-        request.heartbeat_ms.map_or(before.0, DurationMs),
-        request.lease_ms.map_or(before.1, DurationMs),
-        request.election_timeout_ms.map_or(before.2, DurationMs),
-    );
+    let heartbeat = request.heartbeat_ms.map_or(before.0, DurationMs);
+    let lease = request.lease_ms.map_or(before.1, DurationMs);
+    let election_timeout = request.election_timeout_ms.map_or(before.2, DurationMs);
     if (heartbeat, lease, election_timeout) == before {
         return Ok(());
     }

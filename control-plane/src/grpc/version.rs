@@ -44,7 +44,8 @@ pub(super) fn check_change(
 /// Describes the servers that are not known to support `target`, and the agents that would be more than one version behind.
 fn obstacles(state: &State, servers: &[ServerStatus], target: ClusterVersion) -> impl Iterator<Item = String> {
     let servers = servers.iter().filter_map(move |server| {
-        let (id, address) = (&server.id, &server.address);
+        let id = &server.id;
+        let address = &server.address;
         match server.cluster_versions.map(|versions| versions.max) {
             None => Some(format!("server {id} ({address}) does not respond")),
             Some(max) if max < target.0 => Some(format!("server {id} ({address}) supports up to version {max}")),
@@ -93,7 +94,8 @@ mod tests {
 
     #[test]
     fn raising_needs_every_server_and_no_agent_two_versions_behind() {
-        let (current, target) = (ClusterVersion(4), ClusterVersion(5));
+        let current = ClusterVersion(4);
+        let target = ClusterVersion(5);
         let servers = [server("a", Some(5)), server("b", Some(4)), server("c", None)];
         let problem = check_change(&state_with_node(3), &servers, current, target).unwrap_err();
         let expected = "cannot be raised to 5: server b (b:7600) supports up to version 4; \

@@ -41,7 +41,9 @@ pub async fn back_up(
         let problem = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
         return Err(problem.hint("try again when `gantry volume ls` shows it as bound"));
     }
-    let (context, key, object) = (context.clone(), record.key.clone(), record.describe());
+    let context = context.clone();
+    let key = record.key.clone();
+    let object = record.describe();
     drop(state);
     let options = BackupOptions {
         due_at: None,
@@ -86,10 +88,8 @@ async fn start_in_turn<T: Send + 'static>(
 pub async fn cancel(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::Empty, ApiError> {
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume)?;
-    let (node, name) = (
-        volume_backups::ready_node(&state, record.node)?.clone(),
-        record.name.clone(),
-    );
+    let node = volume_backups::ready_node(&state, record.node)?.clone();
+    let name = record.name.clone();
     drop(state);
     volume_backups::cancel(context, &node, name).await?;
     Ok(api::Empty {})
@@ -166,10 +166,8 @@ pub async fn restore(
     };
     let plan = admission::plan_restore(&state, &restore)?;
     let volumes = restored_volumes(&state, &plan, &request.snapshot)?;
-    let (node, object) = (
-        volume_backups::ready_node(&state, plan.target)?.clone(),
-        record.describe(),
-    );
+    let node = volume_backups::ready_node(&state, plan.target)?.clone();
+    let object = record.describe();
     drop(state);
 
     let id = MoveId(context.env.random_u64());

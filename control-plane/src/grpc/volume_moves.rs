@@ -70,7 +70,8 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
             "cannot be combined with a node or a copy",
         ));
     }
-    let (id, mut reply) = (MoveId(context.env.random_u64()), api::AdoptVolumeReply::default());
+    let id = MoveId(context.env.random_u64());
+    let mut reply = api::AdoptVolumeReply::default();
     let decide = |state: &State| {
         let unconfirmed = find_unconfirmed(state, &request.namespace, &request.volume);
         let record = match &unconfirmed {
@@ -186,7 +187,9 @@ fn reply(state: &State, one: &VolumeMove) -> api::VolumeMoveReply {
 
 /// Returns what a drain of the nodes would do with their data, and the keys of the records that would move.
 pub fn preview(state: &State, nodes: &[NodeId]) -> (Vec<api::PlannedVolumeMove>, BTreeSet<String>) {
-    let (mut planned, mut seen, mut moved) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let mut planned = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut moved = BTreeSet::new();
     for record in nodes.iter().flat_map(|node| moves::volumes_to_drain(state, *node)) {
         if !seen.insert(record.key.clone()) {
             continue;
@@ -270,7 +273,8 @@ pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> 
         ),
         _ => {
             let describe = |one: &&VolumeRecord| {
-                let (namespace, node) = (&one.user.namespace, node_name(state, one.node));
+                let namespace = &one.user.namespace;
+                let node = node_name(state, one.node);
                 format!("{namespace}/{} on node {node}", unique_name(one))
             };
             let candidates: Vec<String> = found.iter().take(CANDIDATES_MAX).map(describe).collect();

@@ -44,7 +44,8 @@ pub struct LocalKeys {
 impl LocalKeys {
     /// Takes over the storage of `credentials`, so that renewed identities are encrypted too.
     pub fn new(context: Arc<Context>, credentials: Credentials, config: &ServerConfig) -> Arc<Self> {
-        let (keys, data_dir) = (context.raft.keys().clone(), config.data_dir.clone());
+        let keys = context.raft.keys().clone();
+        let data_dir = config.data_dir.clone();
         credentials.set_writer(move |identity| save_identity(&keys, &data_dir, identity));
         Arc::new(Self {
             context,

@@ -131,7 +131,8 @@ async fn send(stream: &mut UnixStream, message: &str) -> io::Result<()> {
 }
 
 async fn receive(stream: &mut UnixStream) -> io::Result<String> {
-    let (mut limited, mut message) = (stream.take(MESSAGE_BYTES_MAX), String::new());
+    let mut limited = stream.take(MESSAGE_BYTES_MAX);
+    let mut message = String::new();
     tokio::time::timeout(MESSAGE_TIMEOUT, limited.read_to_string(&mut message)).await??;
     Ok(message)
 }

@@ -77,8 +77,10 @@ impl Commit<'_> {
     where
         F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status> + Sync,
     {
-        let (context, principal) = (&self.request.context, &self.request.call.principal);
-        let (ports, mut decided) = (context.server_ports(), Decided::Stale);
+        let context = &self.request.context;
+        let principal = &self.request.call.principal;
+        let ports = context.server_ports();
+        let mut decided = Decided::Stale;
         let declined = ApiError::new(ErrorCode::Invalid, "", "");
         let decide = |state: &State| {
             let mut write = Write::new(state, context.env.as_ref(), principal, &ports);
@@ -120,7 +122,8 @@ impl Commit<'_> {
 
     /// Converts an error of Pod Security, a quota or Raft.
     fn failure(&self, problem: ApiError) -> Status {
-        let (resource, name) = (self.request.resource(), &self.key.name);
+        let resource = self.request.resource();
+        let name = &self.key.name;
         match problem.code {
             ErrorCode::Conflict => Status::conflict(resource, name, problem),
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal => cluster_error(problem),

@@ -34,7 +34,8 @@ struct Deletion {
 
 /// Deletes one object.
 pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
-    let (format, key) = (Format::of(request)?, request.target.key());
+    let format = Format::of(request)?;
+    let key = request.target.key();
     let deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
     let (old, remaining) = deletion.run(request, &key).await?;
     if remaining.is_some() || strategy::returns_deleted_object(request.resource()) {
@@ -45,7 +46,8 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
             request.served.present(remaining.unwrap_or(old)),
         ));
     }
-    let (mut status, resource) = (success(), request.resource());
+    let mut status = success();
+    let resource = request.resource();
     status.set("details.name", key.name);
     status.set_or_omit("details.group", resource.group.as_str());
     status.set("details.kind", resource.plural.as_str());
@@ -97,7 +99,8 @@ pub async fn collection(request: &Request, body: Body) -> Result<Response, Statu
 pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
     let mut eviction = decode_body(request, body, ("policy/v1", "Eviction")).await?;
     let mut deletion = Deletion::of_eviction(request, &eviction)?;
-    let (state, name) = (request.context.raft.state(), &request.target.name);
+    let state = request.context.raft.state();
+    let name = &request.target.name;
     if let Some(admission) = Admission::of(request, &state, Operation::Create, name, deletion.is_dry_run) {
         eviction.set("apiVersion", "policy/v1");
         eviction.set("kind", "Eviction");
@@ -129,7 +132,8 @@ impl Deletion {
 
     /// Reads each option from the body or else from the query.
     fn new(request: &Request, body: &Value) -> Result<Self, Status> {
-        let (query, field) = (&request.query, "propagationPolicy");
+        let query = &request.query;
+        let field = "propagationPolicy";
         let orphans = body.at("orphanDependents").as_bool().or(query.flag("orphanDependents"));
         let propagation = match (body.at(field).as_str().or(query.get(field)), orphans) {
             (None, None) => None,
@@ -201,7 +205,8 @@ impl Deletion {
     }
 
     fn check_preconditions(&self, request: &Request, state: &State, old: &Object) -> Result<(), Status> {
-        let (stored_uid, stored_version) = (old.value.text("metadata.uid"), version::encode(old.version));
+        let stored_uid = old.value.text("metadata.uid");
+        let stored_version = version::encode(old.version);
         let why = match (
             self.preconditions.at("uid").as_str(),
             self.preconditions.at("resourceVersion").as_str(),

@@ -82,7 +82,8 @@ impl Encoded {
     /// Encodes an object that is in its storage version.
     fn new(resource: &ResourceType, mut object: Value, version: &str) -> Self {
         object.set("metadata.resourceVersion", version);
-        let (mut object, mut json) = (convert::from_storage(resource, object), Vec::new());
+        let mut object = convert::from_storage(resource, object);
+        let mut json = Vec::new();
         append(&mut json, &object);
         json.shrink_to_fit();
         Self {
@@ -127,7 +128,8 @@ pub async fn not_older_than(request: &Request, revision: Option<u64>) -> Result<
     let Some(revision) = revision.filter(|revision| *revision > state.revision()) else {
         return Ok(state);
     };
-    let (requested, current) = (version::encode(revision), version::encode(state.revision()));
+    let requested = version::encode(revision);
+    let current = version::encode(state.revision());
     let message = format!("Timeout: Too large resource version: {requested}, current: {current}");
     let mut status = Status::new(504, "Timeout", message);
     let cause = json!({"reason": "ResourceVersionTooLarge", "message": "Too large resource version"});

@@ -74,7 +74,8 @@ impl Input {
 
     /// Returns the whole object that the request asks for, with its defaults and managed fields. `live` is in the requested version.
     pub fn object(&self, request: &Request, live: Option<&Value>) -> Result<Value, Status> {
-        let (resource, schema) = (request.resource(), request.served.schema());
+        let resource = request.resource();
+        let schema = request.served.schema();
         if let Some(live) = live.filter(|_| request.target.subresource == "scale") {
             return self.scaled(request, live);
         }
@@ -89,8 +90,10 @@ impl Input {
 
     /// Writes the scale of an object, and returns the object with it.
     fn scaled(&self, request: &Request, live: &Value) -> Result<Value, Status> {
-        let (resource, schemas) = (request.resource(), scale::schemas());
-        let (mut current, path) = (scale::of(resource, live), scale::replicas_path(resource));
+        let resource = request.resource();
+        let schemas = scale::schemas();
+        let mut current = scale::of(resource, live);
+        let path = scale::replicas_path(resource);
         managed::to_scale(live, path, &mut current);
         let mut requested = self.combine(request, schemas.root(), Some(&current))?;
         self.check(
@@ -109,7 +112,8 @@ impl Input {
 
     /// Returns the body, or the result of patching `live` with it.
     fn combine(&self, request: &Request, schema: Schema<'_>, live: Option<&Value>) -> Result<Value, Status> {
-        let (body, current) = (&self.body.value, live.unwrap_or(&Value::Null));
+        let body = &self.body.value;
+        let current = live.unwrap_or(&Value::Null);
         match self.content {
             Content::Object => Ok(body.clone()),
             Content::JsonPatch => patch::json(current, body),
@@ -221,10 +225,8 @@ fn content(request: &Request) -> Result<Content, Status> {
 }
 
 fn check_options(request: &Request, content: Content) -> Result<(), FieldError> {
-    let (manager, validation) = (
-        request.query.text("fieldManager"),
-        request.query.text("fieldValidation"),
-    );
+    let manager = request.query.text("fieldManager");
+    let validation = request.query.text("fieldValidation");
     let supported = ["", "Ignore", "Strict", "Warn"];
     if !supported.contains(&validation) {
         return Err(FieldError::unsupported(

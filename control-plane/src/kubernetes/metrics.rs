@@ -57,7 +57,9 @@ type Measured = BTreeMap<String, Usage>;
 
 /// Returns the metrics of one pod or node, or a list.
 pub async fn serve(request: &Request) -> Result<Response, Status> {
-    let (format, resource, state) = (Format::of(request)?, request.resource(), request.linearizable().await?);
+    let format = Format::of(request)?;
+    let resource = request.resource();
+    let state = request.linearizable().await?;
     let subjects = request.compute(Cost::of_caller(), || select(request, &state)).await?;
     let measured = measure(request, &state, &subjects).await;
     let now_ms = request.context.env.now().millis();
@@ -79,7 +81,8 @@ pub async fn serve(request: &Request) -> Result<Response, Status> {
 
 /// Returns the selected nodes, or the selected pods that run.
 fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
-    let (target, is_pod) = (&request.target, request.resource().is_namespaced);
+    let target = &request.target;
+    let is_pod = request.resource().is_namespaced;
     let resource = ResourceType::named(if is_pod { "Pod" } else { "Node" });
     let labels = LabelSelector::parse(request.query.text("labelSelector"))?;
     let fields = FieldSelector::parse(resource, request.query.text("fieldSelector"))?;
@@ -137,10 +140,8 @@ async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTre
     for (id, containers) in wanted {
         sampling.extend(state.node(id).map(|node| measure_node(request, node, containers)));
     }
-    let (mut results, mut measured) = (
-        stream::iter(sampling).buffer_unordered(NODES_CONCURRENT_MAX),
-        BTreeMap::new(),
-    );
+    let mut results = stream::iter(sampling).buffer_unordered(NODES_CONCURRENT_MAX);
+    let mut measured = BTreeMap::new();
     while let Some(result) = results.next().await {
         measured.extend(result);
     }

@@ -144,7 +144,8 @@ impl Api {
     }
 
     async fn dispatch(&self, request: &Request, admitted: &HttpCall, http: HttpRequest) -> Result<Response, Status> {
-        let (target, resource) = (&request.target, request.resource());
+        let target = &request.target;
+        let resource = request.resource();
         match (resource.access, target.subresource.as_str(), target.verb) {
             (Access::Review, "", Verb::Create) => reviews::create(request, http.into_body()).await,
             (Access::ReadWrite, "" | "status" | "scale", Verb::Get) => read::get(request).await,

@@ -94,7 +94,8 @@ fn impersonation(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         let texts: Option<Vec<&str>> = texts.collect();
         texts.ok_or_else(|| Status::bad_request(format!("the header {name} is invalid")))
     };
-    let (users, groups) = (values(IMPERSONATE_USER)?, values(IMPERSONATE_GROUP)?);
+    let users = values(IMPERSONATE_USER)?;
+    let groups = values(IMPERSONATE_GROUP)?;
     match (users.as_slice(), groups.is_empty()) {
         ([], true) => Ok(None),
         ([user], _) => Ok(Some(impersonate(user, &groups))),
@@ -138,12 +139,10 @@ pub fn refused(refusal: Refusal) -> Status {
 
 /// Returns the error for a missing permission, in the words of kube-apiserver, which scripts match.
 pub fn forbidden(user: &str, permission: &Attributes) -> Status {
-    let (verb, group, resource, name) = (
-        &permission.verb,
-        &permission.api_group,
-        &permission.resource,
-        &permission.name,
-    );
+    let verb = &permission.verb;
+    let group = &permission.api_group;
+    let resource = &permission.resource;
+    let name = &permission.name;
     let plural = resource.split_once('/').map_or(resource.as_str(), |(plural, _)| plural);
     let mut object = [plural, group.as_str()].join(".").trim_end_matches('.').to_string();
     if !name.is_empty() {

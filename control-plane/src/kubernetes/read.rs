@@ -45,7 +45,8 @@ pub fn respond(request: &Request, format: Format, code: u16, object: Value) -> R
 
 /// Returns one page of a list.
 pub async fn list(request: &Request, cursors: &Cursors) -> Result<Response, Status> {
-    let (format, selection) = (Format::of(request)?, Selection::of(request)?);
+    let format = Format::of(request)?;
+    let selection = Selection::of(request)?;
     let limit = request
         .query
         .integer("limit")?
@@ -98,7 +99,8 @@ async fn step(next: Unfinished) -> Option<(Bytes, Unfinished)> {
 
 /// Returns the requested revision, whether the list must show exactly that one, and the key after which the page starts.
 fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, ObjectKey), Status> {
-    let (revision, token) = (requested_revision(request)?, request.query.text("continue"));
+    let revision = requested_revision(request)?;
+    let token = request.query.text("continue");
     let forbidden = |field: &str, why: &str| Err(invalid_options("ListOptions", FieldError::forbidden(field, why)));
     let field = "resourceVersionMatch";
     let is_exact = match request.query.text(field) {
@@ -176,7 +178,8 @@ impl Page {
 
     /// Returns the text before the first item.
     fn head(&self) -> Vec<u8> {
-        let ((list, field), mut buffer) = (self.format.list(&self.selection.served.resource), Vec::new());
+        let (list, field) = self.format.list(&self.selection.served.resource);
+        let mut buffer = Vec::new();
         append(&mut buffer, &list);
         buffer.pop();
         buffer.extend_from_slice(format!(",\"{field}\":[").as_bytes());
@@ -207,7 +210,8 @@ impl Page {
     }
 
     fn metadata(&self) -> Value {
-        let (revision, remaining) = (self.cursor.state.revision(), self.cursor.remaining());
+        let revision = self.cursor.state.revision();
+        let remaining = self.cursor.remaining();
         let mut metadata = json!({"resourceVersion": version::encode(revision)});
         if let Some(last) = self.last.as_ref().filter(|_| remaining > 0) {
             let token = json!([revision, last.namespace, last.name]).to_string();

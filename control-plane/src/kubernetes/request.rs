@@ -85,7 +85,8 @@ impl Request {
 
     /// Checks that the caller may also use another verb on the named object.
     pub fn require(&self, state: &State, verb: &str) -> Result<(), Status> {
-        let (target, principal) = (&self.target, &self.call.principal);
+        let target = &self.target;
+        let principal = &self.call.principal;
         let needed = permission(verb, &target.group, &target.plural, &target.namespace, &target.name);
         let is_allowed = Authorizer::new(state.rbac()).allows(principal, &needed);
         is_allowed

@@ -25,7 +25,8 @@ const RULE_ITEMS_MAX: usize = 10_000;
 
 /// Answers a review.
 pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
-    let (bytes, resource) = (read_body(body).await?, request.resource());
+    let bytes = read_body(body).await?;
+    let resource = request.resource();
     let state = request.linearizable().await?;
     let answer = || {
         let mut review = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
@@ -43,7 +44,8 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
 }
 
 fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, FieldError> {
-    let (caller, authorizer) = (&request.call.principal, Authorizer::new(state.rbac()));
+    let caller = &request.call.principal;
+    let authorizer = Authorizer::new(state.rbac());
     match request.resource().kind.as_str() {
         "SelfSubjectReview" => Ok(json!({"userInfo": user_info(caller)})),
         "SelfSubjectRulesReview" => Ok(rules(&authorizer, caller, spec.text("namespace"))),
@@ -55,7 +57,8 @@ fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, Field
 
 /// Returns the user that an access review is about. A local one is confined to its namespace.
 fn subject(request: &Request, spec: &Value) -> Result<Principal, FieldError> {
-    let (namespace, asked) = (&request.target.namespace, spec.at("resourceAttributes.namespace"));
+    let namespace = &request.target.namespace;
+    let asked = spec.at("resourceAttributes.namespace");
     if !namespace.is_empty() && asked.as_str() != Some(namespace.as_str()) {
         return Err(FieldError::invalid(
             "spec.resourceAttributes.namespace",
@@ -63,7 +66,8 @@ fn subject(request: &Request, spec: &Value) -> Result<Principal, FieldError> {
             "must match metadata.namespace",
         ));
     }
-    let (name, mut groups) = (spec.text("user").to_string(), spec.strings("groups"));
+    let name = spec.text("user").to_string();
+    let mut groups = spec.strings("groups");
     if name.is_empty() && groups.is_empty() {
         return Err(FieldError::invalid(
             "spec.user",
@@ -79,7 +83,8 @@ fn subject(request: &Request, spec: &Value) -> Result<Principal, FieldError> {
 }
 
 fn access(authorizer: &Authorizer<'_>, principal: &Principal, spec: &Value) -> Result<Value, FieldError> {
-    let (asked, other) = (spec.at("resourceAttributes"), spec.at("nonResourceAttributes"));
+    let asked = spec.at("resourceAttributes");
+    let other = spec.at("nonResourceAttributes");
     let is_allowed = match (asked.is_null(), other.is_null()) {
         (false, true) => {
             let resource = with_subresource(asked.text("resource"), asked.text("subresource"));

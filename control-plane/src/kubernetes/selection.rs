@@ -66,7 +66,8 @@ impl Selection {
 
     /// Returns the candidates whose keys follow `after`.
     pub fn cursor(&self, state: State, after: &ObjectKey) -> Cursor {
-        let (resource, scope) = (&self.served.resource, &self.scope);
+        let resource = &self.served.resource;
+        let scope = &self.scope;
         let namespace = Some(scope.namespace.as_str()).filter(|namespace| !namespace.is_empty());
         let mut entries = match !scope.name.is_empty() && namespace.is_some() == resource.is_namespaced {
             true => Vec::from_iter(handler::of(resource).find(&state, resource, scope)),
@@ -100,9 +101,11 @@ impl Selection {
         format: Format,
         now_ms: u64,
     ) -> Vec<(ObjectKey, Vec<u8>)> {
-        let (resource, state) = (&self.served.resource, &cursor.state);
+        let resource = &self.served.resource;
+        let state = &cursor.state;
         let handler = handler::of(resource);
-        let (mut render, mut encode) = (handler.renderer(state, resource), handler.encoder(state));
+        let mut render = handler.renderer(state, resource);
+        let mut encode = handler.encoder(state);
         let item = |entry: Entry| {
             let encoded = match self.selects(state, &entry) {
                 Some(false) => return None,
@@ -110,7 +113,8 @@ impl Selection {
                 Some(true) | None => None,
             };
             let json = encoded.or_else(|| {
-                let (object, mut json) = (self.select(render(&entry)?)?, Vec::new());
+                let object = self.select(render(&entry)?)?;
+                let mut json = Vec::new();
                 append(&mut json, &format.item(resource, object, now_ms));
                 Some(json)
             })?;

@@ -27,7 +27,8 @@ const KIND: &str = "TokenRequest";
 pub async fn create(request: &Request, creator: Option<Creator>, body: Body) -> Result<Response, Status> {
     let why = "a console session cannot request a token: use a certificate or a bearer token";
     let creator = creator.ok_or_else(|| Status::forbidden(request.resource(), &request.target.name, why))?;
-    let (bytes, state) = (read_body(body).await?, request.linearizable().await?);
+    let bytes = read_body(body).await?;
+    let state = request.linearizable().await?;
     let parse = || {
         let mut asked = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
         set_type(&mut asked, API_VERSION, KIND)?;

@@ -64,8 +64,11 @@ struct Watch {
 
 /// Starts a watch that lasts until `denied` completes at most.
 pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, ApiError>) -> Result<Response, Status> {
-    let (format, selection, query) = (Format::of(request)?, Selection::of(request)?, &request.query);
-    let (requested, sends_initial) = (history::requested_revision(request)?, sends_initial_events(request)?);
+    let format = Format::of(request)?;
+    let selection = Selection::of(request)?;
+    let query = &request.query;
+    let requested = history::requested_revision(request)?;
+    let sends_initial = sends_initial_events(request)?;
     let seconds = query
         .integer("timeoutSeconds")?
         .and_then(|seconds| u32::try_from(seconds).ok());
@@ -74,7 +77,8 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         .map(|seconds| Duration::from_secs(seconds.into()));
     let hub = hubs.join(&request.context, &request.served);
     let state = history::not_older_than(request, requested).await?;
-    let (mut revision, defined_at) = (state.revision(), request.served.defined_at(&state));
+    let mut revision = state.revision();
+    let defined_at = request.served.defined_at(&state);
     let mut initial = None;
     let mut memory = request.call.share.empty_reservation();
     if sends_initial.unwrap_or(requested.is_none()) {
@@ -128,7 +132,8 @@ fn sends_initial_events(request: &Request) -> Result<Option<bool>, Status> {
 
 /// Returns the next part of the response, and the watch unless that part is its last.
 async fn step(watch: Option<Box<Watch>>) -> Option<(Bytes, Option<Box<Watch>>)> {
-    let (mut watch, mut buffer) = (watch?, Vec::new());
+    let mut watch = watch?;
+    let mut buffer = Vec::new();
     while buffer.is_empty() {
         // The connection asks for more only when it has room, so it has taken all earlier parts.
         if let Some(progress) = watch.progress.as_ref().filter(|_| watch.initial.is_none()) {

@@ -43,7 +43,8 @@ const CREATED_BY_UPDATE: [&str; 9] = [
 
 /// Serves a create, update or patch.
 pub async fn serve(request: &Request, body: Body) -> Result<Response, Status> {
-    let (format, body) = (Format::of(request)?, read_body(body).await?);
+    let format = Format::of(request)?;
+    let body = read_body(body).await?;
     let is_definition = request.resource().built_in_kind() == "CustomResourceDefinition";
     let cost = if is_definition { Cost::High } else { cost_of(&body) };
     let input = request.compute(cost, || Input::decode(request, &body)).await?;
@@ -58,7 +59,8 @@ pub async fn serve(request: &Request, body: Body) -> Result<Response, Status> {
 
 /// Returns the status code and the resulting object; `None` if a concurrent write came first.
 async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<(u16, Value)>, Status> {
-    let (resource, subresource) = (request.resource(), request.target.subresource.as_str());
+    let resource = request.resource();
+    let subresource = request.target.subresource.as_str();
     let (state, old) = current(request, input).await?;
     if let Some(old) = &old {
         request.hold(&old.value)?;
@@ -73,7 +75,8 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
 
     let is_generated = new.text("metadata.name").is_empty();
     admit(request, input, cost, &state, (live.as_ref(), &mut new)).await?;
-    let (key, new) = (ObjectKey::of(&new), convert::to_storage(resource, new));
+    let key = ObjectKey::of(&new);
+    let new = convert::to_storage(resource, new);
     let commit = Commit {
         request,
         old: old.as_ref(),
@@ -110,7 +113,8 @@ async fn admit(
     state: &State,
     (live, new): (Option<&Value>, &mut Value),
 ) -> Result<(), Status> {
-    let (resource, target) = (request.resource(), &request.target);
+    let resource = request.resource();
+    let target = &request.target;
     let operation = if live.is_some() {
         Operation::Update
     } else {
@@ -127,7 +131,8 @@ async fn admit(
             object.clone()
         }
     };
-    let (old, mut mutated) = (live.map(body).unwrap_or_default(), body(new));
+    let old = live.map(body).unwrap_or_default();
+    let mut mutated = body(new);
     admission.mutate(&old, &mut mutated).await?;
     *new = if is_scale {
         scale::apply(resource, new, &mutated)?
@@ -160,7 +165,8 @@ async fn current(request: &Request, input: &Input) -> Result<(State, Option<Obje
 
 /// Gives an object the namespace of the URL, and checks that it is the object that was authorized.
 fn place(request: &Request, new: &mut Value) -> Result<(), Status> {
-    let (target, key) = (&request.target, ObjectKey::of(new));
+    let target = &request.target;
+    let key = ObjectKey::of(new);
     if request.resource().is_namespaced && !key.namespace.is_empty() && key.namespace != target.namespace {
         let message = "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Status::bad_request(message));
@@ -176,8 +182,10 @@ fn place(request: &Request, new: &mut Value) -> Result<(), Status> {
 }
 
 fn check_preconditions(request: &Request, state: &State, old: &Object, new: &Value) -> Result<(), Status> {
-    let (resource, target) = (request.resource(), &request.target);
-    let (uid, stored_uid) = (new.text("metadata.uid"), old.value.text("metadata.uid"));
+    let resource = request.resource();
+    let target = &request.target;
+    let uid = new.text("metadata.uid");
+    let stored_uid = old.value.text("metadata.uid");
     if !uid.is_empty() && uid != stored_uid && (target.verb == Verb::Update || target.subresource == "scale") {
         let why =
             format_args!("Precondition failed: UID in precondition: {uid:.256}, UID in object meta: {stored_uid}");
@@ -203,7 +211,8 @@ fn check_preconditions(request: &Request, state: &State, old: &Object, new: &Val
 
 /// Sets what the server controls, and validates the result.
 fn prepare(request: &Request, state: &State, live: Option<&Value>, new: &mut Value) -> Result<(), Status> {
-    let (resource, env) = (request.resource(), request.context.env.as_ref());
+    let resource = request.resource();
+    let env = request.context.env.as_ref();
     let subresource = request.target.subresource.as_str();
     place(request, new)?;
     match live {
@@ -238,7 +247,8 @@ fn prepare(request: &Request, state: &State, live: Option<&Value>, new: &mut Val
 
 /// Compares the names of a definition with those of the others in its group.
 fn name_conflicts(state: &State, definitions: &ResourceType, new: &Value) -> Vec<FieldError> {
-    let (name, group) = (new.text("metadata.name"), new.text("spec.group"));
+    let name = new.text("metadata.name");
+    let group = new.text("spec.group");
     let mut entries = document::list(state, definitions, None);
     entries
         .retain(|entry| entry.key.name != name && entry.key.name.split_once('.').is_some_and(|(_, own)| own == group));
@@ -284,7 +294,8 @@ fn initialize_metadata(request: &Request, env: &dyn Env, new: &mut Value) -> Res
 
 /// Validation rejects the changes of immutable metadata that this does not undo.
 fn inherit_metadata(live: &Value, new: &mut Value) {
-    let (old, metadata) = (live.at("metadata"), new.at_mut("metadata"));
+    let old = live.at("metadata");
+    let metadata = new.at_mut("metadata");
     for field in ["resourceVersion", "creationTimestamp", "generation", "selfLink"] {
         metadata.set_or_omit(field, old.at(field).clone());
     }

@@ -105,7 +105,8 @@ impl Exporter {
     }
 
     fn scrape(&self, visibility: &Visibility, health: Health) -> Scrape {
-        let (context, mut scrape) = (&self.context, Scrape::default());
+        let context = &self.context;
+        let mut scrape = Scrape::default();
         let state = context.raft.state();
         let is_leader = health.leader == Some(context.server);
         if *visibility == Visibility::Cluster {

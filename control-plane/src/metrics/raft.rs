@@ -7,7 +7,8 @@ use crate::context::Context;
 
 /// Adds the quorum and the log and, on the leader, the progress of each server.
 pub fn describe(scrape: &mut Scrape, context: &Context, health: Health) {
-    let (members, disk) = (context.raft.members(), context.raft.disk_stats());
+    let members = context.raft.members();
+    let disk = context.raft.disk_stats();
     let is_leader = health.leader == Some(context.server);
     let applied = context.raft.shared_state().revision();
     for (name, help, value) in [

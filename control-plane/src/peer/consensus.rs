@@ -192,7 +192,8 @@ pub fn encode_transfer(to: ServerId, request: &TransferLeaderRequest) -> proto::
 }
 
 pub fn decode_transfer(request: &proto::TransferLeaderRequest) -> Result<TransferLeaderRequest, DecodeError> {
-    let (vote, last) = (decode_vote(request.vote)?, request.last.map(decode_id));
+    let vote = decode_vote(request.vote)?;
+    let last = request.last.map(decode_id);
     Ok(TransferLeaderRequest::new(vote, request.successor, last))
 }
 

@@ -54,7 +54,8 @@ impl RaftService {
         if leader.replace(caller.remote) == Some(caller.remote) {
             return;
         }
-        let (context, ended) = (self.context.clone(), caller.closed.clone());
+        let context = self.context.clone();
+        let ended = caller.closed.clone();
         task::spawn(async move {
             ended.cancelled().await;
             context.raft.on_leader_disconnect().await;
@@ -166,7 +167,8 @@ impl Raft for RaftService {
     }
 
     async fn announce(&self, request: Request<AnnounceRequest>) -> Result<Response<AnnounceReply>, Status> {
-        let (context, addresses) = (&self.context, &self.context.peer_addresses);
+        let context = &self.context;
+        let addresses = &self.context.peer_addresses;
         let caller = require(&request, &[Role::Server])?.id.parse::<ServerId>();
         let caller = caller.map_err(|_| Status::permission_denied("the certificate has no server ID"))?;
         let members = context.raft.members();

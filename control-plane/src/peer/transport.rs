@@ -59,7 +59,8 @@ impl GrpcTransport {
     }
 
     async fn send(&self, peer: &Peer, request: Request, timeout: Duration) -> Result<Response, TransportError> {
-        let (mut client, to) = (self.client(peer), peer.id);
+        let mut client = self.client(peer);
+        let to = peer.id;
         Ok(match request {
             Request::Append(request) => {
                 let request = consensus::encode_append(to, &request);

@@ -55,7 +55,8 @@ pub(crate) async fn announce_to_absent(context: Arc<Context>, term: Arc<TermHand
 
 pub(super) async fn to_former_servers(context: &Context, state: &State) {
     let Some(recovery) = state.recovery() else { return };
-    let (members, mut calls) = (context.raft.members(), Vec::new());
+    let members = context.raft.members();
+    let mut calls = Vec::new();
     for (id, address) in &recovery.former_servers {
         // A member that has taken the address would log a failed handshake every time.
         if members.servers.iter().any(|member| member.address == *address) {

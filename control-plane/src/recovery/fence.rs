@@ -61,7 +61,8 @@ impl Recovery for Fence {
         &self,
         request: Request<AnnounceRecoveryRequest>,
     ) -> Result<Response<AnnounceRecoveryReply>, Status> {
-        let (revocations, id) = (request.into_inner().revocations, self.server.to_string());
+        let revocations = request.into_inner().revocations;
+        let id = self.server.to_string();
         if revocations.is_some_and(|list| list.entries.contains_key(&id)) {
             let fence = self.clone();
             // Runs to its end even if the caller disconnects.

@@ -137,10 +137,8 @@ fn not_ready(replica: &Replica) -> Op {
 /// Returns the writes of the statuses that are outdated.
 fn statuses(state: &State, now: Timestamp) -> impl Iterator<Item = Op> {
     let update = move |service: &Service| {
-        let (stored, mut status) = (
-            state.status_of(service.id),
-            gantry_reconcile::assess(state, service, now).status,
-        );
+        let stored = state.status_of(service.id);
+        let mut status = gantry_reconcile::assess(state, service, now).status;
         // No service misses a deadline because of the pause.
         if stored.is_none_or(|stored| stored.condition(ConditionKind::Failed).is_none()) {
             status

@@ -50,7 +50,8 @@ impl SessionOpener {
         let first = read_hello(origin.node, &mut incoming).await;
         let (frame, hello) = first.map_err(|problem| from_error(&problem))?;
         // A digest of another size, for example from another version, is treated as absent.
-        let (digest, revocations_seen) = (AssignmentDigest::from_words(&hello.digest), hello.revocations_seen);
+        let digest = AssignmentDigest::from_words(&hello.digest);
+        let revocations_seen = hello.revocations_seen;
         let node_info = parse_node_info(origin.node, hello);
         let term = match self.find_leader(origin, &frame).await? {
             Destination::Local(term) => term,
@@ -71,7 +72,8 @@ impl SessionOpener {
     /// so it leaves the agent half of its lease to try another.
     async fn find_leader(&self, origin: Origin, hello: &Bytes) -> Result<Destination, Status> {
         let context = &self.context;
-        let (mut started, mut leadership) = (context.term_started.subscribe(), context.raft.leadership());
+        let mut started = context.term_started.subscribe();
+        let mut leadership = context.raft.leadership();
         let deadline = context.env.monotonic() + DurationMs(context.timing().lease.0 / 2).min(ELECTION_MAX);
         loop {
             if let Some(term) = context.term.load_full() {

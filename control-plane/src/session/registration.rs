@@ -19,7 +19,8 @@ pub(super) async fn register(
     source: IpAddr,
 ) -> Result<u64, ApiError> {
     let node_info = &origin::verify(context, declared, source).await?;
-    let (state, now) = (context.raft.shared_state(), context.env.now());
+    let state = context.raft.shared_state();
+    let now = context.env.now();
     if state.node(node_info.id).is_none() {
         return register_new(context, &term.registrations, node_info).await;
     }

@@ -21,7 +21,8 @@ const WARNINGS_MAX: usize = 64;
 /// skipped.
 #[must_use]
 pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
-    let (mut ops, mut rejected) = (Vec::new(), Vec::new());
+    let mut ops = Vec::new();
+    let mut rejected = Vec::new();
     let warnings = statuses.warnings.iter().filter_map(|one| warning(state, node, one));
     ops.extend(warnings.take(WARNINGS_MAX));
     for status in &statuses.items {

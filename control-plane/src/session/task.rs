@@ -79,8 +79,10 @@ pub(super) fn spawn(
     admitted: Admitted,
     incoming: Incoming,
 ) -> mpsc::Receiver<Bytes> {
-    let (term, origin) = (admitted.term, admitted.origin);
-    let (node, id) = (origin.node, context.env.session_id());
+    let term = admitted.term;
+    let origin = admitted.origin;
+    let node = origin.node;
+    let id = context.env.session_id();
     let (outgoing, receiver) = mpsc::channel(OUTGOING_MAX);
     let timing = context.timing();
     let deadline = context.env.monotonic() + timing.lease;
@@ -196,7 +198,8 @@ impl SessionTask {
         if *ca_generation.borrow() > 0 {
             ca_generation.mark_changed();
         }
-        let (mut waiter, mut priority) = (Waiter::default(), Priority::Low);
+        let mut waiter = Waiter::default();
+        let mut priority = Priority::Low;
         loop {
             if self.due > PendingUpdate::Nothing {
                 waiter.enqueue(&self.term.send_limiter, priority);
@@ -371,7 +374,8 @@ impl SessionTask {
         let due = std::mem::take(&mut self.due);
         let (update, quiet, failures) = {
             let mut routed = self.term.subscribers();
-            let (leases, acks) = (self.term.leases(), || self.term.acks());
+            let leases = self.term.leases();
+            let acks = || self.term.acks();
             let update = match due {
                 PendingUpdate::Complete => self.session.begin(leases, &mut routed.subscriptions, acks)?,
                 PendingUpdate::Delta | PendingUpdate::Nothing => {
@@ -512,7 +516,8 @@ mod tests {
 
     #[test]
     fn first_two_changes_after_idle_period_are_not_debounced() {
-        let (mut until, debounce) = (DurationMs::ZERO, DurationMs(40));
+        let mut until = DurationMs::ZERO;
+        let debounce = DurationMs(40);
         let mut send_update = |now| {
             until = debounce_until(until, DurationMs(now), debounce);
             until.0

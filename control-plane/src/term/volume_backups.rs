@@ -32,7 +32,8 @@ type Running = BTreeMap<String, (NodeId, Name)>;
 pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
     let context: &Context = &context;
     let work = async {
-        let (mut running, mut calls) = (Running::new(), FuturesUnordered::new());
+        let mut running = Running::new();
+        let mut calls = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

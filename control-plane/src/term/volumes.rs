@@ -183,10 +183,8 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
     if state.volume(&record.key) != Some(record) {
         return Ok(());
     }
-    let (step, node) = (
-        volume_deletion::next_step(&state, record),
-        state.node(record.node).cloned(),
-    );
+    let step = volume_deletion::next_step(&state, record);
+    let node = state.node(record.node).cloned();
     drop(state);
     match (step, node) {
         (Step::Wait, _) => Ok(()),

@@ -39,11 +39,14 @@ impl EncodingCache {
             removed: Convert::to_proto(&delta.remove),
             ..Assignments::default()
         };
-        let (mut caches, mut replicas) = (self.caches(), Vec::new());
+        let mut caches = self.caches();
+        let mut replicas = Vec::new();
         message.peers.extend(delta.pages.iter().map(|page| caches.page(page)));
-        let (mut hashes, mut peers) = (Vec::new(), Vec::new());
+        let mut hashes = Vec::new();
+        let mut peers = Vec::new();
         for HashedAssignment { assignment, hash } in &delta.put {
-            let (key, hash) = (assignment.key(), *hash);
+            let key = assignment.key();
+            let hash = *hash;
             match assignment.as_ref() {
                 Assignment::Replica(replica) => replicas.push((replica, hash)),
                 Assignment::Frontend(service) => {
@@ -210,7 +213,8 @@ mod tests {
             });
             Op::put(from_value::<Node>(node).expect("a node"))
         };
-        let (mut state, mut acks) = (State::default(), Default::default());
+        let mut state = State::default();
+        let mut acks = Default::default();
         state.apply(1, 1, &Transaction::new(Timestamp(1), (1..=200).map(node).collect()));
         Session::open(
             NodeId(1),
@@ -228,7 +232,8 @@ mod tests {
         for port in [1, 2] {
             let delta = large_cluster_set(port);
             let message = cache.assignments(&delta);
-            let (mut got, mut wanted) = (received(&message), delta.assignments().cloned().collect::<Vec<_>>());
+            let mut got = received(&message);
+            let mut wanted = delta.assignments().cloned().collect::<Vec<_>>();
             got.sort_by_key(|hashed| hashed.assignment.key());
             wanted.sort_by_key(|hashed| hashed.assignment.key());
             assert_eq!(got, wanted);
@@ -245,7 +250,8 @@ mod tests {
                 json!({ "item": "frontend", "id": 9, "namespace": "shop", "name": name, "endpoint_mode": "vip" });
             HashedAssignment::new(from_value(item).expect("an item"))
         };
-        let (hashed, changed) = (service("web"), service("www"));
+        let hashed = service("web");
+        let changed = service("www");
         let first = encoded(&hashed);
         for _ in 0..3 {
             cache.evict_unused();

@@ -54,7 +54,8 @@ impl SessionRuntimeLag {
     /// an effect.
     pub fn watch(&self, env: &Arc<dyn Env>) {
         self.watched.call_once(|| {
-            let (seen, env) = (Arc::downgrade(&self.seen), env.clone());
+            let seen = Arc::downgrade(&self.seen);
+            let env = env.clone();
             task::spawn(async move {
                 while let Some(seen) = seen.upgrade() {
                     seen.lock()

@@ -355,7 +355,8 @@ mod tests {
     #[test]
     fn stale_session_does_not_replace_newer_notifier() {
         let (mut state, term) = term();
-        let (older, mut newer) = (open(&term, 1), open(&term, 2));
+        let older = open(&term, 1);
+        let mut newer = open(&term, 2);
         let notifier = term.subscribe(HERE, &newer).expect("newest session");
         assert!(term.subscribe(HERE, &older).is_err());
         let begun = newer.begin(term.leases(), &mut term.subscribers().subscriptions, || term.acks());

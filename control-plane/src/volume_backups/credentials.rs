@@ -60,7 +60,9 @@ fn lookup(entries: &DataEntries, key: &'static str) -> Result<Option<String>, Cr
 
 /// Returns the value of a shell word that only a comment follows, unless a shell would expand it.
 fn unquote(text: &str) -> Option<String> {
-    let (mut value, mut quote, mut rest) = (String::new(), None, text.chars());
+    let mut value = String::new();
+    let mut quote = None;
+    let mut rest = text.chars();
     while let Some(next) = rest.next() {
         match (quote, next) {
             (Some(open), _) if next == open => quote = None,

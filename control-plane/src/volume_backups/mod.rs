@@ -212,7 +212,8 @@ async fn until_saved(
     node: &Node,
     mut request: BackUpVolumeRequest,
 ) -> Result<BackUpVolumeReply, ApiError> {
-    let (started_at, mut reconnects) = (context.env.now(), 0);
+    let started_at = context.env.now();
+    let mut reconnects = 0;
     loop {
         let status = match agent(context, node).back_up_volume(request.clone()).await {
             Ok(reply) => return Ok(reply.into_inner()),
@@ -344,7 +345,8 @@ pub fn ready_node(state: &State, id: NodeId) -> Result<&Node, ApiError> {
 
 /// Describes the backups and the standby copy of a volume, if it has a policy for either.
 pub fn protection(state: &State, record: &VolumeRecord) -> Option<VolumeProtection> {
-    let (has_backup_policy, policy) = (state.backup_policy(record).is_some(), state.standby_policy(record));
+    let has_backup_policy = state.backup_policy(record).is_some();
+    let policy = state.standby_policy(record);
     if record.deleted_at.is_some() || (!has_backup_policy && policy.is_none()) {
         return None;
     }

@@ -264,11 +264,10 @@ async fn a_busy_user_is_served_and_its_earlier_records_stay() {
 async fn flood_of_denied_calls_is_counted_and_hides_no_other_user() {
     const CALLS: u32 = 400;
     let cluster = Cluster::start(1).await;
-    let (mallory, alice) = (
-        cluster.add_unbound_user("mallory").await,
-        cluster.add_unbound_user("alice").await,
-    );
-    let (anonymous, path) = (cluster.anonymous(), "/gantry.api.v1.Cluster/ClusterStatus");
+    let mallory = cluster.add_unbound_user("mallory").await;
+    let alice = cluster.add_unbound_user("alice").await;
+    let anonymous = cluster.anonymous();
+    let path = "/gantry.api.v1.Cluster/ClusterStatus";
     for _ in 0..CALLS {
         assert_eq!(anonymous.call(path, &[]).await.code(), Code::Unauthenticated);
         assert_eq!(mallory.call(path, &[]).await.code(), Code::PermissionDenied);

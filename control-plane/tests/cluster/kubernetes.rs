@@ -115,7 +115,8 @@ fn names(list: &Value) -> Vec<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_check_versions_ownership_and_input() {
     let cluster = Cluster::start(1).await;
-    let (admin, url) = (cluster.admin(), format!("{MAPS}/a"));
+    let admin = cluster.admin();
+    let url = format!("{MAPS}/a");
     admin.post(&format!("{MAPS}?dryRun=All"), &map("a")).await.expect(201);
     admin.read(&url).await.expect(404);
     let created = admin
@@ -137,7 +138,8 @@ async fn writes_check_versions_ownership_and_input() {
     assert_eq!(patched.expect(200)["data"], json!({"a": "1", "b": "2"}));
     admin.http("PUT", &url, &[], &created).await.expect(409);
 
-    let (mut applied, apply_url) = (map("a"), format!("{url}?fieldManager=second"));
+    let mut applied = map("a");
+    let apply_url = format!("{url}?fieldManager=second");
     applied.set("data.a", "3");
     admin.http("PATCH", &apply_url, &[APPLY], &applied).await.expect(409);
     let forced = admin
@@ -175,7 +177,8 @@ async fn writes_check_versions_ownership_and_input() {
 #[tokio::test(flavor = "multi_thread")]
 async fn another_server_continues_lists_and_watches() {
     let cluster = Cluster::start(2).await;
-    let (first, second) = (cluster.admin(), cluster.client_of(1, cluster.report.admin.clone()));
+    let first = cluster.admin();
+    let second = cluster.client_of(1, cluster.report.admin.clone());
     for name in ["a", "b", "c"] {
         first.post(MAPS, &map(name)).await.expect(201);
     }
@@ -193,7 +196,8 @@ async fn another_server_continues_lists_and_watches() {
             page.text("metadata.continue")
         ))
         .await;
-    let (rest, version) = (rest.expect(200), page.text("metadata.resourceVersion"));
+    let rest = rest.expect(200);
+    let version = page.text("metadata.resourceVersion");
     assert_eq!(
         (names(&rest), rest.text("metadata.resourceVersion")),
         (vec!["c"], version)
@@ -251,7 +255,8 @@ async fn a_config_map_or_secret_holds_one_mebibyte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_from_a_discarded_version_fails_with_410() {
     let cluster = Cluster::start(1).await;
-    let (admin, mut large) = (cluster.admin(), map("a"));
+    let admin = cluster.admin();
+    let mut large = map("a");
     let created = admin.post(MAPS, &large).await.expect(201);
     for round in 0..11 {
         large.set("data.a", (round % 10).to_string().repeat(1_000_000));
@@ -291,7 +296,8 @@ async fn every_request_that_returns_a_secret_is_audited() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_authorized_and_audited() {
     let cluster = Cluster::start(1).await;
-    let (admin, viewer) = (cluster.admin(), cluster.add_user("bob", "view", "default").await);
+    let admin = cluster.admin();
+    let viewer = cluster.add_user("bob", "view", "default").await;
     cluster.add_user("alice", "admin", "default").await;
     let alice = cluster.bearer_of("alice").await;
     cluster.anonymous().read("/api").await.expect(401);

@@ -104,7 +104,8 @@ async fn followers_report_server_reachability() {
 async fn status_names_no_leader_without_a_majority() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (gone, queried) = ((leader + 1) % 3, (leader + 2) % 3);
+    let gone = (leader + 1) % 3;
+    let queried = (leader + 2) % 3;
     let address = cluster.servers[queried].address.to_string();
     cluster.servers[gone].stop().await;
     cluster.servers[leader].stop().await;

@@ -642,7 +642,8 @@ async fn every_method_admits_exactly_the_expected_callers() {
                 status.code() == Code::PermissionDenied
             };
             if !is_expected {
-                let (code, text) = (status.code(), status.message());
+                let code = status.code();
+                let text = status.message();
                 mismatches.push(format!("{} as {name}: {code:?} {text}; {}", row.path, row.description));
             }
         }

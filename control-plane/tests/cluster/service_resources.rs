@@ -120,7 +120,8 @@ async fn a_dry_run_checks_the_quota_and_stores_nothing() {
         dry_run: true,
         ..request(&application(replicas, "app:v1"))
     };
-    let (mut resources, mut api) = (admin.resources(), admin.cluster());
+    let mut resources = admin.resources();
+    let mut api = admin.cluster();
     assert_eq!(
         code(resources.create(dry_run(service("shop", "web", 3))).await),
         Code::ResourceExhausted

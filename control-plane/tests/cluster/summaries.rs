@@ -37,10 +37,12 @@ fn describe(list: &api::ApplicationSummaries) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_follow_changes_within_the_namespaces_of_the_caller() {
     let (cluster, _agents) = with_agents(1, 1).await;
-    let (admin, viewer) = (cluster.admin(), cluster.add_user("vera", "view", "shop").await);
+    let admin = cluster.admin();
+    let viewer = cluster.add_user("vera", "view", "shop").await;
     let all = admin.summaries().watch_applications(SummariesRequest::default()).await;
     let own = viewer.summaries().watch_applications(SummariesRequest::default()).await;
-    let (mut all, mut own) = (all.expect("a stream").into_inner(), own.expect("a stream").into_inner());
+    let mut all = all.expect("a stream").into_inner();
+    let mut own = own.expect("a stream").into_inner();
 
     let mut bank = application(1, "app:v1");
     bank.namespace = Name::new("bank").expect("a valid name");
@@ -84,7 +86,8 @@ async fn streams_follow_changes_within_the_namespaces_of_the_caller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_loses_the_namespaces_of_a_group_that_its_user_leaves() {
     let (cluster, _agents) = with_agents(1, 1).await;
-    let (admin, viewer) = (cluster.admin(), cluster.add_user("vera", "view", "bank").await);
+    let admin = cluster.admin();
+    let viewer = cluster.add_user("vera", "view", "bank").await;
     let mut of_group = binding("shop", "staff", "view", &[]);
     if let Some(Spec::RoleBinding(spec)) = &mut of_group.spec {
         spec.groups = strings(&["staff"]);

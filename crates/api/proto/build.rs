@@ -23,7 +23,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={}", root.display());
     let descriptors = protox::compile(files, [&root])?;
 
-    let (mut embedded, mut paths) = (descriptors.clone(), Vec::new());
+    let mut embedded = descriptors.clone();
+    let mut paths = Vec::new();
     for file in &mut embedded.file {
         // Comments and positions would triple the size.
         file.source_code_info = None;

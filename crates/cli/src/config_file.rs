@@ -93,7 +93,8 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ApiError> {
         Item,
         End,
     }
-    let (mut settings, mut expect) = (Vec::<Setting>::new(), Expect::Mapping);
+    let mut settings = Vec::<Setting>::new();
+    let mut expect = Expect::Mapping;
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|error| invalid(path, error.marker().line(), error.info()))?;
         let line = span.start.line();
@@ -109,7 +110,8 @@ fn parse(path: &Path, text: &str) -> Result<Vec<Setting>, ApiError> {
             (Expect::Mapping, Event::Scalar { value: text, .. }) if is_null(&text) => Expect::End,
             (Expect::Key, Event::MappingEnd { .. }) => Expect::End,
             (Expect::Key, Event::Scalar { value: key, .. }) => {
-                let (key, values) = (key.to_string(), Vec::new());
+                let key = key.to_string();
+                let values = Vec::new();
                 if settings.iter().any(|setting| setting.key == key) {
                     return Err(invalid(path, line, format!("duplicate key '{key}'")));
                 }

@@ -31,7 +31,8 @@ const GROUPS: [(&str, &str); 7] = [
 pub fn command() -> Command {
     let command = Cli::command();
     let styles = command.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let header = *styles.get_header();
+    let literal = *styles.get_literal();
     let lengths = command.get_subcommands().map(|inner| inner.get_name().len());
     let width = lengths.max().unwrap_or_default();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");

@@ -173,8 +173,10 @@ fn missing_context_suggests_cluster_init() {
 #[test]
 fn cluster_init_runs_once_and_saves_an_admin_context() {
     let dir = tempfile::tempdir().expect("temporary directory");
-    let (data, context) = (dir.path().join("data"), dir.path().join("context"));
-    let (data, context) = (data.to_str().expect("text"), context.to_str().expect("text"));
+    let data = dir.path().join("data");
+    let context = dir.path().join("context");
+    let data = data.to_str().expect("text");
+    let context = context.to_str().expect("text");
     let arguments = [
         "cluster",
         "init",

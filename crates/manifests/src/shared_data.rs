@@ -26,7 +26,8 @@ const COPIED_BYTES_MAX: usize = 16 << 20;
 /// # Errors
 /// Fails if the cluster is unreachable or the copies are too large. An object that remains missing is reported by the apply.
 pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Result<Vec<String>, ApiError> {
-    let (namespace, mut notes) = (application.namespace.as_str(), Vec::new());
+    let namespace = application.namespace.as_str();
+    let mut notes = Vec::new();
     if namespace == DEFAULT_NAMESPACE {
         return Ok(notes);
     }

@@ -131,7 +131,8 @@ async fn join(options: &Options, number: usize, metrics: Arc<Metrics>) -> Result
         cores: options.cores,
         memory: ByteSize::mib(options.memory),
     };
-    let (block, host) = (number / ADDRESSES_PER_BLOCK, number % ADDRESSES_PER_BLOCK);
+    let block = number / ADDRESSES_PER_BLOCK;
+    let host = number % ADDRESSES_PER_BLOCK;
     let address = format!("10.200.{block}.{}:7601", host + 1);
     Agent::new(name, address, size, (identity, options.servers.clone()), node, metrics)
 }

@@ -37,9 +37,11 @@ pub(crate) fn body(input: &[u8]) -> bool {
 pub(crate) fn patches(input: &[u8]) -> bool {
     let Ok(decoded) = decode::json(input) else { return false };
     let resource = ResourceType::named("Deployment");
-    let (schemas, mut live) = (Schemas::of(resource), None::<Value>);
+    let schemas = Schemas::of(resource);
+    let mut live = None::<Value>;
     for (body, name) in decoded.value.items("").iter().zip(["a", "b", "c"].into_iter().cycle()) {
-        let (schema, manager) = (schemas.root(), Manager::new(resource, name, "", 0));
+        let schema = schemas.root();
+        let manager = Manager::new(resource, name, "", 0);
         let applied = managed::apply(schema, live.as_ref(), body, &manager, true);
         assert!(!applied.as_ref().is_err_and(|status| status.code == 409));
         let mut results = Vec::new();

@@ -61,12 +61,15 @@ type Connection = BufReader<TcpStream>;
 fn main() {
     let mut words = std::env::args().skip(1);
     let mut word = || words.next().unwrap_or_default();
-    let (mode, target, path) = (word(), word(), word());
+    let mode = word();
+    let target = word();
+    let path = word();
     let number = |text: String| {
         text.parse::<u64>()
             .expect("usage: keep|fresh HOST:PORT PATH CONNECTIONS PAUSE_MS")
     };
-    let (connections, pause) = (number(word()), number(word()));
+    let connections = number(word());
+    let pause = number(word());
     let plan = Arc::new(LoadGenerator {
         keep: mode == "keep",
         target,
@@ -110,9 +113,11 @@ impl Stats {
 
 impl LoadGenerator {
     fn run(&self) -> Stats {
-        let (mut stats, mut kept) = (Stats::default(), None);
+        let mut stats = Stats::default();
+        let mut kept = None;
         while !self.stopped.load(Ordering::Relaxed) {
-            let (watch, began_at_ms) = (Stopwatch::start(), machine_ms());
+            let watch = Stopwatch::start();
+            let began_at_ms = machine_ms();
             let mut done = self.request(&mut kept);
             if let Err(failure) = &done
                 && failure.no_response
@@ -127,7 +132,8 @@ impl LoadGenerator {
                 kept = None;
                 stats.failed += 1;
                 stats.last_failed_at_ms = began_at_ms;
-                let (at, took) = (self.since.ms(), watch.ms());
+                let at = self.since.ms();
+                let took = watch.ms();
                 stats
                     .failures
                     .push(format!("at {at} ms, after {took} ms: {}", failure.reason));
@@ -220,7 +226,8 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 
 /// Reads the headers and body. Returns whether the server keeps the connection alive.
 fn read_rest(connection: &mut Connection) -> io::Result<bool> {
-    let (mut length, mut keeps) = (0, true);
+    let mut length = 0;
+    let mut keeps = true;
     loop {
         let mut line = String::new();
         if connection.read_line(&mut line)? == 0 {

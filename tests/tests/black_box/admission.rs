@@ -23,7 +23,8 @@ fn curl(cluster: &Cluster, arguments: &[&str], body: &[u8], path: &str) -> Strin
     let file = cluster.dir().join("body");
     fs::write(&file, body).expect("the body can be written");
     let identity = cluster.context().join("identity.pem").display().to_string();
-    let (data, url) = (format!("@{}", file.display()), format!("https://10.77.0.1:7600{path}"));
+    let data = format!("@{}", file.display());
+    let url = format!("https://10.77.0.1:7600{path}");
     let mut command = vec!["curl", "-sSki", "--http2", "-m", "60", "--cert", &identity];
     if !body.is_empty() {
         command.extend(["--data-binary", &data]);
@@ -104,7 +105,8 @@ fn a_manifest_of_4_mb_is_stored_and_listed_with_its_annotations() {
     );
     assert!(response.starts_with("HTTP/2 201"), "{response}");
 
-    let (subject, note) = (digest(b"subject"), "a".repeat(4_000_000));
+    let subject = digest(b"subject");
+    let note = "a".repeat(4_000_000);
     let manifest = json!({
         "schemaVersion": 2, "mediaType": MANIFEST_TYPE, "layers": [], "annotations": { "note": note },
         "config": { "mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest(config), "size": config.len() },
@@ -133,7 +135,8 @@ fn the_configured_port_of_an_agent_cannot_be_published() {
             lease_s: 20,
         },
     );
-    let (binary, token) = (binary(), cluster.token_file(&cluster.token("agent")));
+    let binary = binary();
+    let token = cluster.token_file(&cluster.token("agent"));
     let parent = format!("gantry-{}-h2", cluster.lab.name());
     let mut agent = vec![
         binary.as_str(),
@@ -179,7 +182,8 @@ fn a_worker_without_credentials_cannot_move_a_cluster_tag() {
     };
     let _ = pinned();
 
-    let (binary, no_context) = (binary(), cluster.dir().join("none").display().to_string());
+    let binary = binary();
+    let no_context = cluster.dir().join("none").display().to_string();
     let as_root = [&binary, "--context", &no_context, "image", "tag", "other:v1", "web:v1"];
     let tagged = cluster.lab.exec("h2", &as_root);
     let applied = pinned();
@@ -208,7 +212,8 @@ fn image_load_sets_only_the_tags_in_the_archive() {
         .gantry(&["image", "save", "--oci", "--to", &archive, "web:v1"])
         .ok();
     // The node reports every name that it has for a loaded image, including this local one.
-    let (binary, no_context) = (binary(), cluster.dir().join("none").display().to_string());
+    let binary = binary();
+    let no_context = cluster.dir().join("none").display().to_string();
     let as_root = [&binary, "--context", &no_context, "image", "tag", "web:v1", "db:v1"];
     let _ = cluster.lab.exec("h2", &as_root).ok();
 

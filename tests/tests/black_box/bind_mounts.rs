@@ -179,7 +179,8 @@ fn a_deployed_directory_that_disappeared_is_not_created_or_replaced() {
     let cluster = start();
     let lab = &cluster.lab;
     deploy_directory(&cluster);
-    let (data, moved) = (lab.srv("h3", "shop/data"), lab.srv("h3", "shop/moved"));
+    let data = lab.srv("h3", "shop/data");
+    let moved = lab.srv("h3", "shop/moved");
     fs::rename(&data, &moved).expect("a rename");
     let manifest = fs::read_to_string(lab.srv("h3", "shop/compose.yaml")).expect("the manifest");
     let other = lab.write("h3", "other/shop/compose.yaml", &manifest);

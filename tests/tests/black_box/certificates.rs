@@ -139,7 +139,8 @@ struct Pebble {
 impl Pebble {
     fn start(cluster: &Cluster) -> Self {
         let dir = cluster.dir();
-        let (certificate, key) = (dir.join("pebble.pem"), dir.join("pebble-key.pem"));
+        let certificate = dir.join("pebble.pem");
+        let key = dir.join("pebble-key.pem");
         let mut openssl = Command::new("openssl");
         openssl.args([
             "req",

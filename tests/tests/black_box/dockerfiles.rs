@@ -229,15 +229,18 @@ impl Test<'_> {
         let _ = self.docker.run(&["build", "--network=host", "-t", "theirs", &dir]).ok();
         self.exchange();
         let mut mismatches = Vec::new();
-        let (ours, theirs) = (self.files("ours"), self.files("theirs"));
+        let ours = self.files("ours");
+        let theirs = self.files("theirs");
         let paths: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
         for path in paths {
-            let (ours, theirs) = (ours.get(path), theirs.get(path));
+            let ours = ours.get(path);
+            let theirs = theirs.get(path);
             if ours != theirs {
                 mismatches.push(format!("{path}: {ours:?} with Gantry, {theirs:?} with Docker"));
             }
         }
-        let (ours, theirs) = (self.config("ours"), self.config("theirs"));
+        let ours = self.config("ours");
+        let theirs = self.config("theirs");
         if ours != theirs {
             mismatches.push(format!("configuration: {ours:#} with Gantry, {theirs:#} with Docker"));
         }

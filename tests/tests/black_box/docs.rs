@@ -82,7 +82,8 @@ fn import_stand_ins(cluster: &Cluster, images: &[(&str, &str)]) {
     let root = root.to_str().expect("a UTF-8 path");
     for &(reference, command) in images {
         // The label gives each image its own digest.
-        let (command, label) = (format!("CMD {command}"), format!("LABEL name={reference}"));
+        let command = format!("CMD {command}");
+        let label = format!("LABEL name={reference}");
         let import = [
             "image", "import", root, reference, "--node", HOST, "-c", &command, "-c", &label,
         ];
@@ -92,7 +93,9 @@ fn import_stand_ins(cluster: &Cluster, images: &[(&str, &str)]) {
 
 /// Runs a script in `project`, confirming every prompt.
 fn run_script(cluster: &Cluster, project: &Path, script: &str) -> CommandOutput {
-    let (dir, project, context) = (cluster.dir().display(), project.display(), cluster.context());
+    let dir = cluster.dir().display();
+    let project = project.display();
+    let context = cluster.context();
     let context = context.display();
     let script = format!(
         "export PATH='{dir}/path':$PATH HOME='{dir}' GANTRY_CONTEXT='{context}' no_proxy='*'; unset GANTRY_SERVER TAG\n\
@@ -121,7 +124,8 @@ fn follow(guide: &str, agents: usize, images: &[(&str, &str)]) {
         lease_s: 10,
     });
     import_stand_ins(&cluster, images);
-    let (project, path) = (cluster.dir().join("project"), cluster.dir().join("path"));
+    let project = cluster.dir().join("project");
+    let path = cluster.dir().join("path");
     for directory in [&project, &path] {
         fs::create_dir(directory).expect("the directory can be created");
     }

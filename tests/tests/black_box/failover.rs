@@ -223,7 +223,8 @@ fn agent_cut_off_from_the_leader_stays_ready_even_if_its_relay_hangs() {
     };
     let before = status();
     let assert_served = |replicas: usize| {
-        let (watch, scale) = (Stopwatch::start(), format!("still={replicas}"));
+        let watch = Stopwatch::start();
+        let scale = format!("still={replicas}");
         until("a whole lease passes", || {
             assert_eq!(status(), before, "the node was marked down");
             let has_passed = watch.elapsed() > Duration::from_secs(6);

@@ -28,7 +28,8 @@ fn apply(cluster: &Cluster, blue: &str) {
     deploy: {{ endpoint_mode: none, update_config: {{ order: start-first, monitor: 200ms }} }}"#
         )
     };
-    let (blue, green) = (service("blue", blue), service("green", "green"));
+    let blue = service("blue", blue);
+    let green = service("green", "green");
     let text = format!(
         r#"
 name: shop

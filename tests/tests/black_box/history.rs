@@ -118,7 +118,8 @@ impl Run<'_> {
             .command(server, &[&["--server", &address], arguments].concat());
         let call = self.history.invoke(machine_ms(), register, written);
         self.call_info.insert(call, (register, is_read));
-        let (sender, server) = (sender.clone(), server.to_string());
+        let sender = sender.clone();
+        let server = server.to_string();
         std::thread::spawn(move || {
             let output = outcome(&mut command);
             let at_ms = machine_ms();

@@ -204,7 +204,8 @@ fn udp_client_with_a_fixed_source_port_gets_a_reply_once_the_replica_is_ready() 
     let cluster = Cluster::start(SHAPE);
     let root = program_rootfs(cluster.dir(), Path::new(env!("CARGO_BIN_EXE_udp-echo")));
     let tar = cluster.dir().join("echo.tar");
-    let (root, tar) = (root.to_string_lossy(), tar.to_string_lossy());
+    let root = root.to_string_lossy();
+    let tar = tar.to_string_lossy();
     let packed = std::process::Command::new("tar")
         .args(["-C", &root, "-cf", &tar, "."])
         .status();
@@ -273,7 +274,8 @@ fn a_host_program_keeps_its_ipv6_port() {
 fn containers_cannot_connect_to_an_agent_on_a_custom_port() {
     let cluster = start();
     cluster.process("agent", "h3").kill();
-    let (binary, parent) = (binary(), format!("gantry-{}-h3", cluster.lab.name()));
+    let binary = binary();
+    let parent = format!("gantry-{}-h3", cluster.lab.name());
     let mut agent = vec![binary.as_str(), "agent", "--name", "h3", "--cgroup-parent", &parent];
     agent.extend(["--listen", "0.0.0.0:7700", "--advertise", "10.77.0.3:7700"]);
     let _ = cluster.lab.spawn("h3", "agent.log", &agent);

@@ -64,7 +64,8 @@ fn copy(from: &Path, to: &Path) {
 }
 
 fn spawn_agent(cluster: &Cluster, host: &str, log: &str, options: &[&str]) -> Process {
-    let (binary, parent) = (binary(), format!("gantry-{}-{host}", cluster.lab.name()));
+    let binary = binary();
+    let parent = format!("gantry-{}-{host}", cluster.lab.name());
     let command = [&binary, "agent", "--cgroup-parent", &parent];
     cluster.lab.spawn(host, log, &[&command, options].concat())
 }
@@ -297,7 +298,8 @@ fn a_removed_leader_is_revoked_and_exits() {
 fn a_cloned_node_is_refused_and_starts_no_replicas() {
     let cluster = start(1, 1);
     deploy(&cluster);
-    let (before, running) = (node(&cluster, "h2"), cluster.containers("h2"));
+    let before = node(&cluster, "h2");
+    let running = cluster.containers("h2");
     // With the original's name, only the original's heartbeats distinguish the two.
     for name in ["h2", "h3"] {
         let clone = data_dir(&cluster, "h3", name);

@@ -176,7 +176,8 @@ fn du_counts_containers_and_volumes() {
 
 /// Saves `app:v1` as a Docker archive and as an OCI archive.
 fn save(cluster: &Cluster) -> (PathBuf, PathBuf) {
-    let (docker, oci) = (path(cluster, "docker.tar"), path(cluster, "oci.tar"));
+    let docker = path(cluster, "docker.tar");
+    let oci = path(cluster, "oci.tar");
     let _ = on_node(cluster, &["image", "save", "--to", &text(&docker), "app:v1"]);
     let _ = on_node(cluster, &["image", "save", "--oci", "--to", &text(&oci), "app:v1"]);
     (docker, oci)
@@ -225,11 +226,9 @@ fn invalid_archives_are_rejected() {
     let cluster = &start_with_app(1);
     let (docker, oci) = save(cluster);
     let whole = fs::read(docker).expect("the archive is there");
-    let (truncated, page, tampered) = (
-        path(cluster, "cut.tar"),
-        path(cluster, "page.tar"),
-        path(cluster, "lie.tar"),
-    );
+    let truncated = path(cluster, "cut.tar");
+    let page = path(cluster, "page.tar");
+    let tampered = path(cluster, "lie.tar");
     fs::write(&truncated, &whole[..whole.len() / 2]).expect("a file");
     assert_fails(cluster, &["image", "load", &text(&truncated)], &["truncated after"]);
     fs::write(&page, "<html>moved</html>\n").expect("a file");
@@ -457,7 +456,8 @@ fn push_compresses_layers_by_default() {
 fn compose_pushes_a_built_image_and_pulls_it_again() {
     let cluster = &start_with_app(1);
     // These commands have no `--plain-http`, which a registry on loopback does not need.
-    let (data, config) = (path(cluster, "registry"), path(cluster, "registry.yml"));
+    let data = path(cluster, "registry");
+    let config = path(cluster, "registry.yml");
     let storage = format!("storage: {{ filesystem: {{ rootdirectory: {} }} }}", data.display());
     fs::write(
         &config,
@@ -518,7 +518,8 @@ fn corrupt_blob_from_a_registry_is_not_imported() {
     let dir = start_registry(cluster);
     let _ = on_node(cluster, &login("secret"));
     let large = format!("{REGISTRY}/team/large:v1");
-    let (layout, location) = (foreign_layout(cluster), format!("docker://{large}"));
+    let layout = foreign_layout(cluster);
+    let location = format!("docker://{large}");
     let copy = [
         "skopeo",
         "--insecure-policy",

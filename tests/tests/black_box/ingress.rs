@@ -121,7 +121,8 @@ const STOP_FIRST: ManifestVars<'_> = ManifestVars {
 #[test]
 fn host_and_path_rules_apply_on_every_node() {
     let site = Site::start(SHAPE, FIRST);
-    let (web, api) = (site.addresses("web"), site.addresses("api"));
+    let web = site.addresses("web");
+    let api = site.addresses("api");
     assert_eq!((web.len(), api.len()), (REPLICAS, 1));
     for node in site.cluster.agents() {
         let mut seen = BTreeSet::new();
@@ -377,7 +378,8 @@ impl Site {
     /// Creates a self-signed certificate for `safe.test` at the path that the manifest references.
     fn new_certificate(&self) {
         let dir = self.cluster.dir();
-        let (key, chain) = (dir.join("key.pem"), dir.join("chain.pem"));
+        let key = dir.join("key.pem");
+        let chain = dir.join("chain.pem");
         let result = Command::new("openssl")
             .args([
                 "req",

@@ -158,10 +158,8 @@ fn the_nodes_network_needs_an_entitlement() {
             result => Err(result.err),
         }
     });
-    let (run, add) = (
-        format!("RUN --network=host wget -qO- {url}"),
-        format!("ADD {url} /marker"),
-    );
+    let run = format!("RUN --network=host wget -qO- {url}");
+    let add = format!("ADD {url} /marker");
     let others = [
         "ADD http://localhost:8099/directory /m",
         "ADD http://127.0.0.1:8099/a.git /m",
@@ -279,7 +277,8 @@ fn build_steps_cannot_connect_to_control_ports() {
     let cluster = start();
     let server = ["busybox", "httpd", "-f", "-p", "8099", "-h", "/run/gantry"];
     let _server = cluster.lab.spawn(NODE, "httpd.log", &server);
-    let (leader, node) = (gantry_tests::Lab::address("h1"), gantry_tests::Lab::address(NODE));
+    let leader = gantry_tests::Lab::address("h1");
+    let node = gantry_tests::Lab::address(NODE);
     let probe = format!(
         "RUN gateway=$(ip route | awk '/^default/ {{ print $3 }}'); \
          for to in {leader}:7600 {node}:7601 $gateway:7601 {node}:8099; do \
@@ -303,7 +302,8 @@ fn build_steps_cannot_connect_to_control_ports() {
 #[test]
 fn add_cannot_connect_to_control_ports() {
     let cluster = start();
-    let (leader, node) = (gantry_tests::Lab::address("h1"), gantry_tests::Lab::address(NODE));
+    let leader = gantry_tests::Lab::address("h1");
+    let node = gantry_tests::Lab::address(NODE);
     for url in [
         format!("http://{leader}:7600/marker"),
         format!("git://{node}:7601/a.git"),

@@ -153,7 +153,8 @@ fn nodes_work_across_subnets() {
 #[test]
 fn static_address_is_reachable_only_on_its_network() {
     let (cluster, replicas) = start_town();
-    let (web, clerk) = (&replicas["web"], &replicas["clerk"]);
+    let web = &replicas["web"];
+    let clerk = &replicas["clerk"];
     for replica in web {
         until_responses(&cluster, replica, &["172.28.0.10", "web"], &["web", "web"]);
     }
@@ -185,7 +186,9 @@ fn host_mode_uses_the_addresses_and_links_of_the_node() {
 #[test]
 fn standalone_container_joins_only_an_attachable_network() {
     let (cluster, replicas) = start_town();
-    let (web, clerk, nodes) = (&replicas["web"], &replicas["clerk"], cluster.agents());
+    let web = &replicas["web"];
+    let clerk = &replicas["clerk"];
+    let nodes = cluster.agents();
     let on_square = ["--network", "town_square"];
     let guest = [
         &["run", "-d", "--name", "guest", "-p", "8090:80"],
@@ -451,7 +454,8 @@ fn request(cluster: &Cluster, replica: &Value, targets: &[String]) -> Vec<String
 fn until_connectivity(cluster: &Cluster, replicas: &Replicas, expected: &dyn Fn(&str, &str) -> bool) {
     for (from, clients) in replicas {
         for client in clients {
-            let (mut targets, mut wanted) = (Vec::new(), Vec::new());
+            let mut targets = Vec::new();
+            let mut wanted = Vec::new();
             for (to, servers) in replicas {
                 let addresses = servers.iter().filter_map(|server| server["address"].as_str());
                 for target in addresses.chain([*to]) {

@@ -52,8 +52,10 @@ impl<'a> Client<'a> {
     }
 
     fn copy(&self, options: &[&str], from: &str, to: &str) -> CommandOutput {
-        let (login, certificates) = (self.login(), self.certificates());
-        let (login, certificates) = (login.to_string_lossy(), certificates.to_string_lossy());
+        let login = self.login();
+        let certificates = self.certificates();
+        let login = login.to_string_lossy();
+        let certificates = certificates.to_string_lossy();
         let side = |location: &str, side: &str| {
             if location.starts_with("docker://") {
                 vec![
@@ -125,7 +127,8 @@ fn push(client: &Client<'_>, format: &str, name: &str) -> String {
 }
 
 fn layers_of(client: &Client<'_>, location: &str) -> Value {
-    let (login, certificates) = (text(&client.login()), text(&client.certificates()));
+    let login = text(&client.login());
+    let certificates = text(&client.certificates());
     let command = [
         "skopeo",
         "inspect",

@@ -564,7 +564,8 @@ fn until_routed_via(cluster: &Cluster, link: &str) {
 #[test]
 fn agent_restarts_and_clock_jumps_drop_no_encrypted_requests() {
     let site = start_encrypted();
-    let (cluster, hosts) = (&site.cluster, site.cluster.agents());
+    let cluster = &site.cluster;
+    let hosts = site.cluster.agents();
     let clocks: Vec<WallClock> = hosts.iter().map(|host| WallClock::of(cluster, host)).collect();
     site.assert_no_drops("agents of encrypting nodes are killed, then an update", || {
         for (host, clock) in hosts.iter().zip(&clocks) {
@@ -614,7 +615,8 @@ fn start_flushed(shape: ClusterSpec) -> Site {
 
 /// Kills a container of the service, waits for its restart, and returns the time of the kill.
 fn kill_replica(site: &Site) -> u64 {
-    let (cluster, web) = (&site.cluster, site.ids("web"));
+    let cluster = &site.cluster;
+    let web = site.ids("web");
     let victim = cluster
         .all_containers()
         .into_iter()

@@ -134,10 +134,12 @@ fn write(lab: &Lab, context: &Path, manifest: &str, releases: [&Release; 2], don
     let context = format!("GANTRY_CONTEXT={}", context.display());
     let padding = format!("PADDING={}", "x".repeat(2048));
     let servers = "GANTRY_SERVER=10.77.0.1:7600,10.77.0.2:7600,10.77.0.3:7600";
-    let (mut writes, mut attempts) = (0, 0);
+    let mut writes = 0;
+    let mut attempts = 0;
     while done.try_recv() == Err(TryRecvError::Empty) {
         writes += 1;
-        let (value, program) = (format!("WRITE={writes}"), &releases[writes % 2].binary);
+        let value = format!("WRITE={writes}");
+        let program = &releases[writes % 2].binary;
         let apply: [&str; 11] = [
             "timeout", "30", "env", &context, servers, &padding, &value, program, "apply", "-f", manifest,
         ];
@@ -275,15 +277,15 @@ fn servers_and_agents_are_upgraded_one_at_a_time_under_load() {
     for host in cluster.agents() {
         streams.extend(PORTS.map(|port| stream(&host, port)));
     }
-    let (lab, context, counter) = (
-        &cluster.lab,
-        cluster.context(),
-        cluster.manifest("counter.yaml", COUNTER),
-    );
+    let lab = &cluster.lab;
+    let context = cluster.context();
+    let counter = cluster.manifest("counter.yaml", COUNTER);
     let (loads, (writes, retries)) = std::thread::scope(|scope| {
         // Dropping the sender stops the writer, also if the upgrade panics.
         let (running, done) = mpsc::channel();
-        let (context, counter, releases) = (&context, &counter, [&old, &new]);
+        let context = &context;
+        let counter = &counter;
+        let releases = [&old, &new];
         let writer = scope.spawn(move || write(lab, context, counter, releases, &done));
         let program = Path::new(env!("CARGO_BIN_EXE_load"));
         let event = || {

@@ -496,7 +496,8 @@ fn can_i_follows_roles_and_bindings() {
         let output = alice.run(&format!("auth can-i {question}"));
         (output.code, output.out.trim().to_string())
     };
-    let (yes, no) = ((0, "yes".to_string()), (1, "no".to_string()));
+    let yes = (0, "yes".to_string());
+    let no = (1, "no".to_string());
     assert_eq!(answer("list services -n team"), yes);
     assert_eq!(answer("list services -n other"), no);
     assert_eq!(answer("update services/scale -n team"), no);

@@ -257,7 +257,8 @@ devices:
     #[test]
     fn json_and_yaml_specs_are_read_and_the_later_dir_wins() {
         let dir = tempfile::tempdir().expect("a temp dir");
-        let (etc, run) = (dir.path().join("etc"), dir.path().join("run"));
+        let etc = dir.path().join("etc");
+        let run = dir.path().join("run");
         fs::create_dir_all(&etc).expect("created");
         fs::create_dir_all(&run).expect("created");
         fs::write(etc.join("net.yaml"), YAML).expect("written");

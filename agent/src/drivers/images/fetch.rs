@@ -183,7 +183,8 @@ impl NodeImages {
         bytes: Vec<u8>,
         expected: Option<Digest>,
     ) -> Result<api::ImageInfo, ApiError> {
-        let (store, pinned) = (Arc::clone(&self.store), self.pinned.clone());
+        let store = Arc::clone(&self.store);
+        let pinned = self.pinned.clone();
         let committed = blocking(move || -> Result<Digest, ApiError> {
             let info = store.put_manifest(&lease, &bytes, expected)?;
             pinned.set(&store, info.digest, true)?;
@@ -344,7 +345,8 @@ impl NodeImages {
         peer: String,
         grant: &str,
     ) -> Result<(), FetchError> {
-        let (store, digest) = (Arc::clone(&self.store), blob.digest);
+        let store = Arc::clone(&self.store);
+        let digest = blob.digest;
         let offset = blocking(move || store.partial_len(digest)).await;
         let request = GetBlobRequest {
             digest: digest.to_string(),

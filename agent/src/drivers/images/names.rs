@@ -68,7 +68,8 @@ impl AcknowledgedNames {
     /// Makes all names local once after each recovery of the cluster, which may have lost their tags. Those that it has kept are then
     /// acknowledged again. `recovered_at` is 0 if there was none.
     pub(super) fn follow_recovery(&self, recovered_at: u64) {
-        let (path, stamp) = (self.path.with_file_name("names-recovery"), recovered_at.to_string());
+        let path = self.path.with_file_name("names-recovery");
+        let stamp = recovered_at.to_string();
         if recovered_at == 0 || fs::read_to_string(&path).is_ok_and(|known| known == stamp) {
             return;
         }

@@ -68,7 +68,8 @@ mod tests {
     #[tokio::test]
     async fn unpin_is_rejected_during_an_upload_and_its_grace_period() {
         let uploads = RecentUploads::default();
-        let (uploaded, other) = (Digest::from_bytes([1; 32]), Digest::from_bytes([2; 32]));
+        let uploaded = Digest::from_bytes([1; 32]);
+        let other = Digest::from_bytes([2; 32]);
         let now = Timestamp(1);
         let running = uploads.begin().await;
         assert!(uploads.lock_for_unpin(uploaded, now).is_err());

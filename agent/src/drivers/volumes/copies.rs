@@ -67,7 +67,8 @@ pub(crate) fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Describes the copy with this name in `dir`.
 pub(crate) fn describe(dir: &Path, name: &str) -> io::Result<VolumeCopy> {
-    let (status, retired) = (fs::metadata(dir)?, RetiredName::parse(name));
+    let status = fs::metadata(dir)?;
+    let retired = RetiredName::parse(name);
     let (volume, at) = match retired {
         None => (name.to_string(), status.created().unwrap_or(UNIX_EPOCH)),
         Some(retired) => {

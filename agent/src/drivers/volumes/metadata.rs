@@ -86,7 +86,8 @@ pub(crate) fn ensure_lineage(dir: &Path) -> io::Result<Lineage> {
 /// Durably changes the lineage of the copy in `dir`.
 pub(crate) fn update_lineage(dir: &Path, change: impl FnOnce(&Lineage) -> Lineage) -> io::Result<()> {
     let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
-    let (path, content) = (dir.join(LINEAGE), serde_json::to_vec(&change(&lineage(dir)?))?);
+    let path = dir.join(LINEAGE);
+    let content = serde_json::to_vec(&change(&lineage(dir)?))?;
     match write_atomic(&path, &content, WriteOptions::PRIVATE) {
         // The longest lineage fits into the block that the file already has.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {

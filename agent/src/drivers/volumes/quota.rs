@@ -131,7 +131,8 @@ fn read(data: &Path) -> Option<Record> {
 }
 
 fn write(data: &Path, record: &Record) -> Result<(), QuotaError> {
-    let (path, text) = (data.with_file_name(RECORD), serde_json::to_vec(record));
+    let path = data.with_file_name(RECORD);
+    let text = serde_json::to_vec(record);
     let temporary = path.with_extension("new");
     fs::write(&temporary, text.map_err(io::Error::from)?)?;
     Ok(fs::rename(temporary, path)?)
@@ -200,7 +201,9 @@ mod tests {
     }
 
     fn check_limits(disk: &Disk) {
-        let (data, other, outside) = (disk.volume("a"), disk.volume("b"), disk.volume("outside"));
+        let data = disk.volume("a");
+        let other = disk.volume("b");
+        let outside = disk.volume("outside");
         fs::write(data.join("sub/old"), vec![1; 6 * MIB as usize]).unwrap();
         std::os::unix::fs::symlink(&outside, data.join("link")).unwrap();
         nix::unistd::mkfifo(&data.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();

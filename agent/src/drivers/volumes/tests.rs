@@ -183,7 +183,8 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
     volumes.gate().set_reserved(&transfer, false);
     mount("db").expect("released");
 
-    let (old, all) = (CopyKind::Old.copy_name(transfer.id, "db"), dir.path().join("volumes"));
+    let old = CopyKind::Old.copy_name(transfer.id, "db");
+    let all = dir.path().join("volumes");
     fs::rename(all.join("db"), all.join(&old)).expect("renamed");
     assert!(mount(&old).is_err() && volumes.last_used().is_empty());
     assert!(volumes.delete_named(&old).is_err());
@@ -194,7 +195,8 @@ fn reserved_volumes_and_old_copies_cannot_be_mounted() {
 #[test]
 fn a_deleted_volume_is_recovered_with_its_lineage_and_its_whole_name() {
     let dir = tempfile::tempdir().expect("a temp dir");
-    let (volumes, all) = (LocalVolumes::new(dir.path().to_path_buf()), dir.path().join("volumes"));
+    let volumes = LocalVolumes::new(dir.path().to_path_buf());
+    let all = dir.path().join("volumes");
     for name in ["db".to_string(), "a".repeat(255)] {
         let (data, _) = volumes.ensure_named(&owner(), &name, None).expect("created");
         fs::write(data.join("row"), "kept").expect("written");

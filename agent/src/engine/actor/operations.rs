@@ -41,7 +41,8 @@ impl Actor {
             return;
         }
         self.saves.in_flight = true;
-        let (store, record) = (self.context.store.clone(), self.record.clone());
+        let store = self.context.store.clone();
+        let record = self.record.clone();
         let dir_lock = Arc::clone(&self.dir_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = dir_lock.lock().await;
@@ -54,11 +55,9 @@ impl Actor {
     }
 
     pub(super) fn find(&mut self) {
-        let (context, id, attempt) = (
-            Arc::clone(&self.context),
-            self.record.id,
-            self.record.lifecycle.attempt(),
-        );
+        let context = Arc::clone(&self.context);
+        let id = self.record.id;
+        let attempt = self.record.lifecycle.attempt();
         self.tasks
             .spawn_boxed(async move { Outcome::Found(process::find(context.runtime.as_ref(), id, attempt).await) });
     }
@@ -76,9 +75,12 @@ impl Actor {
     }
 
     fn launch(&mut self) {
-        let (context, record) = (Arc::clone(&self.context), self.record.clone());
-        let (image, attach) = (self.image.take(), self.attach.take());
-        let (dir_lock, network_lock) = (Arc::clone(&self.dir_lock), Arc::clone(&self.network_lock));
+        let context = Arc::clone(&self.context);
+        let record = self.record.clone();
+        let image = self.image.take();
+        let attach = self.attach.take();
+        let dir_lock = Arc::clone(&self.dir_lock);
+        let network_lock = Arc::clone(&self.network_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let started = launch::launch(&context, record, image, attach, &dir_lock).await;
@@ -124,11 +126,13 @@ impl Actor {
         let attempt = self.record.lifecycle.attempt();
         if signal == libc::SIGKILL {
             self.exit_waiters.push(reply);
-            let (signal, thaw) = (Some(signal), self.record.lifecycle.machine().is_paused());
+            let signal = Some(signal);
+            let thaw = self.record.lifecycle.machine().is_paused();
             return self.operate(attempt, Operation::Signal { signal, thaw });
         }
         self.emit_kill_event(signal);
-        let (context, id) = (Arc::clone(&self.context), self.record.id);
+        let context = Arc::clone(&self.context);
+        let id = self.record.id;
         self.tasks.spawn_boxed(async move {
             respond(reply, context.runtime.signal(id, attempt, signal).await);
             Outcome::Done
@@ -146,7 +150,8 @@ impl Actor {
         if let Some(reason) = conflict {
             return respond(reply, Err(self.conflict(reason, "")));
         }
-        let (context, id) = (Arc::clone(&self.context), self.record.id);
+        let context = Arc::clone(&self.context);
+        let id = self.record.id;
         self.tasks.spawn_boxed(async move {
             let result = context.runtime.freeze(id, frozen).await;
             Outcome::Frozen { frozen, result, reply }
@@ -201,11 +206,9 @@ impl Actor {
             return respond(reply, Ok(()));
         }
         self.queued_network_commands = Some(VecDeque::new());
-        let (context, record, network_lock) = (
-            Arc::clone(&self.context),
-            self.record.clone(),
-            Arc::clone(&self.network_lock),
-        );
+        let context = Arc::clone(&self.context);
+        let record = self.record.clone();
+        let network_lock = Arc::clone(&self.network_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let result = match &change {
@@ -237,7 +240,8 @@ impl Actor {
             self.apply_update(ContainerUpdate { resources, restart });
             return respond(reply, Ok(()));
         };
-        let (context, id) = (Arc::clone(&self.context), self.record.id);
+        let context = Arc::clone(&self.context);
+        let id = self.record.id;
         let before = self.record.spec.resources.clone();
         self.tasks.spawn_boxed(async move {
             let result = context.runtime.update_resources(id, resources.clone()).await;
@@ -290,7 +294,8 @@ impl Actor {
             self.context.release_name(self.record.id, &self.record.name);
         }
         self.changed();
-        let (context, record) = (Arc::clone(&self.context), self.record.clone());
+        let context = Arc::clone(&self.context);
+        let record = self.record.clone();
         let network_lock = Arc::clone(&self.network_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
@@ -303,8 +308,10 @@ impl Actor {
         self.task = Some(Task::Removing);
         self.record.lifecycle.state.status = ContainerStatus::Removing;
         self.changed();
-        let (context, record) = (Arc::clone(&self.context), self.record.clone());
-        let (dir_lock, network_lock) = (Arc::clone(&self.dir_lock), Arc::clone(&self.network_lock));
+        let context = Arc::clone(&self.context);
+        let record = self.record.clone();
+        let dir_lock = Arc::clone(&self.dir_lock);
+        let network_lock = Arc::clone(&self.network_lock);
         self.tasks.spawn_boxed(async move {
             let _guard = network_lock.lock().await;
             let removed = with_retries(|| remove(&context, &record, volumes, &dir_lock)).await;

@@ -34,7 +34,8 @@ pub(super) fn listener(address: SocketAddrV6) -> io::Result<UdpSocket> {
 }
 
 pub(super) async fn serve(socket: UdpSocket, to: (Ipv4Addr, u16), cancel: CancellationToken) {
-    let (socket, clients) = (Arc::new(socket), Clients::default());
+    let socket = Arc::new(socket);
+    let clients = Clients::default();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     while let Some(received) = cancel.run_until_cancelled(socket.recv_from(&mut buffer)).await {
         // An error refers to an earlier reply whose client is gone.

@@ -170,7 +170,8 @@ impl std::fmt::Debug for Namespace {
 
 impl Networks for LocalNetworks {
     fn attach(&self, _id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError> {
-        let (id, context) = (System.replica_id(), Arc::clone(self.engine.context()));
+        let id = System.replica_id();
+        let context = Arc::clone(self.engine.context());
         let attachment = self.runtime.block_on(async {
             let avoid = context.cluster_pools();
             let attached = context.bridge.attach(id, avoid.clone()).await?;

@@ -308,7 +308,8 @@ impl Client for RemoteClient {
             return;
         };
         self.inbox().ssh.insert(number, connection);
-        let (output, id) = (self.output.clone(), id.to_string());
+        let output = self.output.clone();
+        let id = id.to_string();
         std::thread::spawn(move || {
             let mut buffer = vec![0; SSH_BYTES];
             loop {

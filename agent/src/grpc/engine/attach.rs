@@ -238,7 +238,8 @@ async fn start_attached(
         owns_stdin: start.stdin,
         handover: None,
     };
-    let (engine, started) = (service.engine.clone(), entry.clone());
+    let engine = service.engine.clone();
+    let started = entry.clone();
     let starting = task::spawn(async move { engine.start(id, &started, Some(request)).await });
     if let Ok(attached) = opened.await {
         return Ok((session, Some(attached)));
@@ -333,7 +334,8 @@ async fn forward_streams(
     let mut pumping = std::pin::pin!(futures::future::join_all(pumps));
     let mut feeding = std::pin::pin!(forward_input(&session, streams.stdin, streams.is_terminal, input));
     let mut exited = std::pin::pin!(end(&session));
-    let (mut input_done, mut output_done) = (false, false);
+    let mut input_done = false;
+    let mut output_done = false;
     let (code, failure) = loop {
         tokio::select! {
             biased;
@@ -387,7 +389,8 @@ async fn end(session: &AttachTarget) -> Result<(i32, Option<String>), ApiError> 
         let exit = session.runtime.wait(session.id, Default::default()).await?;
         return Ok((exit.code, None));
     };
-    let (mut view, before) = (view.clone(), *before);
+    let mut view = view.clone();
+    let before = *before;
     let seen = view
         .wait_for(|view| view.is_removed || view.record.lifecycle.exits > before)
         .await;

@@ -169,7 +169,10 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>, String> {
 
 /// Splits at whitespace. Quotes preserve whitespace, and a backslash escapes any character.
 fn words(text: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut word, mut quote, mut is_open) = (Vec::new(), String::new(), None, false);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
+    let mut is_open = false;
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
         match (quote, character) {

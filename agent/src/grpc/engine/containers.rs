@@ -66,7 +66,8 @@ pub(super) async fn restart_replica(
     request: &StopContainerRequest,
 ) -> Result<StandaloneContainer, ApiError> {
     let record = service.record(&request.container).await?;
-    let (id, shared) = (record.item.id, &service.shared);
+    let id = record.item.id;
+    let shared = &service.shared;
     if record.item.spec.mode.is_job() || request.grace_ms.is_some() || !request.signal.is_empty() {
         let reason =
             "cannot be restarted in place: it is a job, or the request overrides its stop signal or grace period";
@@ -132,7 +133,8 @@ async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Resul
     // The replica may be gone after the signal.
     let reply = inspect(service, &record.item.id.to_string())?;
     let index = record.item.spec.template.init_containers.len();
-    let (id, attempt) = (record.container(index).1, record.machine.containers()[index].attempt());
+    let id = record.container(index).1;
+    let attempt = record.machine.containers()[index].attempt();
     service.shared.drivers.runtime.signal(id, attempt, signal).await?;
     Ok(reply)
 }

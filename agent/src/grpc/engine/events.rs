@@ -20,7 +20,8 @@ pub(super) fn watch(
     let filters = EventFilters::parse(&request.filters)?;
     let (history, mut receiver) = service.engine.context().journal.follow();
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
-    let (shutdown, only_past) = (service.shutdown.clone(), request.only_past);
+    let shutdown = service.shutdown.clone();
+    let only_past = request.only_past;
     task::spawn(async move {
         let past = history.iter().filter(|event| filters.matches(event));
         let past = batch(past.map(AsRef::as_ref));

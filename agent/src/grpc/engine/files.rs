@@ -41,7 +41,8 @@ fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiEr
 /// Returns the container's handle. If the container has never started, creates its rootfs first: it has the image's
 /// files, and anything copied in is present at the first start.
 async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, ApiError> {
-    let (containers, id) = (target.containers.clone(), target.id);
+    let containers = target.containers.clone();
+    let id = target.id;
     let problem = match blocking(move || containers.handle(id)).await {
         Err(problem) if problem.code == ErrorCode::NotFound => problem,
         opened => return opened,
@@ -90,7 +91,9 @@ pub(super) async fn copy_from(
     let handle = handle(service, &target).await?;
     let name = target.name;
     let path = absolute(&request.path);
-    let (container, requested, label) = (Arc::clone(&handle), path.clone(), name.clone());
+    let container = Arc::clone(&handle);
+    let requested = path.clone();
+    let label = name.clone();
     // Report a missing path before the stream starts.
     let path = blocking(move || {
         let found = if request.follow_link {

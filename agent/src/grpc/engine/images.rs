@@ -34,7 +34,8 @@ async fn with_store<T: Send + 'static>(
 
 /// Returns the images used by this node's replicas and containers.
 pub(super) async fn used(service: &NodeService) -> Result<BTreeSet<Digest>, ApiError> {
-    let (shared, containers) = (Arc::clone(&service.shared), service.engine.images());
+    let shared = Arc::clone(&service.shared);
+    let containers = service.engine.images();
     with_store(service, move |store| {
         let mut used = in_use(&shared, store)?;
         used.extend(containers);
@@ -99,7 +100,8 @@ fn with_events(
 }
 
 pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesReply, ApiError> {
-    let (shared, containers) = (Arc::clone(&service.shared), service.engine.images());
+    let shared = Arc::clone(&service.shared);
+    let containers = service.engine.images();
     let images = with_store(service, move |store| {
         let replicas = in_use(&shared, store)?;
         let count = |digest: Digest| {

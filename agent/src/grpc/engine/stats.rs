@@ -214,7 +214,8 @@ fn process(pid: i32, now: Timestamp) -> Option<TopProcess> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     // The name in parentheses may contain any character (proc_pid_stat(5)).
-    let (name, rest) = (stat.split_once('(')?.1.rsplit_once(')')?.0, stat.rsplit_once(')')?.1);
+    let name = stat.split_once('(')?.1.rsplit_once(')')?.0;
+    let rest = stat.rsplit_once(')')?.1;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let number = |index: usize| {
         fields
@@ -274,7 +275,8 @@ fn time_of_day(seconds: u64) -> String {
 
 /// Formats a terminal device: `pts/3` for a pseudo-terminal, `?` for none.
 fn terminal(device: u64) -> String {
-    let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00));
+    let major = (device >> 8) & 0xfff;
+    let minor = (device & 0xff) | ((device >> 12) & 0xfff00);
     match major {
         0 => "?".to_string(),
         136..=143 => format!("pts/{}", minor + (major - 136) * 256),

@@ -76,7 +76,8 @@ pub(crate) fn users(
     for record in engine.records() {
         add_user(None, &record.spec.container.mounts, &record.name);
     }
-    let (mut slots, mut joined) = (Vec::new(), Vec::new());
+    let mut slots = Vec::new();
+    let mut joined = Vec::new();
     // On a full disk, a record may lack the last phase.
     let counts = |record: &Record| {
         let phases = [
@@ -86,7 +87,8 @@ pub(crate) fn users(
         include_terminated || !phases.into_iter().flatten().any(|phase| phase.is_terminal())
     };
     for record in shared.disk.records()?.into_iter().filter(counts) {
-        let (namespace, item) = (&record.item.namespace, &record.item);
+        let namespace = &record.item.namespace;
+        let item = &record.item;
         slots.push((
             anonymous_prefix(item.service, item.slot),
             format!("{namespace}/{}", item.name()),
@@ -213,7 +215,8 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
 }
 
 pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
-    let (context, copy) = (service.engine.context(), find(service, name, false).await?);
+    let context = service.engine.context();
+    let copy = find(service, name, false).await?;
     if CopyKind::of(name) == CopyKind::Current {
         return Err(ApiError::new(
             ErrorCode::Conflict,
@@ -314,7 +317,9 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
 
 /// Parses the filters of `docker volume ls --filter`. Values of `name` are ORed; all others are ANDed.
 fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
-    let (mut names, mut labels, mut dangling) = (Vec::new(), Vec::new(), None);
+    let mut names = Vec::new();
+    let mut labels = Vec::new();
+    let mut dangling = None;
     for text in texts {
         match text.split_once('=') {
             Some(("name", name)) => names.push(name.to_string()),

@@ -22,7 +22,8 @@ fn states(store: &MoveStore) -> Vec<CopyState> {
 
 #[test]
 fn activation_never_replaces_a_volume_and_resumes() {
-    let (dir, transfer) = (tempfile::tempdir().unwrap(), transfer());
+    let dir = tempfile::tempdir().unwrap();
+    let transfer = transfer();
     let store = MoveStore::new(dir.path());
     store.save(&transfer, CopyState::Copying).unwrap();
     store.prepare(&transfer, &["a".into(), "b".into()]).unwrap();
@@ -70,7 +71,8 @@ fn a_staged_copy_advances_once_and_only_when_it_is_activated() {
 
 #[test]
 fn retiring_keeps_the_data_under_another_name() {
-    let (dir, transfer) = (tempfile::tempdir().unwrap(), transfer());
+    let dir = tempfile::tempdir().unwrap();
+    let transfer = transfer();
     let store = MoveStore::new(dir.path());
     for name in ["a", "other"] {
         fs::create_dir_all(store.volume(name)).unwrap();
@@ -121,7 +123,8 @@ fn loaded(store: &MoveStore) -> (CopyState, Option<u64>) {
 
 #[test]
 fn a_standby_copy_is_replaced_only_as_a_whole() {
-    let (dir, transfer) = (tempfile::tempdir().unwrap(), standby());
+    let dir = tempfile::tempdir().unwrap();
+    let transfer = standby();
     let store = MoveStore::new(dir.path());
     fill(&store, &transfer, "first");
     store.complete_work(&transfer, Timestamp(1)).unwrap();
@@ -151,7 +154,8 @@ fn a_standby_copy_is_replaced_only_as_a_whole() {
 
 #[test]
 fn a_partly_removed_copy_is_not_complete() {
-    let (dir, transfer) = (tempfile::tempdir().unwrap(), standby());
+    let dir = tempfile::tempdir().unwrap();
+    let transfer = standby();
     let store = MoveStore::new(dir.path());
     fill(&store, &transfer, "first");
     store.publish(&transfer, Timestamp(1)).unwrap();
@@ -168,7 +172,8 @@ fn a_partly_removed_copy_is_not_complete() {
 #[test]
 fn activation_in_place_resumes_after_any_step() {
     for steps in 0..4 {
-        let (dir, transfer) = (tempfile::tempdir().unwrap(), in_place());
+        let dir = tempfile::tempdir().unwrap();
+        let transfer = in_place();
         let store = MoveStore::new(dir.path());
         fill(&store, &transfer, "restored");
         store.publish(&transfer, Timestamp(1)).unwrap();

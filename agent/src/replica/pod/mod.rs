@@ -90,7 +90,8 @@ impl<'a> Pod<'a> {
             let path = self.shared_volume(&mount.volume).await?;
             let is_projected = self.settings.projections.contains_key(&mount.volume);
             if let Some(group) = self.settings.fs_group.filter(|_| !is_projected) {
-                let (volume, target) = (path.clone(), &mount.target);
+                let volume = path.clone();
+                let target = &mount.target;
                 let changed = blocking(move || mounts::set_group(&volume, group)).await;
                 changed.map_err(|error| failure(format!("failed to change the group of {target}: {error}")))?;
             }
@@ -127,7 +128,8 @@ impl<'a> Pod<'a> {
             let subpath = subpath.map(|one| expand_subpath(one, spec)).transpose();
             steps.push(self.steps(container, &mount.target, subpath.map_err(PrepareError::Blocked)?));
         }
-        let (group, name) = (self.settings.fs_group, container.name.clone());
+        let group = self.settings.fs_group;
+        let name = container.name.clone();
         let completed = blocking(move || complete_mounts(&mut mounts, &steps, group, &name).map(|()| mounts));
         completed.await.map_err(PrepareError::Blocked)
     }

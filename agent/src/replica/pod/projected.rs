@@ -107,7 +107,8 @@ impl ProjectedVolume {
     /// Removes the symlinks of files that no longer exist, and the versions to which no symlink points. Mount points remain.
     fn remove_unused(&self, visible: &[OsString]) -> io::Result<()> {
         let is_internal = |name: &OsString| name.as_encoded_bytes().starts_with(b"..");
-        let (mut versions, mut used) = (Vec::new(), Vec::new());
+        let mut versions = Vec::new();
+        let mut used = Vec::new();
         for name in names(&self.0)? {
             match readlinkat(&self.0, name.as_os_str()) {
                 Ok(target) if is_internal(&name) => used.push(target),

@@ -161,7 +161,8 @@ fn mode(path: &Path) -> u32 {
 }
 
 fn bind(path: &Path, target: &str) -> ReadyMount {
-    let (path, propagation) = (path.to_path_buf(), Propagation::Rprivate);
+    let path = path.to_path_buf();
+    let propagation = Propagation::Rprivate;
     ReadyMount {
         target: target.to_string(),
         read_only: true,
@@ -212,7 +213,8 @@ fn missing_subpath_is_created_and_none_leaves_its_volume() {
 #[test]
 fn fs_group_makes_files_writable_and_follows_no_symlink() {
     let directory = tempfile::tempdir().unwrap();
-    let (root, outside) = (directory.path().join("volume"), directory.path().join("outside"));
+    let root = directory.path().join("volume");
+    let outside = directory.path().join("outside");
     fs::create_dir(&root).unwrap();
     for path in [&root.join("file"), &outside] {
         fs::write(path, "").unwrap();

@@ -97,7 +97,8 @@ impl<'a> Values<'a> {
 
     /// Checks the files of all volumes together against the limit for a replica. A missing source counts as empty.
     pub(super) fn check_size(&self) -> Result<(), String> {
-        let (mut size, empty) = (MountedSize::default(), Bytes64::default());
+        let mut size = MountedSize::default();
+        let empty = Bytes64::default();
         for file in self.pod.projections.values().flat_map(|one| one.files.iter()) {
             for (path, content) in self.contents(file).unwrap_or_default() {
                 // A directory takes as much kernel memory as a file.

@@ -46,14 +46,16 @@ pub(super) async fn get(
     service: &DiagnosticsService,
     request: GetFindingsRequest,
 ) -> Result<GetFindingsReply, ApiError> {
-    let (principal, state) = (wire::caller()?.principal.clone(), service.context.raft.state());
+    let principal = wire::caller()?.principal.clone();
+    let state = service.context.raft.state();
     let list_keys = Attributes::new(verb::LIST, resource::KEYS, Scope::Cluster);
     let may_see_ca = principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&principal, &list_keys);
     let rotation = state.cluster().and_then(|cluster| cluster.keys.ca_rotation.as_ref());
     let rotation_started_at = rotation.filter(|_| may_see_ca).map(|rotation| rotation.started_at);
     drop(state);
 
-    let (service, mut last) = (service.clone(), service.last_run.clone().lock_owned().await);
+    let service = service.clone();
+    let mut last = service.last_run.clone().lock_owned().await;
     // In its own task, so that cancelled calls cannot start one run after another.
     let judged = task::spawn(async move {
         let now_us = service.context.env.monotonic_us();

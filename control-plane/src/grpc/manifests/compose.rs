@@ -101,7 +101,8 @@ impl Project {
         for note in shared_data::copy(api, &mut application).await? {
             self.reply.note(Severity::Warning, &note, "");
         }
-        let (namespace, prune) = (application.namespace.to_string(), self.prune);
+        let namespace = application.namespace.to_string();
+        let prune = self.prune;
         let application = Some(application.to_proto());
         let changes = if goal == Goal::Apply {
             let request = ApplyRequest {

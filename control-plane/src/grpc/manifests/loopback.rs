@@ -35,7 +35,8 @@ impl Loopback {
     pub(super) fn for_caller<T>(api: Router, request: &Request<T>) -> Result<Self, ApiError> {
         let caller = request.extensions().get::<Caller>().cloned();
         let caller = caller.ok_or_else(|| ApiError::new(ErrorCode::Internal, "request", "has no caller"))?;
-        let (mut headers, mut extensions) = (HeaderMap::new(), Extensions::new());
+        let mut headers = HeaderMap::new();
+        let mut extensions = Extensions::new();
         extensions.insert(caller);
         if let Some(token) = request.metadata().clone().into_headers().remove(AUTHORIZATION) {
             headers.insert(AUTHORIZATION, token);

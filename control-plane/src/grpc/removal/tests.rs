@@ -346,7 +346,8 @@ fn an_oversized_image_is_quarantined_once_and_the_others_are_recorded() {
 fn stale_inventory_does_not_remove_new_image() {
     let mut state = State::default();
     let _ = state.apply(1, 1, &Transaction::new(NOW, vec![Op::put(Object::from(image(&[1])))]));
-    let (first, without) = (ReportedImages::new(), Inventory::default());
+    let first = ReportedImages::new();
+    let without = Inventory::default();
     assert_eq!(inventory(&state, NodeId(1), Some(&first), &without), []);
     let second = next_baseline(&state, NodeId(1), Some(&first), &without);
     for before in [None, Some(&second)] {

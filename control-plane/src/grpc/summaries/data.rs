@@ -29,11 +29,13 @@ pub fn secrets(reader: &Reader<'_>, request: &SummariesRequest) -> Result<DataSu
 }
 
 fn list(reader: &Reader<'_>, request: &SummariesRequest, kind: DataKind) -> Result<DataSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let namespaces = reader.namespaces(&[Kind::from(kind).plural()], &request.namespace);
     let with_services = reader.namespaces(&[SERVICES], &request.namespace);
     let rows = state.resources(kind.into()).filter_map(|resource| {
-        let (namespace, (_, object)) = (resource.metadata.namespace.as_ref()?, resource.data()?);
+        let namespace = resource.metadata.namespace.as_ref()?;
+        let (_, object) = resource.data()?;
         let searched = || format!("{namespace}/{} {}", resource.metadata.name, keys(object).join(" "));
         let is_listed = namespaces.contains(namespace.as_str()) && window.admits(SummaryCondition::Healthy, searched);
         is_listed.then_some((namespace, resource, object))

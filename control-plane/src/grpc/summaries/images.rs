@@ -14,7 +14,8 @@ use super::reader::Reader;
 use super::window::{Window, count};
 
 pub fn list(reader: &Reader<'_>, request: &ImagesRequest) -> Result<ImageSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let mut tags: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let may_list = |namespace: &str| reader.may(LIST, IMAGES, Scope::of(namespace));
     for tag in state

@@ -23,7 +23,8 @@ const SHARES_IN_LIST_MAX: usize = 8;
 const SHARES_IN_DETAIL_MAX: usize = 100;
 
 pub fn list(reader: &Reader<'_>, request: &api::NodesRequest) -> Result<NodeSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let namespaces = reader.namespaces(&[SERVICES, REPLICAS], "");
     let mut rows: Vec<_> = state.nodes().map(|node| (node, Status::of_node(state, node))).collect();
     let counts = tally(rows.iter().map(|(_, status)| status.condition));
@@ -79,7 +80,8 @@ fn summary(state: &State, node: &Node, namespaces: &Namespaces, shares_max: usiz
     replicas.sort_unstable_by_key(|one| (one.service, one.revision));
     let by_service = replicas.chunk_by(|left, right| left.service == right.service);
     let mut shares: Vec<(&[&Replica], ComputeAmount)> = by_service.map(|own| (own, reserved_by(state, own))).collect();
-    let (mut reserved, total) = (ComputeAmount::default(), capacity(node));
+    let mut reserved = ComputeAmount::default();
+    let total = capacity(node);
     for (_, amount) in &shares {
         add_amount(&mut reserved, *amount, 1);
     }

@@ -26,7 +26,8 @@ enum Subject<'a> {
 }
 
 pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overview, ApiError> {
-    let (state, namespaces) = (reader.state, reader.namespaces(&[SERVICES], ""));
+    let state = reader.state;
+    let namespaces = reader.namespaces(&[SERVICES], "");
     let applications = reader.applications(&namespaces);
     let services = || applications.iter().flat_map(|(_, one)| one.services.iter().copied());
     let may_see_nodes = reader.may(WATCH, NODES, Scope::Shared);
@@ -35,11 +36,9 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
         .map(|node| (node, Status::of_node(state, node).condition))
         .collect();
 
-    let (mut replicas, mut reserved, mut total) = (
-        ReplicaCounts::default(),
-        ComputeAmount::default(),
-        ComputeAmount::default(),
-    );
+    let mut replicas = ReplicaCounts::default();
+    let mut reserved = ComputeAmount::default();
+    let mut total = ComputeAmount::default();
     for (_, application) in &applications {
         add_replicas(&mut replicas, application.replicas);
         add_amount(&mut reserved, application.reserved, 1);

@@ -16,7 +16,8 @@ use super::window::Window;
 use crate::find;
 
 pub fn list(reader: &Reader<'_>, request: &api::ReplicasRequest) -> Result<ReplicaSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let mut replicas: Vec<&Replica> = match (request.service.as_str(), request.node.as_str()) {
         ("", node) if !node.is_empty() => state.replicas_on(find::node(state, node)?.id).collect(),
         (service, "") if !service.is_empty() => {
@@ -77,7 +78,8 @@ fn is_same_slot(left: &&Replica, right: &&Replica) -> bool {
 
 fn admits(state: &State, window: &Window, replica: &Replica, status: &Status<'_>) -> bool {
     window.admits(status.condition, || {
-        let (name, node) = (replica_name(state, replica), node_name(state, replica));
+        let name = replica_name(state, replica);
+        let node = node_name(state, replica);
         format!("{}/{name} {} {node} {}", replica.namespace, replica.id, status.label)
     })
 }

@@ -48,7 +48,8 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<RouteSumm
     let namespaces = reader.namespaces(&[Kind::Route.plural()], &request.namespace);
     let mut rows: Vec<Rule<'_>> = reader.state.claimants_with_routes().flat_map(Rule::all).collect();
     rows.retain(|row| {
-        let (namespace, name) = (row.route.namespace, row.route.name);
+        let namespace = row.route.namespace;
+        let name = row.route.name;
         let searched = || format!("{namespace}/{name} {} {}", row.ingress, row.frontend);
         namespaces.contains(namespace.as_str()) && window.finds(searched)
     });
@@ -117,7 +118,8 @@ fn certificate(state: &State, route: Claimant<'_>, tls: &IngressTls, now: Timest
         }
     };
     let validity = record.and_then(|record| Validity::from_pem(&String::from_utf8_lossy(&record.bundle())).ok());
-    let (expires_at, is_acme) = (validity.map(|validity| validity.not_after), tls.acme.is_some());
+    let expires_at = validity.map(|validity| validity.not_after);
+    let is_acme = tls.acme.is_some();
     let order = route.certificates().filter(|order| is_acme && order.failures > 0);
     let secret = &tls.secret.source;
     let status = match (expires_at, order) {

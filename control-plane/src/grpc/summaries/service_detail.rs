@@ -30,7 +30,8 @@ const ROLLOUT_ACTIONS: [Action; 5] = [
 ];
 
 pub fn detail(reader: &Reader<'_>, request: &api::ServiceDetailRequest) -> Result<ServiceDetail, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.slots.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.slots.as_ref())?;
     let service = services::named(state, &request.namespace, &request.service)?;
     let (slots, slots_total) = match reader.may(WATCH, REPLICAS, Scope::of(&request.namespace)) {
         true => replicas::slots(state, service, &window),
@@ -83,7 +84,8 @@ pub fn revision_text(state: &State, request: &api::RevisionTextRequest) -> Resul
 }
 
 fn add_actions(detail: &mut ServiceDetail, reader: &Reader<'_>, service: &Service) {
-    let (state, env) = (reader.state, reader.env);
+    let state = reader.state;
+    let env = reader.env;
     let applies = |action: &Action| {
         let action = actions::rollout_action(*action);
         action

@@ -33,7 +33,8 @@ pub fn applications(reader: &Reader<'_>, request: &SummariesRequest) -> Result<A
 }
 
 pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ServiceSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let applications = reader.applications(&reader.namespaces(&[SERVICES], &request.namespace));
     let mut rows: Vec<_> = applications
         .iter()

@@ -78,7 +78,8 @@ impl<'a> Status<'a> {
     }
 
     pub fn of_replica(state: &State, replica: &'a Replica) -> Self {
-        let (observed, is_wanted) = (&replica.observed, replica.desired == Desired::Run);
+        let observed = &replica.observed;
+        let is_wanted = replica.desired == Desired::Run;
         let message = observed.message.as_str();
         let failure = |label| Self::new(if is_wanted { Failed } else { Inactive }, label, message);
         let stop_reason = || replica.desired_reason.to_string();

@@ -174,7 +174,8 @@ impl<T: Summary> Stream<T> {
     }
 
     async fn until_outdated(&self) {
-        let (context, revision) = (&self.shared.context, self.revision);
+        let context = &self.shared.context;
+        let revision = self.revision;
         let until = |time: DurationMs| time.saturating_sub(context.env.monotonic()).to_std();
         tokio::time::sleep(until(self.paused_until)).await;
         let mut applied = context.raft.revision();
@@ -196,9 +197,12 @@ impl<T: Summary> Stream<T> {
     async fn compute(&mut self) -> Result<T, ApiError> {
         let _turn = self.shared.computations.acquire(&self.call.authenticated).await;
         let mut index = self.shared.index.clone().lock_owned().await;
-        let (context, call, query) = (self.shared.context.clone(), self.call.clone(), self.query.clone());
+        let context = self.shared.context.clone();
+        let call = self.call.clone();
+        let query = self.query.clone();
         let computing = task::spawn_blocking(move || {
-            let (state, env) = (context.raft.shared_state(), context.env.as_ref());
+            let state = context.raft.shared_state();
+            let env = context.env.as_ref();
             let started_us = env.monotonic_us();
             index.update(&state, &context.raft.resource_history());
             let result = query(&Reader::new(&state, &index, &call.principal_in(&state), env));

@@ -122,7 +122,8 @@ fn read<R, T>(
         "" => Principal::admin("root"),
         user => Principal::user(&name(user), &UserSpec::default()),
     };
-    let (mut index, env) = (Index::default(), Seeded::new(1, NOW));
+    let mut index = Index::default();
+    let env = Seeded::new(1, NOW);
     index.update(state, &ResourceHistory::starting_at(state.revision()));
     query(&Reader::new(state, &index, &principal, &env), &request)
 }
@@ -176,7 +177,8 @@ fn windows_put_problems_first_and_count_all_matches() {
 #[test]
 fn viewer_of_one_namespace_sees_nothing_of_another() {
     let state = cluster();
-    let (all, alpha) = (|| window(0, 0, ""), || "alpha".to_string());
+    let all = || window(0, 0, "");
+    let alpha = || "alpha".to_string();
     let everything = |user| {
         let on_alpha = api::ReplicasRequest {
             node: alpha(),
@@ -247,7 +249,8 @@ fn rollout_actions_follow_the_state_of_the_rollout() {
     ];
     for (kind, rollout_state, expected) in cases {
         let mut state = cluster();
-        let (mut web, mut rollout) = (state.service(WEB).unwrap().clone(), Rollout::new(1, 2, kind, NOW));
+        let mut web = state.service(WEB).unwrap().clone();
+        let mut rollout = Rollout::new(1, 2, kind, NOW);
         rollout.state = rollout_state;
         web.rollout = Some(Box::new(rollout));
         commit(&mut state, vec![Op::put(web)]);
@@ -277,7 +280,8 @@ fn texts_of_revisions_differ_only_in_the_changed_line() {
         };
         service_detail::revision_text(&cluster(), &request).map(|reply| reply.text)
     };
-    let (first, current) = (text(1).unwrap(), text(0).unwrap());
+    let first = text(1).unwrap();
+    let current = text(0).unwrap();
     let changed: Vec<_> = first
         .lines()
         .zip(current.lines())

@@ -20,7 +20,8 @@ use crate::volume_backups;
 const ON_NODE_MAX: usize = 200;
 
 pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<VolumeSummaries, ApiError> {
-    let (state, window) = (reader.state, Window::new(request.window.as_ref())?);
+    let state = reader.state;
+    let window = Window::new(request.window.as_ref())?;
     let mut rows = select(reader, &request.namespace, |_| true);
     rows.retain(|(record, status)| {
         let searched = || format!("{} {} {}", record.user, record.key, node_name(state, record));
@@ -48,7 +49,8 @@ fn select<'a>(
     namespace: &str,
     is_selected: impl Fn(&VolumeRecord) -> bool,
 ) -> Vec<(&'a VolumeRecord, Status<'a>)> {
-    let (state, namespaces) = (reader.state, reader.namespaces(&[Kind::Volume.plural()], namespace));
+    let state = reader.state;
+    let namespaces = reader.namespaces(&[Kind::Volume.plural()], namespace);
     let records = state.volumes("").filter(|record| {
         record.kind != LocalKind::Bind && is_selected(record) && namespaces.contains(record.user.namespace.as_str())
     });

@@ -165,7 +165,8 @@ impl UsageService {
     }
 
     async fn measure(&self, id: NodeId) -> Result<(MeasuredNode, Timestamp), ApiError> {
-        let (node, now) = (self.context.raft.state().node(id).cloned(), self.context.env.now());
+        let node = self.context.raft.state().node(id).cloned();
+        let now = self.context.env.now();
         let measured = match node {
             Some(node) => self.agents.current(&node).await,
             None => Err("the node has been removed".to_string()),
@@ -186,7 +187,8 @@ impl UsageService {
         step_ms: u32,
     ) -> Result<(Merged, Timestamp), ApiError> {
         let _turn = self.collections.acquire(&caller()?.authenticated).await;
-        let (now, count) = (self.context.env.now(), (window_seconds * 1000).div_ceil(step_ms));
+        let now = self.context.env.now();
+        let count = (window_seconds * 1000).div_ceil(step_ms);
         let next = next_interval(now, step_ms);
         let axis = UsageAxis {
             first_ms: next

@@ -177,7 +177,8 @@ fn resolve<'a>(
         ("", _) => Err(invalid("service", "requires a namespace")),
         (_, "") => Ok((Some(find::name(namespace, "namespace")?), None)),
         (_, _) => {
-            let (namespace, name) = (find::name(namespace, "namespace")?, find::name(service, "service")?);
+            let namespace = find::name(namespace, "namespace")?;
+            let name = find::name(service, "service")?;
             let missing = || ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found");
             let service = state.service_named(&namespace, &name).ok_or_else(missing)?;
             Ok((Some(namespace), Some(service)))

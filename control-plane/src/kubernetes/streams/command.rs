@@ -63,7 +63,9 @@ enum Input {
 
 /// Upgrades the request. The process is started afterwards, so that it never runs without its client.
 pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpRequest) -> Result<Response, Status> {
-    let (query, container, entrance) = (&pod.request.query, pod.container()?, pod.enter()?);
+    let query = &pod.request.query;
+    let container = pod.container()?;
+    let entrance = pod.enter()?;
     let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(|name| query.is_true(name));
     if !(stdin || stdout || stderr) {
         return Err(Status::bad_request(
@@ -97,7 +99,8 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
         (Purpose::Resize, tty),
     ];
     let wanted = wanted.into_iter().filter_map(|(one, is_set)| is_set.then_some(one));
-    let (wanted, channel) = (wanted.collect(), entrance.channel);
+    let wanted = wanted.collect();
+    let channel = entrance.channel;
     let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
     Ok(upgrade.start(move |connection| run(connection, wanted, (channel, start), denied)))
 }
@@ -105,7 +108,8 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
 async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start): (Channel, Start), denied: Denied) {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, open_streams(&mut connection, &wanted)).await;
     let Ok(Some(streams)) = opened else { return };
-    let (writer, (inputs, input)) = (connection.writer.clone(), mpsc::channel(QUEUE_MAX));
+    let writer = connection.writer.clone();
+    let (inputs, input) = mpsc::channel(QUEUE_MAX);
     let relaying = async {
         let output = start.call(channel, ReceiverStream::new(input)).await?;
         forward_output(output, &streams, &writer).await

@@ -43,8 +43,10 @@ struct Options {
 
 /// Returns the log, which is read as the client reads it.
 pub async fn serve(pod: &Pod<'_>, denied: Denied) -> Result<Response, Status> {
-    let (options, container) = (Options::of(pod)?, pod.container()?.text("name"));
-    let (context, query) = (&pod.request.context, &pod.request.query);
+    let options = Options::of(pod)?;
+    let container = pod.container()?.text("name");
+    let context = &pod.request.context;
+    let query = &pod.request.query;
     let Some(replica) = pod.replica() else {
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
@@ -60,7 +62,8 @@ pub async fn serve(pod: &Pod<'_>, denied: Denied) -> Result<Response, Status> {
         until_ms,
         ..LogsRequest::default()
     };
-    let (node, mut skipped) = (pod.node(replica)?, 0);
+    let node = pod.node(replica)?;
+    let mut skipped = 0;
     // An agent counts `tail` from the end of the whole log.
     if let Some(tail) = options.tail.filter(|_| until_ms > 0) {
         request.tail = ALL;
@@ -153,7 +156,8 @@ fn run_of(pod: &Pod<'_>, observed: &ObservedContainer) -> Result<(u64, u64), Sta
         return Ok((from_ms, 0));
     }
     if from_ms == 0 {
-        let (container, pod) = (observed.name.as_str(), pod.name());
+        let container = observed.name.as_str();
+        let pod = pod.name();
         let message = format!("previous terminated container {container:?} in pod {pod:?} not found");
         return Err(Status::bad_request(message));
     }
@@ -186,7 +190,8 @@ impl Log {
         if self.room == 0 {
             return Ok(None);
         }
-        let (mut text, mut next) = (Vec::new(), self.next_record().await);
+        let mut text = Vec::new();
+        let mut next = self.next_record().await;
         while let Some(record) = next.take() {
             match record {
                 Ok(record) => self.append(&record, &mut text),

@@ -76,15 +76,13 @@ impl<'a> Pod<'a> {
 
     /// Calls the webhooks for connections. Reading a log is not one.
     async fn admit(&self) -> Result<(), Status> {
-        let (query, kind) = (
-            &self.request.query,
-            match self.request.target.subresource.as_str() {
-                "attach" => "PodAttachOptions",
-                "exec" => "PodExecOptions",
-                "portforward" => "PodPortForwardOptions",
-                _ => return Ok(()),
-            },
-        );
+        let query = &self.request.query;
+        let kind = match self.request.target.subresource.as_str() {
+            "attach" => "PodAttachOptions",
+            "exec" => "PodExecOptions",
+            "portforward" => "PodPortForwardOptions",
+            _ => return Ok(()),
+        };
         let Some(admission) = Admission::of(self.request, &self.state, Operation::Connect, self.name(), false) else {
             return Ok(());
         };
@@ -113,7 +111,8 @@ impl<'a> Pod<'a> {
 
     /// Returns the spec of the container that the request selects.
     fn container(&self) -> Result<&Value, Status> {
-        let (containers, pod) = (self.object.items("spec.containers"), self.name());
+        let containers = self.object.items("spec.containers");
+        let pod = self.name();
         let mut all = self.object.items("spec.initContainers").iter().chain(containers);
         match (self.request.query.text("container"), containers) {
             ("", [only]) => Ok(only),
@@ -137,7 +136,8 @@ impl<'a> Pod<'a> {
             sets_user: false,
         };
         check_exec(&self.state, replica, options, self.request.call.has_host_access).map_err(cluster_error)?;
-        let (node, channels) = (self.node(replica)?, &self.request.context.channels);
+        let node = self.node(replica)?;
+        let channels = &self.request.context.channels;
         Ok(Entrance {
             channel: channels.user_channel(&node.address, Remote::Agent(node.id)),
             replica: format!("{}/{}", replica.namespace, replica.id),

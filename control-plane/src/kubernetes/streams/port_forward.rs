@@ -59,7 +59,8 @@ struct Session {
 
 /// Upgrades the request.
 pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpRequest) -> Result<Response, Status> {
-    let (entrance, upgrade) = (pod.enter()?, sessions.negotiate(http, &PROTOCOLS)?);
+    let entrance = pod.enter()?;
+    let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
     let listed = pod.request.query.all("ports").flat_map(|list| list.split(','));
     let ports: Option<Vec<u16>> = listed.map(|port| port.parse().ok().filter(|port| *port > 0)).collect();
     let ports = match upgrade.framing {

@@ -96,7 +96,9 @@ impl Codec {
         let Some(mut prefix) = self.buffer.get(..PREFIX_BYTES) else {
             return Ok(None);
         };
-        let (head, flags, length) = (prefix.get_u32(), prefix.get_u8(), prefix.get_uint(3) as usize);
+        let head = prefix.get_u32();
+        let flags = prefix.get_u8();
+        let length = prefix.get_uint(3) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(Malformed);
         }
@@ -244,7 +246,9 @@ mod tests {
 
     #[test]
     fn frames_are_decoded_however_the_bytes_arrive() {
-        let (mut client, mut codec, mut frames) = (client(), Codec::new(), Vec::new());
+        let mut client = client();
+        let mut codec = Codec::new();
+        let mut frames = Vec::new();
         let first = open(&mut client, 1, ("port", "80"));
         let second = open(&mut client, 3, ("port", "81"));
         for byte in [first, second, data(3, b"hi"), ping(7), reset(1)].concat() {

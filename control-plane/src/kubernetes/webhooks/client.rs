@@ -82,19 +82,15 @@ impl Client {
     }
 
     async fn exchange(&self, context: &Context, url: &str, body: String) -> Result<Bytes, String> {
-        let (config, url) = (
-            self.webhook.spec.at("clientConfig"),
-            url.parse::<Uri>().map_err(reason)?,
-        );
+        let config = self.webhook.spec.at("clientConfig");
+        let url = url.parse::<Uri>().map_err(reason)?;
         let connector = self
             .connector
             .get_or_init(|| tls::connector(config.text("caBundle")))
             .clone()?;
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let (name, port) = (
-            ServerName::try_from(host.to_string()).map_err(reason)?,
-            url.port_u16().unwrap_or(443),
-        );
+        let name = ServerName::try_from(host.to_string()).map_err(reason)?;
+        let port = url.port_u16().unwrap_or(443);
         let _permit = self.calls.acquire().await.map_err(reason)?;
         if config.has("service") {
             let stream = connect_to_service(context, config.at("service"), port).await?;
@@ -110,7 +106,9 @@ fn url_of(config: &Value) -> String {
     let Some(service) = config.get("service") else {
         return config.text("url").to_string();
     };
-    let (name, namespace, port) = (service.text("name"), service.text("namespace"), service.at("port"));
+    let name = service.text("name");
+    let namespace = service.text("namespace");
+    let port = service.at("port");
     let path = service.text("path").trim_start_matches('/');
     format!("https://{name}.{namespace}.svc:{port}/{path}")
 }
@@ -145,7 +143,8 @@ async fn send(connection: impl Connection, url: &Uri, body: String) -> Result<By
 
 /// Tries the ready pods of a Service, starting at a random one.
 async fn connect_to_service(context: &Context, service: &Value, port: u16) -> Result<impl Connection + use<>, String> {
-    let (state, name) = (context.raft.state(), service.text("name"));
+    let state = context.raft.state();
+    let name = service.text("name");
     let mut endpoints = endpoints_of(&state, service.text("namespace"), name, port);
     let first = context.env.random_below(endpoints.len().max(1) as u64);
     endpoints.rotate_left(first as usize);

@@ -40,7 +40,8 @@ pub struct Admission<'a> {
 
 impl Webhooks {
     fn load(&self, state: &State) -> Arc<Loaded> {
-        let (mut entries, mut sources) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut sources = Vec::new();
         for resource in [MUTATING, VALIDATING].map(ResourceType::named) {
             for entry in document::list(state, resource, None) {
                 sources.push((entry.source.clone(), state.modified(&entry.source)));
@@ -71,7 +72,9 @@ impl<'a> Admission<'a> {
         name: &'a str,
         is_dry_run: bool,
     ) -> Option<Self> {
-        let (resource, target, principal) = (request.resource(), &request.target, &request.call.principal);
+        let resource = request.resource();
+        let target = &request.target;
+        let principal = &request.call.principal;
         let mut clients = request.webhooks.load(state).clients.clone();
         clients.retain(|one| {
             one.webhook
@@ -105,7 +108,8 @@ impl<'a> Admission<'a> {
 
     /// Calls the mutating webhooks in order. Those that ask for it are called once more if a later one has changed the object.
     pub async fn mutate(&self, old: &Value, new: &mut Value) -> Result<(), Status> {
-        let (mut changes, mut seen) = (0, vec![None; self.clients.len()]);
+        let mut changes = 0;
+        let mut seen = vec![None; self.clients.len()];
         for is_first in [true, false] {
             for (client, seen) in self.clients.iter().zip(&mut seen) {
                 let is_repeated = client.webhook.spec.text("reinvocationPolicy") == "IfNeeded";
@@ -158,7 +162,8 @@ impl<'a> Admission<'a> {
     }
 
     async fn review<'r>(&'r self, client: &'r Client, old: &Value, new: &Value) -> Result<Option<Review<'r>>, Status> {
-        let (webhook, uid) = (&client.webhook, uid::generate(self.request.context.env.as_ref()));
+        let webhook = &client.webhook;
+        let uid = uid::generate(self.request.context.env.as_ref());
         let build = || Ok(Review::new(webhook, &self.attributes, old, new, &uid));
         self.request.compute(Cost::High, build).await?.or_else(|why| {
             let why = format!("failed to match webhook {:?}: {why}", webhook.name());

@@ -54,7 +54,8 @@ fn roots(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {
 
 fn verify_period(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
-    let (period, now) = (parsed.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    let period = parsed.validity();
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < period.not_before.timestamp() {
         Err(CertificateError::NotValidYet)
     } else if now > period.not_after.timestamp() {

@@ -79,7 +79,8 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
         let answer = admin.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await;
         assert_eq!(answer.expect(201).is_true("status.authenticated"), is_valid);
     }
-    let ((signed, _), (_, signature)) = (text.rsplit_once('.').unwrap(), foreign.rsplit_once('.').unwrap());
+    let (signed, _) = text.rsplit_once('.').unwrap();
+    let (_, signature) = foreign.rsplit_once('.').unwrap();
     cluster
         .bearer(&format!("{signed}.{signature}"))
         .read(MAPS)
@@ -211,7 +212,8 @@ async fn an_account_cannot_gain_permissions_through_pods_or_roles() {
         .post(DEPLOYMENTS, &deployment("b", "other", false))
         .await
         .expect(201);
-    let (url, mut changed) = (format!("{DEPLOYMENTS}/b"), deployment("b", "other", false));
+    let url = format!("{DEPLOYMENTS}/b");
+    let mut changed = deployment("b", "other", false);
     account
         .http("PATCH", &url, &[MERGE], &json!({"spec": {"replicas": 2}}))
         .await

@@ -96,7 +96,8 @@ pub fn certificates(survey: &Survey) -> Check {
         }
     }
     if let Some(report) = survey.best().and_then(|best| best.reply.report.as_ref()) {
-        let (now, end) = (Timestamp(report.finished_at_ms), Timestamp(report.ca_not_after_ms));
+        let now = Timestamp(report.finished_at_ms);
+        let end = Timestamp(report.ca_not_after_ms);
         if end.since(now) < CA_REMAINING_MIN {
             let reason = format!("its certificate expires in {}", age::short(end.since(now)));
             check.add(Status::Warning, "CA", reason, "run `gantry cluster ca rotate`");

@@ -23,10 +23,8 @@ pub fn quorum(survey: &Survey) -> Check {
         return check;
     };
     let voters = status.servers.iter().filter(|server| server.voter);
-    let (total, responding) = (
-        voters.clone().count(),
-        voters.filter(|server| survey.responds(&server.id)).count(),
-    );
+    let total = voters.clone().count();
+    let responding = voters.filter(|server| survey.responds(&server.id)).count();
     let needed = total / 2 + 1;
     let summary = format!("voters responding: {responding} of {total}, needed: {needed}");
     let mut check = Check::new("quorum", Some(summary));

@@ -32,7 +32,8 @@ pub fn nodes_checked(survey: &Survey) -> Option<String> {
 }
 
 pub fn ports(survey: &Survey) -> Check {
-    let (servers, reports) = (survey.views.len(), survey.node_reports());
+    let servers = survey.views.len();
+    let reports = survey.node_reports();
     let summary = (servers > 0).then(|| format!("servers checked: {servers}, nodes checked: {}", reports.len()));
     let mut check = Check::new("ports", summary);
     let is_running = |address: &str| {

@@ -63,7 +63,8 @@ pub(crate) fn public_key(der: &[u8]) -> Result<Vec<u8>, PkiError> {
 
 /// Returns whether a certificate names the other as its issuer. Does not verify the signature.
 pub(crate) fn names_issuer(der: &[u8], issuer_der: &[u8]) -> Result<bool, PkiError> {
-    let (certificate, issuer) = (parse(der)?, parse(issuer_der)?);
+    let certificate = parse(der)?;
+    let issuer = parse(issuer_der)?;
     Ok(certificate.issuer().as_raw() == issuer.subject().as_raw())
 }
 

@@ -164,7 +164,8 @@ impl Token {
     /// # Errors
     /// [`TokenError::Unknown`] if the role or secret differs, [`TokenError::Expired`] if the token has expired.
     pub fn verify(&self, record: &TokenRecord, now: Timestamp) -> Result<(), TokenError> {
-        let (own, stored) = (self.secret_sha256(), record.secret_sha256.to_ascii_lowercase());
+        let own = self.secret_sha256();
+        let stored = record.secret_sha256.to_ascii_lowercase();
         let same_secret: bool = own.as_bytes().ct_eq(stored.as_bytes()).into();
         if !same_secret || self.role != record.role || self.id != record.id {
             return Err(TokenError::Unknown);

@@ -93,7 +93,8 @@ mod tests {
             |one: &AgentMessage| [&(one.encoded_len() as u64).to_be_bytes()[3..], &one.encode_to_vec()].concat();
         let body: Vec<u8> = sent.iter().flat_map(frame).collect();
         for size in 1..=body.len() {
-            let (mut frames, mut read) = (FrameDecoder::default(), Vec::new());
+            let mut frames = FrameDecoder::default();
+            let mut read = Vec::new();
             for mut input in body.chunks(size).map(Bytes::copy_from_slice) {
                 read.extend(std::iter::from_fn(|| {
                     let frame = frames.read(&mut input, 400).expect("valid frames")?;

@@ -223,7 +223,8 @@ mod tests {
     #[test]
     fn an_unknown_field_is_named_by_its_path() {
         let entry = |id: &[u8]| field(4, &field(1, id));
-        let (known, unknown) = (entry(&[1 << 3, 0x81, 1]), entry(&[1 << 3, 1, 15 << 3, 1]));
+        let known = entry(&[1 << 3, 0x81, 1]);
+        let unknown = entry(&[1 << 3, 1, 15 << 3, 1]);
         assert_eq!(check(&known), Ok(()));
         let expected = "entries[1].id: unknown field number 15";
         assert_eq!(check(&[known, unknown].concat()), Err(expected.to_string()));

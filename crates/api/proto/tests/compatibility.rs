@@ -63,7 +63,8 @@ fn golden_fields_and_methods_are_only_added() {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").expect("cargo runs the tests");
     let dir = Path::new(&package).join("tests/golden");
     let text = fs::read_to_string(dir.join("schema.txt")).unwrap_or_default();
-    let (recorded, current): (BTreeSet<String>, _) = (text.lines().map(str::to_string).collect(), schema());
+    let recorded: BTreeSet<String> = text.lines().map(str::to_string).collect();
+    let current: _ = schema();
     let broken: Vec<&String> = recorded.difference(&current).collect();
     assert!(
         broken.is_empty(),

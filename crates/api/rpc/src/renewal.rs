@@ -130,7 +130,8 @@ pub async fn save_again(credentials: &Credentials, dir: &Path) -> Result<(), Api
 }
 
 async fn save(credentials: &Credentials, dir: &Path, identity: Identity) -> Result<(), ApiError> {
-    let (credentials, dir) = (credentials.clone(), dir.to_path_buf());
+    let credentials = credentials.clone();
+    let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || credentials.save(&identity, &dir))
         .await
         .map_err(|error| ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string()))?

@@ -32,7 +32,8 @@ pub fn describe_process(scrape: &mut Scrape, identity: &Identity, data_dir: &Pat
 
     if let Ok(stat) = statvfs(data_dir) {
         let block = stat.fragment_size() as f64;
-        let (available, size) = (stat.blocks_available() as f64 * block, stat.blocks() as f64 * block);
+        let available = stat.blocks_available() as f64 * block;
+        let size = stat.blocks() as f64 * block;
         scrape.gauge(
             "data_dir_available_bytes",
             "Free space in the data directory",

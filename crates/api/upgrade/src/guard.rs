@@ -81,7 +81,8 @@ pub(crate) fn failure_file(data_dir: &Path) -> PathBuf {
 
 /// Returns a command with the arguments of this process.
 pub(crate) fn same_command(program: impl AsRef<Path>) -> Command {
-    let (mut command, mut arguments) = (Command::new(program.as_ref()), std::env::args_os());
+    let mut command = Command::new(program.as_ref());
+    let mut arguments = std::env::args_os();
     command.arg0(arguments.next().unwrap_or_default());
     // With `--token-file -`, the daemon would wait for a terminal.
     command.args(arguments).env_remove(STEP_VARIABLE).stdin(Stdio::null());
@@ -133,7 +134,8 @@ fn guard(plan: &Plan) -> io::Result<()> {
     let stop = CancellationToken::new();
     let work = async {
         cancel_on_signal(stop.clone())?;
-        let (passed, plan) = (trial(plan, &stop).await, plan.clone());
+        let passed = trial(plan, &stop).await;
+        let plan = plan.clone();
         let verdict = passed.as_ref().map(|_| ()).map_err(String::clone);
         // The daemon keeps running meanwhile, because a slow disk could outlast a node's lease.
         let program = tokio::task::spawn_blocking(move || conclude(&plan, verdict)).await;
@@ -152,7 +154,8 @@ fn guard(plan: &Plan) -> io::Result<()> {
 }
 
 fn cancel_on_signal(stop: CancellationToken) -> io::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => stop.cancel(),

@@ -213,7 +213,8 @@ impl Upgrader {
         let description = self.describe(&path).await?;
         let reported = signed.check_reported(&description.release);
         reported.map_err(|rejection| rejection.into_error(&self.object))?;
-        let (versions, required) = (description.versions, ClusterVersion(options.cluster_version));
+        let versions = description.versions;
+        let required = ClusterVersion(options.cluster_version);
         if !versions.contains(required) {
             let reason =
                 format!("the new binary supports cluster versions {versions}, but the cluster is at {required}");
@@ -298,7 +299,8 @@ impl Upgrader {
     /// Fails if the data directory is not writable.
     pub fn activate(&self, staged: &Staged) -> Result<(), ApiError> {
         // The guard replaces or deletes this, unless it is killed.
-        let (file, reason) = (failure_file(&self.data_dir), b"the upgrade was interrupted");
+        let file = failure_file(&self.data_dir);
+        let reason = b"the upgrade was interrupted";
         write_atomic(&file, reason, WriteOptions::PRIVATE).map_err(|error| self.io_error("write", &file, &error))?;
         let plan = PENDING.get_or_init(|| staged.plan.clone());
         tracing::info!(digest = %plan.digest, "restarting to upgrade");
@@ -368,7 +370,8 @@ async fn receive(path: &Path, mut input: Streaming<StartUpgradeRequest>) -> io::
     // A process from an earlier trial may still be running the old file.
     let _ = fs::remove_file(path);
     let mut file = tokio::fs::File::from_std(File::create_new(path)?);
-    let (mut hasher, mut size) = (binary::Hasher::new(), 0);
+    let mut hasher = binary::Hasher::new();
+    let mut size = 0;
     while let Ok(Ok(Some(message))) = tokio::time::timeout(STEP_TIMEOUT, input.message()).await {
         size += message.data.len();
         if size > BINARY_BYTES_MAX {

@@ -190,7 +190,8 @@ mod tests {
     use super::*;
 
     fn compressed(text: &str) -> &'static [u8] {
-        let (mut encoder, mut bytes) = (GzEncoder::new(text.as_bytes(), Compression::fast()), Vec::new());
+        let mut encoder = GzEncoder::new(text.as_bytes(), Compression::fast());
+        let mut bytes = Vec::new();
         encoder.read_to_end(&mut bytes).unwrap();
         bytes.leak()
     }
@@ -233,7 +234,8 @@ mod tests {
     #[tokio::test]
     async fn responses_share_one_decompressed_copy() {
         let assets = console();
-        let (first, second) = (assets.plain("assets/a.js").await, assets.plain("assets/a.js").await);
+        let first = assets.plain("assets/a.js").await;
+        let second = assets.plain("assets/a.js").await;
         assert_eq!(first.as_ref().unwrap().as_ptr(), second.as_ref().unwrap().as_ptr());
     }
 

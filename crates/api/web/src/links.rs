@@ -39,7 +39,8 @@ struct Code {
 impl Links {
     /// Returns a new code, optionally for one local user.
     pub(crate) fn issue(&mut self, env: &dyn Env, uid: Option<u32>) -> String {
-        let (now_ms, text) = (env.now().0, random(env));
+        let now_ms = env.now().0;
+        let text = random(env);
         self.codes.retain(|code| now_ms < code.expires_at_ms);
         self.codes.push(Code {
             text: text.clone(),
@@ -105,7 +106,8 @@ impl Connection {
     pub(crate) fn client_uid(self) -> Option<u32> {
         let version = if self.client.is_ipv4() { "" } else { "6" };
         let table = std::fs::read_to_string(format!("/proc/net/tcp{version}")).ok()?;
-        let (client, proxy) = (proc_address(self.client), proc_address(self.proxy));
+        let client = proc_address(self.client);
+        let proxy = proc_address(self.proxy);
         table.lines().find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
             match fields[..] {

@@ -118,7 +118,8 @@ impl Proxy {
 
     /// Serves connections until it is dropped.
     pub async fn serve(&self, listener: TcpListener) {
-        let (mut tasks, mut open) = (JoinSet::new(), Vec::<(AbortHandle, HasSession)>::new());
+        let mut tasks = JoinSet::new();
+        let mut open = Vec::<(AbortHandle, HasSession)>::new();
         loop {
             let Ok((socket, _)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_DELAY).await;

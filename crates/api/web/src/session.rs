@@ -49,7 +49,8 @@ impl Cookie {
         let (_, value) = cookies.find(|(name, _)| *name == self.name)?;
         let key = headers.get(KEY_HEADER).and_then(|key| key.to_str().ok());
         let key = key.or_else(|| protocols(headers).find_map(|one| one.strip_prefix(KEY_PROTOCOL_PREFIX)))?;
-        let (value, key) = (BASE64.decode(value).ok()?, BASE64.decode(key).ok()?);
+        let value = BASE64.decode(value).ok()?;
+        let key = BASE64.decode(key).ok()?;
         let secret = String::from_utf8(xor(&value, &key)).ok()?;
         (value.len() == key.len() && is_well_formed(&secret)).then_some(secret)
     }

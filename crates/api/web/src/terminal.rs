@@ -110,7 +110,8 @@ impl Upgrade {
     where
         F: Future<Output = Response> + Send + 'static,
     {
-        let (upgraded, slot) = (self.upgraded, self.slot);
+        let upgraded = self.upgraded;
+        let slot = self.slot;
         tokio::spawn(async move {
             let Ok(connection) = upgraded.await else { return };
             let (inputs, received) = mpsc::channel::<Bytes>(0);

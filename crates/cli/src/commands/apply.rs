@@ -315,7 +315,9 @@ pub(super) fn changes_text(namespace: &str, changes: &[Change], if_empty: &str) 
         } else {
             ""
         };
-        let (sign, kind, name) = (sign(change.action()), kind_name(change), &change.name);
+        let sign = sign(change.action());
+        let kind = kind_name(change);
+        let name = &change.name;
         text.push_str(&format!("{sign} {kind} {namespace}/{name}{rollout}{unchanged}\n"));
         for detail in &change.details {
             text.push_str(&format!("    {detail}\n"));

@@ -117,7 +117,8 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
             "not encrypted"
         }
     };
-    let (bytes, revision) = (file.len(), summary.revision);
+    let bytes = file.len();
+    let revision = summary.revision;
     (json["bytes"], json["revision"]) = (json!(bytes), json!(revision));
     (json["taken_at"], json["encrypted"]) = (
         json!(summary.taken_at_ms),
@@ -168,7 +169,8 @@ async fn download(
 ) -> Result<(Vec<u8>, BackupSummary), ApiError> {
     let response = backups.create(CreateBackupRequest { client_encrypts }).await;
     let mut parts = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let (mut file, mut summary) = (Vec::new(), None);
+    let mut file = Vec::new();
+    let mut summary = None;
     while let Some(part) = parts.message().await.map_err(|status| stream_problem(&status))? {
         file.extend_from_slice(&part.data);
         summary = part.summary;
@@ -188,12 +190,11 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     let backup = Backup::decode(&object, &file, versions)?;
     let cluster = backup.state.cluster().cloned();
     let cluster = cluster.ok_or_else(|| ApiError::new(ErrorCode::Invalid, "backup", "contains no cluster"))?;
-    let (state, name) = (&backup.state, cluster.name);
-    let (nodes, services, replicas) = (
-        state.nodes().count(),
-        state.services().count(),
-        state.replicas().count(),
-    );
+    let state = &backup.state;
+    let name = cluster.name;
+    let nodes = state.nodes().count();
+    let services = state.services().count();
+    let replicas = state.replicas().count();
     let mut json = json!({
         "cluster": name, "revision": state.revision(), "taken_at": backup.taken_at,
         "nodes": nodes, "services": services, "replicas": replicas,
@@ -348,7 +349,8 @@ mod tests {
     #[test]
     fn a_backup_needs_a_file_of_its_own() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (phrase, file) = (dir.path().join("phrase"), dir.path().join("backup"));
+        let phrase = dir.path().join("phrase");
+        let file = dir.path().join("backup");
         fs::write(&phrase, "secret").expect("written");
         check_target(&file, Some(phrase.as_path())).expect("another file");
         check_target(&file, Some(Path::new("-"))).expect("a passphrase from stdin");

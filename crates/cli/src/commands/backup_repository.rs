@@ -35,7 +35,8 @@ async fn with_credentials<T: Send + 'static>(
     location: &Location,
     work: impl FnOnce(&Location, &Credentials) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (object, location) = (format!("repository {location}"), location.clone());
+    let object = format!("repository {location}");
+    let location = location.clone();
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let missing = || {
         ApiError::new(ErrorCode::Invalid, &object, "RESTIC_PASSWORD is not set")

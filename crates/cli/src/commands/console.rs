@@ -98,7 +98,8 @@ fn open_browser(proxy: &Proxy) {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     // In its own process group, the browser survives Ctrl-C.
     if let Err(error) = command.process_group(0).spawn() {
-        let (program, reason) = (program.to_string_lossy(), error.kind());
+        let program = program.to_string_lossy();
+        let reason = error.kind();
         output::note(&format!(
             "warning: failed to run {program}: {reason}; open the link manually"
         ));

@@ -265,16 +265,19 @@ fn read(path: &str) -> Result<Bytes64, ApiError> {
 async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> Outcome {
     let filters = Filters::parse(&args.filter, &["id", "name", "label"])?;
     let mut table = Table::new(["NAME", "NAMESPACE", "KEYS", "CREATED"].map(Column::new).into());
-    let (now, mut names) = (System.now(), String::new());
+    let now = System.now();
+    let mut names = String::new();
     for resource in client.list_resources(kind, &global.namespace()).await? {
-        let (name, namespace) = (resource.metadata.name.as_str(), namespace_of(&resource));
+        let name = resource.metadata.name.as_str();
+        let namespace = namespace_of(&resource);
         let is_selected = filters.allows("id", |id| resource.metadata.uid.to_string().starts_with(id))
             && filters.allows("name", |prefix| name.starts_with(prefix))
             && filters.allows_labels(&resource.metadata.labels);
         if !is_selected {
             continue;
         }
-        let (keys, created) = (keys(&resource).join(","), age::ago(now, resource.metadata.created_at));
+        let keys = keys(&resource).join(",");
+        let created = age::ago(now, resource.metadata.created_at);
         names.push_str(&format!("{namespace}/{name}\n"));
         // A bare name would denote the object of the default namespace.
         table.push(

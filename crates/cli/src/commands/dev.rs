@@ -50,7 +50,8 @@ pub struct DevArgs {
 /// Runs the cluster until it receives a signal.
 pub async fn run(global: &Global, args: DevArgs) -> Outcome {
     let _traces = args.log.start("gantry-dev")?;
-    let (server_dir, agent_dir) = (args.data_dir.join("server"), args.data_dir.join("agent"));
+    let server_dir = args.data_dir.join("server");
+    let agent_dir = args.data_dir.join("agent");
     let address = SocketAddr::new(args.address, SERVER_PORT).to_string();
     let mut global = select_context(global, &args.data_dir);
     if !Identity::exists(&identity_dir(&server_dir)) {

@@ -62,7 +62,8 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
         cluster => cluster?,
     };
     let (subjects, cluster) = cluster.unzip();
-    let (subjects, (past, mut cluster)) = (subjects.unwrap_or_default(), cluster.unzip());
+    let subjects = subjects.unwrap_or_default();
+    let (past, mut cluster) = cluster.unzip();
     let mut past = format_cluster_events(past.unwrap_or_default(), args, &subjects);
     if let Some(stream) = &mut node {
         past.extend(node_events(receive(stream).await?.unwrap_or_default())?);

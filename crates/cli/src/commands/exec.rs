@@ -80,7 +80,8 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     let environment = variables(&args.env_file, &args.env)?;
     let standalone = Engine::for_standalone(global, args.node.name(), &args.replica).await?;
     let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
-    let (tty, interactive) = (args.tty && !args.detach, args.interactive && !args.detach);
+    let tty = args.tty && !args.detach;
+    let interactive = args.interactive && !args.detach;
     let response = match standalone {
         Some(engine) => {
             let target = global.qualified(&args.replica);
@@ -105,7 +106,8 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
         None
     };
     if interactive {
-        let (inputs, keys) = (inputs.clone(), if tty { keys } else { DetachKeys::none() });
+        let inputs = inputs.clone();
+        let keys = if tty { keys } else { DetachKeys::none() };
         std::thread::spawn(move || forward_input(&inputs, keys));
     } else {
         send(&inputs, Input::StdinClosed(true)).await;

@@ -302,7 +302,8 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
     ]);
     let now = System.now();
     for network in networks {
-        let (fields, json) = (docker(&network), json!(network));
+        let fields = docker(&network);
+        let json = json!(network);
         let created = network.user_defined.map(|created| age::ago(now, created.created_at));
         let cells = [
             network.name.clone(),

@@ -169,7 +169,8 @@ fn moves_text(moves: &[PlannedVolumeMove]) -> String {
     );
     for one in moves {
         let size = (one.size_bytes > 0).then(|| ByteSize(one.size_bytes).to_string());
-        let (names, size) = (one.volumes.join(", "), size.unwrap_or_default());
+        let names = one.volumes.join(", ");
+        let size = size.unwrap_or_default();
         table.push(
             &names,
             [&names, &size, &one.source, &one.target, &one.reason],

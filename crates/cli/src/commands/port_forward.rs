@@ -79,7 +79,8 @@ pub async fn run(global: &Global, args: &PortForwardArgs) -> Outcome {
             listeners.push(TcpListenerStream::new(listener).map(move |accepted| (accepted, remote)));
         }
     }
-    let (mut accepted, mut open) = (stream::select_all(listeners), FuturesUnordered::new());
+    let mut accepted = stream::select_all(listeners);
+    let mut open = FuturesUnordered::new();
     loop {
         let result: Outcome = tokio::select! {
             Some((socket, port)) = accepted.next(), if open.len() < CONNECTIONS_MAX => match socket {
@@ -112,7 +113,8 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>,
             Ok(ip) => vec![ip],
             Err(_) if is_localhost => vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()],
             Err(_) => {
-                let (object, reason) = (format!("--address {text}"), "expected an IP address or localhost");
+                let object = format!("--address {text}");
+                let reason = "expected an IP address or localhost";
                 return Err(ApiError::new(ErrorCode::Invalid, object, reason));
             }
         };

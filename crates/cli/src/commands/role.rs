@@ -264,7 +264,8 @@ fn to_json(resource: &Resource) -> Value {
 }
 
 fn users_and_groups(binding: &RoleBindingSpec) -> (Vec<&str>, Vec<&str>) {
-    let (mut users, mut groups) = (Vec::new(), Vec::new());
+    let mut users = Vec::new();
+    let mut groups = Vec::new();
     for subject in &binding.subjects {
         match subject {
             Subject::User(name) => users.push(name.as_str()),

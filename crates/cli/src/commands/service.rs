@@ -201,7 +201,8 @@ pub(super) async fn select(
     let filters = Filters::parse(&args.filter, &["id", "name", "mode", "label"])?;
     let mut services: Vec<(Service, Option<ServiceStatus>)> = client.list(&Query::namespace(namespace)).await?;
     services.retain(|(service, _)| {
-        let (namespace, name) = (&service.namespace, &service.name);
+        let namespace = &service.namespace;
+        let name = &service.name;
         let has_name = |prefix: &str| {
             let spellings = [
                 name.to_string(),
@@ -298,7 +299,9 @@ pub(super) fn mode(service: &Service) -> &'static str {
 
 /// Formats ready or completed replicas out of the desired count, such as `2/3`.
 pub(super) fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
-    let (ready, active, completed) = (counts.ready, counts.active, counts.completed);
+    let ready = counts.ready;
+    let active = counts.active;
+    let completed = counts.completed;
     if let Some(cron) = &service.spec.cron {
         return cron.schedule.to_string();
     }
@@ -444,7 +447,8 @@ pub fn report_change(reply: &ServiceReply, done: &str) -> Result<Service, crate:
     for warning in &reply.warnings {
         output::note(&format!("{} {warning}", style::warning("warning:", style::on_stderr())));
     }
-    let (namespace, name) = (&service.namespace, &service.name);
+    let namespace = &service.namespace;
+    let name = &service.name;
     output::emit(&format!("{namespace}/{name} {done}, revision {}\n", service.revision))?;
     Ok(service)
 }

@@ -175,12 +175,14 @@ fn roles_of(user: &str, groups: &[&str], bindings: &[Resource]) -> (Vec<String>,
         Subject::User(name) => name == user,
         Subject::Group(name) => name == gantry_auth::GROUP_AUTHENTICATED || groups.contains(&name.as_str()),
     };
-    let (mut labels, mut roles) = (Vec::new(), Vec::new());
+    let mut labels = Vec::new();
+    let mut roles = Vec::new();
     for resource in bindings {
         if let Spec::RoleBinding(binding) = &resource.spec
             && binding.subjects.iter().any(is_user)
         {
-            let (namespace, role) = (role::namespace_of(resource), binding.role.name());
+            let namespace = role::namespace_of(resource);
+            let role = binding.role.name();
             let separator = if namespace.is_empty() { "" } else { "/" };
             labels.push(format!("{namespace}{separator}{role}"));
             roles.push(json!({ "role": role, "namespace": namespace, "binding": resource.metadata.name }));

@@ -240,7 +240,8 @@ async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
 /// Waits until the reachable nodes have removed the volumes that `delete --volumes` selected, and reports on each volume.
 pub async fn follow_removal(client: &Client, volumes: &[DeletedVolume], timeout: DurationMs) -> Outcome {
     for volume in volumes {
-        let (name, node) = (&volume.name, &volume.node);
+        let name = &volume.name;
+        let node = &volume.node;
         match volume.disposition() {
             VolumeDisposition::Kept => output::note(&format!(
                 "volume {name} on node {node} was kept: another service or a container uses it"

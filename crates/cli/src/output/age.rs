@@ -9,7 +9,8 @@ const HOUR: u64 = 60 * MINUTE;
 /// Formats a duration as Docker does: `Less than a second`, `42 seconds`, `About a minute`, `3 hours`, `2 weeks`.
 pub fn docker(duration: DurationMs) -> String {
     let seconds = duration.0 / 1000;
-    let (minutes, hours) = (seconds / MINUTE, (seconds + HOUR / 2) / HOUR);
+    let minutes = seconds / MINUTE;
+    let hours = (seconds + HOUR / 2) / HOUR;
     let days = hours / 24;
     match () {
         () if seconds < 1 => "Less than a second".to_string(),

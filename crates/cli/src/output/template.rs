@@ -74,7 +74,10 @@ impl FormatTemplate {
             None => (None, self.text()),
         };
         let template = parse(&unescape(text))?;
-        let (mut lines, mut omitted, mut fits, mut last_error) = (Vec::new(), 0, false, String::new());
+        let mut lines = Vec::new();
+        let mut omitted = 0;
+        let mut fits = false;
+        let mut last_error = String::new();
         for table in tables {
             let rows = self.row_data(table).map(|object| execute(&template, &object));
             match rows.collect::<Result<Vec<String>, String>>() {
@@ -232,7 +235,8 @@ fn functions(template: Template) -> Template {
             string(first.unwrap_or_default() + &rest)
         })
         .func("split", move |arguments| {
-            let (text, by) = (text(arguments, 0), text(arguments, 1));
+            let by = text(arguments, 1);
+            let text = text(arguments, 0);
             let parts = text.split(&by).map(|part| Value::String(part.into()));
             Ok(Value::List(parts.collect()))
         })
@@ -248,7 +252,8 @@ fn functions(template: Template) -> Template {
             string(text(arguments, 0).chars().take(number(arguments, 1)).collect())
         })
         .func("pad", move |arguments| {
-            let (before, after) = (number(arguments, 1), number(arguments, 2));
+            let before = number(arguments, 1);
+            let after = number(arguments, 2);
             string(" ".repeat(before) + &text(arguments, 0) + &" ".repeat(after))
         })
         .func("label", move |arguments| {
@@ -256,7 +261,8 @@ fn functions(template: Template) -> Template {
                 .first()
                 .and_then(|object| object.field("Labels"))
                 .map(ToString::to_string);
-            let (labels, requested) = (labels.unwrap_or_default(), text(arguments, 1));
+            let labels = labels.unwrap_or_default();
+            let requested = text(arguments, 1);
             let found = labels.split(',').filter_map(|label| label.split_once('='));
             let mut found = found
                 .filter(|(name, _)| *name == requested)

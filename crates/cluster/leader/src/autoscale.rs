@@ -139,7 +139,8 @@ impl Autoscaler {
             let (at, usage) = usage.get(&id)?;
             is_fresh(*at).then_some(*usage)
         };
-        let (mut decided, mut available) = (Vec::new(), state.counts().replicas_available());
+        let mut decided = Vec::new();
+        let mut available = state.counts().replicas_available();
         for service in self.services.iter().filter_map(|id| state.service(*id)) {
             let history = histories.entry(service.id).or_default();
             let nodes = requests.range((service.id, NodeId(0))..=(service.id, NodeId(u64::MAX)));

@@ -442,7 +442,8 @@ impl Controller {
         volatile: VolatileState<'_>,
         ids: &mut dyn FnMut(ServiceId) -> ReplicaId,
     ) {
-        let (state, now) = (&self.state, clocks.now);
+        let state = &self.state;
+        let now = clocks.now;
         let acks = &LiveAcks {
             state,
             least: &OnceCell::new(),
@@ -593,7 +594,8 @@ impl Controller {
     ) {
         let mut left = self.work.take(transaction.at, SERVICES_PER_PASS);
         let mut unscheduled: Vec<Request> = Vec::new();
-        let (state, least) = (self.state.clone(), OnceCell::new());
+        let state = self.state.clone();
+        let least = OnceCell::new();
         let acks = LiveAcks {
             state: &state,
             least: &least,
@@ -601,7 +603,8 @@ impl Controller {
             volatile,
             monotonic,
         };
-        let (mut written, mut later) = (BTreeSet::new(), Vec::new());
+        let mut written = BTreeSet::new();
+        let mut later = Vec::new();
         let mut isolated = None;
         while isolated.is_none()
             && let Some(service) = left.pop_front()

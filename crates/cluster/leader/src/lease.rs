@@ -200,7 +200,8 @@ impl Leases {
             self.grace_until = Some(self.grace_deadline());
         }
         let is_awaited = self.grace_until.is_some_and(|until| now < until);
-        let (mut expired, mut next) = (Vec::new(), DurationMs(u64::MAX));
+        let mut expired = Vec::new();
+        let mut next = DurationMs(u64::MAX);
         for (node, entry) in &mut self.nodes {
             match entry.deadline {
                 Some(deadline) if deadline <= now && is_awaited && !entry.has_connected => {
@@ -238,7 +239,8 @@ mod tests {
     #[test]
     fn granted_deadline_outlives_lease_and_term() {
         let mut leases = Leases::default();
-        let (connected, silent) = (NodeId(1), NodeId(2));
+        let connected = NodeId(1);
+        let silent = NodeId(2);
         assert_eq!(
             leases.granted_until(silent),
             DurationMs(u64::MAX),
@@ -306,7 +308,8 @@ mod tests {
     #[test]
     fn later_lease_may_expire_first() {
         let mut leases = Leases::default();
-        let (one, other) = (NodeId(1), NodeId(2));
+        let one = NodeId(1);
+        let other = NodeId(2);
         leases.extend(one, DurationMs(300));
         assert!(leases.take_expired(DurationMs(10)).is_empty());
         leases.grant(other, DurationMs(20));
@@ -319,7 +322,8 @@ mod tests {
     #[test]
     fn grant_does_not_change_an_existing_lease() {
         let mut leases = Leases::default();
-        let (one, other) = (NodeId(1), NodeId(2));
+        let one = NodeId(1);
+        let other = NodeId(2);
         leases.extend(one, DurationMs(100));
         leases.grant(one, DurationMs(200));
         leases.grant(other, DurationMs(200));

@@ -79,7 +79,8 @@ pub fn estimated_size(op: &Op) -> usize {
 /// Postpones the creation of replicas beyond `most` to a later pass, to bound the entry size. Returns how many were
 /// postponed.
 pub fn limit_new(plan: &mut ServicePlan, most: usize) -> u32 {
-    let (mut new, mut postponed) = (0, BTreeSet::new());
+    let mut new = 0;
+    let mut postponed = BTreeSet::new();
     plan.ops.retain(|op| match op {
         Op::Put(object) => match object.as_ref() {
             Object::Replica(replica) => {

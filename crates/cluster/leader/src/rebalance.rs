@@ -204,7 +204,8 @@ fn is_stable(state: &State, service: &Service, wanted: u32) -> bool {
     if service.rollout.as_deref().is_some_and(Rollout::is_running) {
         return false;
     }
-    let (mut serving, mut changing) = (0, false);
+    let mut serving = 0;
+    let mut changing = false;
     for replica in state.replicas_of(service.id) {
         serving += u32::from(replica.is_endpoint());
         let leaves = replica.desired > Desired::Run && replica.holds_resources();

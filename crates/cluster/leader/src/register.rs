@@ -355,7 +355,8 @@ mod tests {
     #[test]
     fn batch_registration_matches_sequential_registration() {
         let batch = [node_info(1, "a"), node_info(2, "b"), node_info(3, "c")];
-        let (mut together, mut one_by_one) = (state(), state());
+        let mut together = state();
+        let mut one_by_one = state();
         let (transaction, results) = register_all(&together, Timestamp(2), &batch);
         assert_eq!(results, [Ok(()), Ok(()), Ok(())]);
         write(&mut together, &transaction);
@@ -533,7 +534,9 @@ mod tests {
             .iter()
             .map(|one| one.as_ref().err().map(|why| why.code))
             .collect();
-        let (accepted, named, full) = (None, Some(ErrorCode::Conflict), Some(ErrorCode::Exhausted));
+        let accepted = None;
+        let named = Some(ErrorCode::Conflict);
+        let full = Some(ErrorCode::Exhausted);
         assert_eq!(classes, [accepted, named, accepted, accepted, accepted, accepted, full]);
         write(&mut state, &transaction);
         let subnets: BTreeSet<Ipv4Net> = state.nodes().map(|node| node.subnet).collect();

@@ -25,7 +25,8 @@ pub fn rotate_tunnels(state: &State, now: Timestamp, acknowledged: impl Fn(NodeI
     if nodes.is_empty() || cluster.config.encryption == Encryption::Never {
         return None;
     }
-    let (epoch, since) = (cluster.tunnels.epoch, cluster.tunnels.since);
+    let epoch = cluster.tunnels.epoch;
+    let since = cluster.tunnels.since;
     if !epoch.is_settled {
         let changed_at = state.modified(&Key::Cluster);
         let is_past = |node: &&Node| node.status == NodeStatus::Ready && acknowledged(node.id) >= changed_at;

@@ -262,7 +262,8 @@ mod tests {
 
     #[test]
     fn panic_quarantines_the_node_until_a_full_set_succeeds() {
-        let (mut leases, mut acks) = (Leases::default(), Acknowledgements::default());
+        let mut leases = Leases::default();
+        let mut acks = Acknowledgements::default();
         let mut session = Session::open(NodeId(1), SessionId(1), DurationMs(10), &mut leases, &mut acks);
         let mut state = State::default();
         step(&mut state, "192.0.2.1:1");
@@ -300,7 +301,8 @@ mod tests {
     /// to date.
     #[test]
     fn change_feed_gap_causes_a_full_set() {
-        let (mut leases, mut acks) = (Leases::default(), Acknowledgements::default());
+        let mut leases = Leases::default();
+        let mut acks = Acknowledgements::default();
         let mut session = Session::open(NodeId(1), SessionId(1), DurationMs(10), &mut leases, &mut acks);
         let mut state = State::default();
         step(&mut state, "192.0.2.1:1");
@@ -338,12 +340,14 @@ mod tests {
 
     #[test]
     fn older_session_does_not_take_pending_changes() {
-        let (mut leases, mut acks) = (Leases::default(), Acknowledgements::default());
+        let mut leases = Leases::default();
+        let mut acks = Acknowledgements::default();
         let mut state = State::default();
         step(&mut state, "192.0.2.1:1");
         let mut subscriptions = Subscriptions::of(state.clone());
         let mut open = |id| Session::open(NodeId(1), SessionId(id), DurationMs(10), &mut leases, &mut acks);
-        let (mut older, mut newer) = (open(1), open(2));
+        let mut older = open(1);
+        let mut newer = open(2);
         assert!(older.begin(&leases, &mut subscriptions, || &mut acks).is_err());
         let first = sent(newer.begin(&leases, &mut subscriptions, || &mut acks));
         assert!(newer.applied(first.results_in, &mut acks));

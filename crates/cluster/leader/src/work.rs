@@ -75,7 +75,8 @@ impl Work {
 
     /// Queues the services affected by `changes`. `state` includes all of them.
     pub fn note(&mut self, state: &State, changes: &[Change]) {
-        let (mut progressed, mut unsettled) = (BTreeSet::new(), Vec::new());
+        let mut progressed = BTreeSet::new();
+        let mut unsettled = Vec::new();
         for change in changes {
             let sides = [change.before.as_deref(), change.after.as_deref()];
             for object in sides.into_iter().flatten() {
@@ -420,7 +421,8 @@ fn progress(change: &Change) -> Option<ServiceId> {
         }
         _ => None,
     };
-    let (before, after) = (of(&change.before), of(&change.after));
+    let before = of(&change.before);
+    let after = of(&change.after);
     after
         .or(before)
         .filter(|_| before != after)

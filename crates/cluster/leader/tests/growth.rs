@@ -22,7 +22,8 @@ fn load(cluster: &mut Cluster, prefix: &str, applications: u64) {
 
 #[test]
 fn cluster_stays_within_memory_budget_and_recovers_from_failures() {
-    let (first, more) = (20, 60);
+    let first = 20;
+    let more = 60;
     let mut cluster = Cluster::default();
     (0..150).for_each(|number| cluster.join(number));
     cluster.announce_peers();

@@ -85,7 +85,8 @@ fn encode_snapshot(meta: &SnapshotMeta, state: &State) -> Vec<u8> {
 }
 
 fn replay(entries: &[Entry]) -> (SnapshotMeta, State) {
-    let (mut meta, mut state) = (SnapshotMeta::default(), State::default());
+    let mut meta = SnapshotMeta::default();
+    let mut state = State::default();
     for Entry { log_id, payload } in entries {
         meta.last_log_id = Some(*log_id);
         match payload {
@@ -132,7 +133,9 @@ fn assert_all_variants<'a, T: Serialize + DeserializeOwned + 'a>(values: impl It
 fn golden_files_are_read_and_written_unchanged() {
     let dir = golden();
     let read = |name: &str| fs::read(dir.join(name)).expect("create the golden files with UPDATE_EXPECT=1");
-    let (log, vote, snapshot) = (read("log"), read("vote"), read("state.snapshot"));
+    let log = read("log");
+    let vote = read("vote");
+    let snapshot = read("state.snapshot");
     let entries = decode_log(&log);
     assert!(encode_log(&entries) == log, "the log changed");
     assert_eq!(encode(&decode::<Vote>(&vote).unwrap()).unwrap(), vote);

@@ -55,7 +55,8 @@ impl Replicated {
         let committed = self
             .inner
             .metrics(|metrics| metrics.local_committed.as_ref().map(|id| id.index));
-        let (before, mut metrics) = (applied(), self.inner.raft.metrics());
+        let before = applied();
+        let mut metrics = self.inner.raft.metrics();
         while before < committed && applied() == before && metrics.changed().await.is_ok() {}
     }
 

@@ -75,7 +75,8 @@ impl LogCache {
         let tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
         let start = tail.entries.front()?.0.index();
         let skipped = usize::try_from(first.checked_sub(start)?).ok()?;
-        let (mut read, mut total) = (Vec::new(), 0);
+        let mut read = Vec::new();
+        let mut total = 0;
         for (entry, bytes) in tail.entries.iter().skip(skipped) {
             total += bytes;
             if !predicate(entry.index(), total) {

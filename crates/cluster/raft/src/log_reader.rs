@@ -32,7 +32,8 @@ impl LogReader {
         }
         let key = key_of(first);
         let mode = IteratorMode::From(&key, Direction::Forward);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for item in self.database.db().iterator_cf(self.database.entries(), mode) {
             let (key, stored) = item.map_err(io::Error::other)?;
             bytes += stored.len();

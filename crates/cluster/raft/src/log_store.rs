@@ -180,7 +180,9 @@ impl Database {
     fn reencrypt_batch(&self, first: u64) -> io::Result<Option<u64>> {
         let _guard = self.lock_entries();
         let current = self.keys.current().map(|cipher| cipher.id);
-        let (mut batch, mut bytes, mut next) = (WriteBatch::default(), 0, None);
+        let mut batch = WriteBatch::default();
+        let mut bytes = 0;
+        let mut next = None;
         let start = key_of(first);
         let mode = IteratorMode::From(&start, Direction::Forward);
         for item in self.db.iterator_cf(self.entries(), mode) {

@@ -56,7 +56,8 @@ impl StateMachine {
     }
 
     fn apply_entry(&mut self, entry: Entry, changes: &mut Vec<Change>) -> Reply {
-        let (index, term) = (entry.log_id.index, entry.log_id.committed_leader_id().term);
+        let index = entry.log_id.index;
+        let term = entry.log_id.committed_leader_id().term;
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Normal(proposal) => {
@@ -132,7 +133,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let (snapshots, meta, file) = (self.snapshots.clone(), meta.clone(), snapshot.clone());
+        let snapshots = self.snapshots.clone();
+        let meta = meta.clone();
+        let file = snapshot.clone();
         let loaded = spawn_blocking(move || file.load()).await??;
         self.version.record(loaded.state.cluster_version())?;
         spawn_blocking(move || snapshots.install(&meta, &snapshot)).await??;
@@ -165,7 +168,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (snapshots, meta, state) = (self.snapshots.clone(), self.meta.clone(), self.state.clone());
+        let snapshots = self.snapshots.clone();
+        let meta = self.meta.clone();
+        let state = self.state.clone();
         let dir_lock = self.dir_lock.clone();
         let snapshot = spawn_blocking(move || {
             let written = snapshots.write(&meta, &state);

@@ -45,7 +45,8 @@ pub async fn read_history(options: &Options) -> Result<LocalHistory, OpenError> 
 }
 
 async fn replay(mut store: LogStore, loaded: LoadedSnapshot) -> io::Result<LocalHistory> {
-    let (mut state, mut membership) = (loaded.state, loaded.meta.last_membership.membership().clone());
+    let mut state = loaded.state;
+    let mut membership = loaded.meta.last_membership.membership().clone();
     let committed = store.read_committed().await?.map_or(0, |id| id.index);
     let mut reader = store.get_log_reader().await;
     let term = reader.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
@@ -87,7 +88,9 @@ pub async fn write_new_cluster(options: &Options, state: State, term: u64) -> Re
         recovery,
         ..
     } = open_stores(options.clone()).await?;
-    let (id, address, mut store) = (options.id.0, options.address.clone(), log.store);
+    let id = options.id.0;
+    let address = options.address.clone();
+    let mut store = log.store;
     let write = async move {
         let nodes = BTreeMap::from([(id, ServerAddress { address })]);
         let membership = Membership::new(vec![BTreeSet::from([id])], nodes).map_err(io::Error::other)?;

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn a_copy_recovers_until_it_is_complete_even_across_restarts() {
-        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let original = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
         let stage = |dir: &Path| Recovery::open(dir).unwrap().stage();
         assert_eq!([stage(original.path()), stage(original.path())], [Stage::Complete; 2]);
         fs::copy(original.path().join(ORIGIN_FILE), copy.path().join(ORIGIN_FILE)).unwrap();

@@ -218,7 +218,8 @@ mod tests {
 
     /// Returns the history of transactions that each write the named users, or the role `role`.
     fn history(transactions: &[&[&str]]) -> ResourceHistory {
-        let (mut state, history) = (State::default(), ResourceHistory::starting_at(0));
+        let mut state = State::default();
+        let history = ResourceHistory::starting_at(0);
         for (index, names) in (1_u64..).zip(transactions) {
             let ops = names.iter().map(|name| {
                 let spec = match *name {
@@ -261,9 +262,11 @@ mod tests {
 
     #[test]
     fn subscribers_of_the_same_topics_are_notified_of_later_changes_only() {
-        let (history, write) = (history(&[]), history(&[&["a"]]));
+        let write = history(&[&["a"]]);
+        let history = history(&[]);
         let (changes, _) = write.after(&USERS, 0, 1).expect("retained");
-        let (early, other) = (history.subscribe(&USERS), history.subscribe(&ROLES));
+        let early = history.subscribe(&USERS);
+        let other = history.subscribe(&ROLES);
         history.record(&changes, 1);
         let late = history.subscribe(&USERS);
         let has_changed = |receiver: &watch::Receiver<()>| receiver.has_changed().expect("open");

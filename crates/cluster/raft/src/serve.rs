@@ -20,7 +20,8 @@ impl Replicated {
     /// # Errors
     /// Fails if the request was not processed; see [`HandleError`].
     pub async fn handle(&self, to: ServerId, request: Request) -> Result<Response, HandleError> {
-        let (inner, raft) = (&self.inner, &self.inner.raft);
+        let inner = &self.inner;
+        let raft = &self.inner.raft;
         inner.check_recipient(to)?;
         if let Request::Vote(request) | Request::PreVote(request) = &request
             && let Some(refusal) = inner.withhold_vote(request).await?
@@ -102,7 +103,8 @@ impl Inner {
     {
         let failed = |error: std::io::Error| HandleError::Snapshot(error.to_string());
         let snapshot = self.snapshots.temporary().map_err(failed)?;
-        let (mut writer, mut received) = (snapshot.writer(), 0);
+        let mut writer = snapshot.writer();
+        let mut received = 0;
         while let Some(chunk) = chunks.next().await {
             received += chunk.len() as u64;
             writer = tokio::task::spawn_blocking(move || writer.write_all(&chunk).map(|()| writer))

@@ -175,7 +175,8 @@ fn by_load(state: &State, service: &Service, autoscale: &Autoscale, current: u32
     });
     let used =
         |is_cpu: bool| move |id: ReplicaId| usage(id).map(|usage| if is_cpu { usage.cpu.0 } else { usage.memory.0 });
-    let (by_cpu, by_memory) = (used(true), used(false));
+    let by_cpu = used(true);
+    let by_memory = used(false);
     let cpu = cpu.map(|(what, text, each)| (what, text, desired(state, service, current, each, &by_cpu)));
     let memory = memory.map(|(what, text, each)| (what, text, desired(state, service, current, each, &by_memory)));
     let requests = autoscale.requests_per_second.map(|each| {
@@ -226,10 +227,8 @@ fn desired(
     if samples.is_empty() || target == 0 {
         return None;
     }
-    let (sum, known) = (
-        samples.iter().copied().fold(0, u64::saturating_add),
-        samples.len() as u64,
-    );
+    let sum = samples.iter().copied().fold(0, u64::saturating_add);
+    let known = samples.len() as u64;
     let permille = |sum: u64, count: u64| sum.saturating_mul(1000) / count.saturating_mul(target).max(1);
     let ratio = permille(sum, known);
     let unknown = serving.len() as u64 - known;

@@ -96,7 +96,9 @@ impl From<&SharedBudgetStatus> for Budget {
 
 impl fmt::Display for Budget {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (allowed, wanted, serving) = (self.allowed, plural(self.wanted, "replica"), self.serving);
+        let allowed = self.allowed;
+        let wanted = plural(self.wanted, "replica");
+        let serving = self.serving;
         let verb = if serving == 1 { "is" } else { "are" };
         write!(
             formatter,

@@ -267,7 +267,8 @@ impl<'a> PlanBuilder<'a> {
 
     fn set_desired(&mut self, replica: &Replica, desired: Desired, reason: impl Into<StopReason>) {
         if replica.desired < desired && self.retired.insert(replica.id) {
-            let (replica, reason) = (replica.id, reason.into());
+            let replica = replica.id;
+            let reason = reason.into();
             let op = match self.down_since(replica).filter(|_| desired > Desired::Drain) {
                 Some(down_since) => Op::EvictUnreachable {
                     replica,
@@ -408,7 +409,8 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn request(&self, replica: &Replica) -> Request {
-        let (spec, slot) = (self.spec_of(replica.revision), replica.slot);
+        let spec = self.spec_of(replica.revision);
+        let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
         volumes.is_successor &= !self.slot(slot).iter().any(|one| one.holds_resources());

@@ -62,7 +62,9 @@ pub fn converged(state: &State, service: ServiceId) -> ServiceProgress {
 
 fn progress_of(state: &State, service: &Service) -> ServiceProgress {
     let tally = Tally::of(state, service);
-    let (wanted, ready, updated) = (tally.counts.desired, tally.filled, tally.filled_current);
+    let wanted = tally.counts.desired;
+    let ready = tally.filled;
+    let updated = tally.filled_current;
     let verdict = verdict(state, service, &tally);
     let replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
     let obstacle = match suspended(state, service) {

@@ -116,7 +116,8 @@ impl<'a> Located<'a> {
 impl fmt::Display for Located<'_> {
     /// Writes `volume shop_data on node alpha (generation 2, 1GiB, last started 2026-01-31 12:00 UTC)`.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, generation) = (self.copy.kind, self.copy.lineage.generation);
+        let kind = self.copy.kind;
+        let generation = self.copy.lineage.generation;
         write!(
             formatter,
             "{kind} {} on node {} (generation {generation}",

@@ -46,7 +46,8 @@ pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, no
     if at < crash_loop_due(state, service, now) {
         return None;
     }
-    let (name, message) = (display_name(state, replica), &replica.observed.message);
+    let name = display_name(state, replica);
+    let message = &replica.observed.message;
     let text = format!("{name} is in a crash loop, restarted {restarts} times: {message}");
     Some(text.trim_end_matches(": ").to_string())
 }
@@ -61,7 +62,8 @@ fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)>
     let gives_up = spec.restart.max_attempts.is_some() && spec.restart.window == DurationMs::ZERO;
     let is_limited = gives_up || spec.job.backoff_limit.is_some();
     let crash = |started_at: Option<Timestamp>, exit: Option<Exit>, restarts: u32| {
-        let (started_at, at) = (started_at?, exit?.at);
+        let started_at = started_at?;
+        let at = exit?.at;
         let was_brief = observed.ready_since.is_none() || at.since(started_at) < CRASH_LOOP_RUN_MAX;
         (started_at <= at && was_brief && restarts >= CRASH_LOOP_RESTARTS).then_some((at, restarts))
     };
@@ -107,7 +109,8 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
 fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp {
     let must_complete = service.spec.mode.is_job() || is_migration(state, service);
     let until = |one: &Replica| {
-        let (observed, assigned_at) = (&one.observed, one.assigned_at.get()?);
+        let observed = &one.observed;
+        let assigned_at = one.assigned_at.get()?;
         let is_fresh = one.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
         Some(match (observed.phase, is_fresh) {
             (Phase::Completed, _) => observed.at,

@@ -18,7 +18,8 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         cron::delete(builder, &run);
     }
     delete_kubernetes_owner(builder);
-    let (state, service) = (builder.view.state, builder.service);
+    let state = builder.view.state;
+    let service = builder.service;
     if depends::deleted_first(state, service).is_some() {
         return;
     }
@@ -52,7 +53,8 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
 
 /// Deletes the Kubernetes object that the service was made from, as after the TTL of a Job or `gantry service rm`.
 fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
-    let (state, service) = (builder.view.state, builder.service);
+    let state = builder.view.state;
+    let service = builder.service;
     let Some(owner) = service.kubernetes_owner() else {
         return;
     };

@@ -73,7 +73,8 @@ fn goes_first<'a>(state: &'a State, service: &'a Service, is_ending: impl Fn(&Se
     let dependants = state.dependents_of(&service.namespace, &service.name);
     let mut dependants = dependants.filter(|one| is_ending(one)).peekable();
     dependants.peek()?;
-    let (mut needed, mut queue) = (BTreeSet::from([service.id]), vec![service]);
+    let mut needed = BTreeSet::from([service.id]);
+    let mut queue = vec![service];
     while let Some(next) = queue.pop() {
         queue.extend(dependencies(state, next).filter(|one| needed.insert(one.id)));
     }

@@ -68,7 +68,8 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         return diagnosis;
     }
     if service.suspension == Some(Suspension::Stopped) && !service.deleting {
-        let (namespace, name) = (&service.namespace, &service.name);
+        let namespace = &service.namespace;
+        let name = &service.name;
         diagnosis.hint = format!("start it with 'gantry compose -p {namespace} start {name}'");
         return diagnosis;
     }
@@ -282,7 +283,8 @@ fn scaling(state: &State, service: &Service) -> Option<String> {
 /// Describes a cron job's last and next runs.
 fn runs(cron: &CronSpec, service: &Service) -> Vec<String> {
     let at = |when: Option<Timestamp>| when.and_then(|when| local_time(cron, when));
-    let (due, success) = (service.job.last_due, service.job.last_success);
+    let due = service.job.last_due;
+    let success = service.job.last_success;
     // Only the last due time is stored, so compute the next run from it.
     let since = due.unwrap_or_default().max(service.updated_at);
     let next = next_run(cron, since).filter(|_| !cron.suspend);

@@ -89,7 +89,8 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
         .node(target)
         .map_or_else(|| target.to_string(), |node| node.name.clone());
     let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
-    let (transfer, phase) = (&record.transfer, record.phase);
+    let transfer = &record.transfer;
+    let phase = record.phase;
     match (transfer.origin, phase) {
         (Origin::Source, _) => format!("move of {transfer} to node {target}: {phase}{detail}"),
         (Origin::Backup, _) => format!("restore of {transfer} on node {target}: {phase}{detail}"),

@@ -81,7 +81,8 @@ pub(crate) fn fits_instead(
     outgoing: &Replica,
     leaves: impl Fn(&Replica) -> bool,
 ) -> bool {
-    let (state, spec) = (builder.view.state, builder.spec_of(pending.revision));
+    let state = builder.view.state;
+    let spec = builder.spec_of(pending.revision);
     let node = outgoing.node.and_then(|id| state.node(id));
     let Some(node) = node.filter(|node| node.is_schedulable() && eligible(node, spec, None).is_ok()) else {
         return false;

@@ -32,7 +32,8 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
         ..ServiceSpec::clone(&to.spec)
     };
     keep_certificates(state, service, &mut spec);
-    let (object, mut addresses) = (service.object(), AddressAllocator::of(state));
+    let object = service.object();
+    let mut addresses = AddressAllocator::of(state);
     spec.validate()
         .map_err(|violations| violations.into_error(format!("revision {} of {object}", to.number)))?;
     RouteAllocator::of(state).claim(&object, service.id, &spec.ingress)?;

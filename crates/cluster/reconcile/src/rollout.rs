@@ -67,7 +67,8 @@ pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Go
 
 /// Stores what the rollout waits for, or that it no longer waits. Time spent waiting counts towards no deadline.
 fn record_gate(builder: &mut PlanBuilder<'_>, stored: &Rollout) {
-    let (blocked, now) = (builder.gate.clone(), builder.view.now);
+    let blocked = builder.gate.clone();
+    let now = builder.view.now;
     match &blocked {
         Some(why) => builder.record("rollout_blocked", why.summary.clone()),
         None => builder.requeue_at(now),
@@ -182,7 +183,8 @@ fn advance(builder: &mut PlanBuilder<'_>, slots: &[Slot], stored: &Rollout) -> V
     let selected = schedule(builder, &mut rollout, &progress, &config);
     let surplus = surplus(builder, &progress, rollout.to, batch_size(&progress, &config));
     let order = overlap::order(builder, &config, slots.len());
-    let (from, to) = (rollout.from, rollout.to);
+    let from = rollout.from;
+    let to = rollout.to;
     let beyond = match builder.is_runnable(from) {
         true => stage::over_quota(builder, &rollout, &config, &progress),
         false => Vec::new(),
@@ -456,7 +458,9 @@ fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> 
 
 /// Pauses a failed rollout or starts a rollback.
 fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &UpdateConfig, mut message: String) {
-    let (state, now, from) = (builder.view.state, builder.view.now, rollout.from);
+    let state = builder.view.state;
+    let now = builder.view.now;
+    let from = rollout.from;
     builder.requeue_at(now);
     let should_roll_back =
         config.failure_action == FailureAction::Rollback && rollout.kind == RolloutKind::Update && from != rollout.to;

@@ -65,7 +65,9 @@ struct Assessor<'a> {
 impl Assessor<'_> {
     /// Applies deadlines and monitor periods to the verdict, and returns when the next one ends.
     fn timed_verdict(&self) -> (Verdict, Option<Timestamp>) {
-        let (state, service, tally) = (self.state, self.service, &self.tally);
+        let state = self.state;
+        let service = self.service;
+        let tally = &self.tally;
         let monitoring = |until| (Verdict::Progressing(ConditionReason::Monitoring, String::new()), until);
         match verdict(state, service, tally) {
             converged @ Verdict::Converged(ConditionReason::ReplicasReady, _) => match self.monitored_until() {
@@ -125,7 +127,8 @@ impl Assessor<'_> {
     }
 
     fn summary(&self, verdict: &Verdict) -> String {
-        let (state, service) = (self.state, self.service);
+        let state = self.state;
+        let service = self.service;
         let mut text = self.tally.describe(service);
         let is_active = service.suspension.is_none();
         if let Some(rollout) = service.rollout.as_deref().filter(|one| is_active && one.is_running()) {
@@ -162,7 +165,8 @@ impl Assessor<'_> {
             text.push_str(&format!("; {} {warning}", display_name(state, replica)));
         }
         for replica in self.tally.skipped.iter().take(SKIPPED_NAMED_MAX) {
-            let (name, revision) = (display_name(state, replica), replica.revision);
+            let name = display_name(state, replica);
+            let revision = replica.revision;
             text.push_str(&format!(
                 "; {name} stays at revision {revision} while its node accepts no new replicas"
             ));

@@ -82,7 +82,8 @@ pub(crate) fn is_side_by_side(service: &Service, revision: u32) -> bool {
 /// Returns when a ready replica counts as available, by its node's clock; `None` if it does as soon as it is ready.
 #[must_use]
 pub fn available_at(spec: &ServiceSpec, replica: &Replica) -> Option<Timestamp> {
-    let (config, observed) = (&spec.update, &replica.observed);
+    let config = &spec.update;
+    let observed = &replica.observed;
     if config.limits.is_none() || config.monitor == DurationMs::ZERO {
         return None;
     }

@@ -14,7 +14,9 @@ const DEPENDANT_POLL: DurationMs = DurationMs::secs(1);
 
 /// Takes the next step of a suspended service.
 pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
-    let (state, service, now) = (builder.view.state, builder.service, builder.view.now);
+    let state = builder.view.state;
+    let service = builder.service;
+    let now = builder.view.now;
     match suspension {
         Suspension::Stopped => {
             let mut active = builder.replicas().filter(|one| one.is_active()).peekable();

@@ -162,6 +162,7 @@ fn permanent_failure(state: &State, service: &Service, tally: &Tally<'_>) -> Opt
         (gave_up || rejections.count() >= REJECTIONS_MAX).then_some(*last)
     });
     let first = failed.next()?;
-    let (count, name) = (plural(failed.count() + 1, "replica"), display_name(state, first));
+    let count = plural(failed.count() + 1, "replica");
+    let name = display_name(state, first);
     Some(format!("{count} failed; {name}: {}", first.observed.message))
 }

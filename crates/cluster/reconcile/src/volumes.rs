@@ -31,7 +31,8 @@ struct Group<'a> {
 impl<'a> Group<'a> {
     fn of(state: &'a State, service: &'a Service, spec: &'a ServiceSpec) -> Self {
         let shares = |spec: &ServiceSpec| spec.placement.volumes != VolumeRule::Ignore;
-        let (mut members, mut global) = (vec![(service, spec)], Vec::new());
+        let mut members = vec![(service, spec)];
+        let mut global = Vec::new();
         let mut seen: BTreeSet<_> = [service.id].into_iter().chain(service.owner).collect();
         let mut volumes = Vec::new();
         if shares(spec) && !is_global(spec) {
@@ -111,7 +112,8 @@ impl<'a> Group<'a> {
 
     /// What the replicas that share a node reserve in total.
     fn reserved(&self) -> (MilliCpu, ByteSize) {
-        let (mut cpu, mut memory) = (0u64, 0u64);
+        let mut cpu = 0u64;
+        let mut memory = 0u64;
         for (service, spec) in &self.members {
             let count = shared_volume(service, spec).map_or(1, |_| replicas(spec).max(1));
             let each = spec.reserved();
@@ -156,10 +158,8 @@ pub(crate) fn group_keys(state: &State, service: &Service, spec: &ServiceSpec, s
 
 /// The [`group_keys`] of a replica.
 pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
-    let (service, revision) = (
-        state.service(replica.service),
-        state.revision_of(replica.service, replica.revision),
-    );
+    let service = state.service(replica.service);
+    let revision = state.revision_of(replica.service, replica.revision);
     let known = service.zip(revision);
     known.map_or_else(Vec::new, |(service, one)| {
         group_keys(state, service, &one.spec, replica.slot)
@@ -289,7 +289,8 @@ pub(crate) fn demand(
         return Default::default();
     }
     let group = Group::of(state, service, spec);
-    let (own, claims) = (slot_claims(state, service, spec, slot), group.claims(slot));
+    let own = slot_claims(state, service, spec, slot);
+    let claims = group.claims(slot);
     let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released::is_new(state, claim)));
     let inherited = predecessor.map(|one| state.claims_of(one)).unwrap_or_default();
     let locate = |claim: &VolumeClaim| {
@@ -425,10 +426,8 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<(String, Strin
     if is_global(spec) || !is_pinned(state, service, spec, replica.slot) {
         return None;
     }
-    let (name, what) = (
-        &node.name,
-        describe_slot(&slot_claims(state, service, spec, replica.slot), spec),
-    );
+    let name = &node.name;
+    let what = describe_slot(&slot_claims(state, service, spec, replica.slot), spec);
     if node.status == NodeStatus::Down {
         let claims = state.claims_of(replica);
         let replace = claims.iter().find_map(|claim| {
@@ -581,7 +580,8 @@ fn fencing_conflict(group: &Group<'_>) -> Option<Conflict> {
     let (pinned, _) = group.members.iter().find(|(_, spec)| spec.is_pinned())?;
     // Any other member is not at fault, and must remain editable.
     [leased.id, pinned.id].contains(&group.members[0].0.id).then(|| {
-        let (leased, pinned) = (leased.object(), pinned.object());
+        let leased = leased.object();
+        let pinned = pinned.object();
         let reason = format!(
             "{leased} is exclusive and may move, but shares a node-local volume with {pinned}, which is pinned: \
              it would stop in a network partition without a successor"
@@ -593,7 +593,8 @@ fn fencing_conflict(group: &Group<'_>) -> Option<Conflict> {
 
 /// Existing data that is on different nodes, or on a node that the constraints exclude.
 fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
-    let (state, (service, spec)) = (group.state, group.members[0]);
+    let state = group.state;
+    let (service, spec) = group.members[0];
     let filled = state.replicas_of(service.id).map(|one| one.slot);
     let mut slots: BTreeSet<Slot> = filled.chain([Slot::Index(1)]).collect();
     slots.retain(|slot| !is_global(spec) && slot.index().is_some_and(|index| index < replicas(spec)));

@@ -98,7 +98,8 @@ fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
 }
 
 fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotState {
-    let (replicas, view) = (builder.slot(slot), builder.view);
+    let replicas = builder.slot(slot);
+    let view = builder.view;
     let is_available =
         |one: &Replica| strategy::is_available(builder.service, one, view.now) && budget::serves(view.state, one);
     let is_new = |one: &Replica| {
@@ -142,7 +143,8 @@ fn retire(builder: &mut PlanBuilder<'_>, old: &Replica) {
 
 /// Starts as many waiting slots as the limits allow: unavailable ones first, and those of a stateful service from the highest down.
 fn start_next(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &RolloutLimits, order: UpdateOrder) {
-    let (service, size) = (builder.service, states.len());
+    let service = builder.service;
+    let size = states.len();
     let stops_first = order == UpdateOrder::StopFirst
         || builder.is_exclusive()
         || volumes::has_single_writer(builder.view.state, service);

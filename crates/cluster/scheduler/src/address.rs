@@ -115,7 +115,8 @@ impl AddressAllocator {
             return None;
         }
         let address = |index| subnet.address(FIRST_INDEX + index).map(u32::from);
-        let (first, last) = (address(0)?, address(count - 1)?);
+        let first = address(0)?;
+        let last = address(count - 1)?;
         let start = address(mix(replica.0) % count)?;
         let search = |taken: fn(&Page) -> u64| {
             self.first_free(start, last, taken)

@@ -69,7 +69,8 @@ impl Classes {
         if self.classes.len() >= CLASSES_MAX {
             *self = Self::default();
         }
-        let (placement, devices) = (&spec.placement, spec.named_devices().map(str::to_string).collect());
+        let placement = &spec.placement;
+        let devices = spec.named_devices().map(str::to_string).collect();
         let content = format!(
             "{:?} {:?} {:?} {:?} {devices:?} {platform:?}",
             placement.constraints, placement.alternatives, placement.tolerations, placement.affinities
@@ -129,7 +130,8 @@ impl Class {
     fn evaluate(&mut self, node: NodeIx, nodes: &Nodes) {
         let record = nodes.get(node).and_then(|used| used.node.as_ref());
         let eligible = record.is_some_and(|record| self.admits(record));
-        let (word, bit) = (node as usize / 64, 1 << (node % 64));
+        let word = node as usize / 64;
+        let bit = 1 << (node % 64);
         if self.eligible.len() <= word {
             self.eligible.resize(nodes.len() / 64 + 1, 0);
         }

@@ -180,7 +180,8 @@ impl SchedulerCache {
     pub(crate) fn fresh_for(&mut self, ctx: &SchedulingContext<'_>, replicas: usize) -> FreshNodes {
         let up_to = |nodes: u64| usize::try_from(nodes.saturating_sub(self.nodes.in_use())).unwrap_or(usize::MAX);
         let Demand { needed, ahead, .. } = ctx.demand;
-        let (needed, all) = (up_to(needed), up_to(needed.saturating_add(ahead)));
+        let all = up_to(needed.saturating_add(ahead));
+        let needed = up_to(needed);
         if !ctx.scale.packs() || all == 0 {
             return FreshNodes::default();
         }
@@ -317,7 +318,9 @@ impl SchedulerCache {
     pub(crate) fn shortlist(&mut self, ctx: &SchedulingContext<'_>, replicas: usize, spare: SpareNodes) -> Shortlist {
         let is_spread = !ctx.request.spec.placement.preferences.is_empty();
         let rank = |one: &Candidate| (one.tier, one.key);
-        let (mut best, mut fitting, mut cutoff) = (Vec::new(), 0, None);
+        let mut best = Vec::new();
+        let mut fitting = 0;
+        let mut cutoff = None;
         let unranked = self.each_candidate(ctx, spare, |candidate| {
             fitting += 1;
             if cutoff.is_some_and(|cutoff| rank(&candidate) > cutoff) {

@@ -113,7 +113,8 @@ impl SchedulerCache {
                     },
                 ));
             };
-            let (shortage, missing) = (shortage(&filter_failure, &ctx), format_shortfall(&filter_failure, &ctx));
+            let shortage = shortage(&filter_failure, &ctx);
+            let missing = format_shortfall(&filter_failure, &ctx);
             let group = FailureGroup {
                 closest: (filter_failure, used),
                 named: vec![used.id],
@@ -180,7 +181,8 @@ fn implied_by_directory<'a>(failure: &StaticFilterFailure, spec: &'a ServiceSpec
 /// Explains why the node that has the replica's data cannot run it.
 fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Explanation {
     let (filter_failure, used) = &group.closest;
-    let (name, what) = (used.name(), &ctx.request.volumes.description);
+    let name = used.name();
+    let what = &ctx.request.volumes.description;
     let reason = match has_verb(filter_failure) {
         true => format!(", which {}", reason(group, ctx)),
         false => format!(" ({})", reason(group, ctx)),
@@ -394,7 +396,8 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
 fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
     let (filter_failure, used) = &group.closest;
     let name = used.name();
-    let (cpu, memory) = (ctx.reservation.cpu, ctx.reservation.memory);
+    let cpu = ctx.reservation.cpu;
+    let memory = ctx.reservation.memory;
     match filter_failure {
         FilterFailure::Static(StaticFilterFailure::Device(device)) if device == DOCKER_SOCKET => {
             DOCKER_SOCKET_HINT.to_string()

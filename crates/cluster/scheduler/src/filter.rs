@@ -144,7 +144,8 @@ impl SchedulingContext<'_> {
 
     /// Returns the failure that would remain even if the node were up and active.
     pub(crate) fn filter_static(&self, used: &NodeUsage) -> Option<FilterFailure> {
-        let (node, spec) = (used.node.as_ref()?, &self.request.spec);
+        let node = used.node.as_ref()?;
+        let spec = &self.request.spec;
         let static_result = static_failure(node, &spec.placement, self.platform.as_deref(), TaintEffect::NoSchedule);
         static_result
             .or_else(|| missing_device(node, spec.named_devices()))

@@ -195,7 +195,8 @@ impl Nodes {
     pub(crate) fn edit(&mut self, node: NodeIx, change: impl FnOnce(&mut NodeUsage)) {
         let index = node as usize;
         if let Some(used) = self.used.get_mut(index).and_then(Option::as_mut) {
-            let (before, was_used) = (Capacity::of(used), used.allocated.replicas > 0);
+            let before = Capacity::of(used);
+            let was_used = used.allocated.replicas > 0;
             change(used);
             self.capacity.replace(before, Capacity::of(used));
             if was_used != (used.allocated.replicas > 0) {
@@ -205,7 +206,8 @@ impl Nodes {
                 }
             }
             self.hot[index] = used.hot();
-            let (word, bit) = (&mut self.fits[index / 64], index % 64);
+            let word = &mut self.fits[index / 64];
+            let bit = index % 64;
             *word = *word & !(1 << bit) | u64::from(self.hot[index].fits(self.size)) << bit;
         }
     }

@@ -115,7 +115,8 @@ impl Demand {
     pub(crate) fn cost(&self, hot: &HotFields, reservation: &Reservation) -> f64 {
         let cpu_is_scarce = self.cpu * hot.cpu_scale >= self.memory * hot.memory_scale;
         let shares = |cpu: f64, memory: f64| {
-            let (cpu, memory) = (cpu * hot.cpu_scale, memory * hot.memory_scale);
+            let cpu = cpu * hot.cpu_scale;
+            let memory = memory * hot.memory_scale;
             if cpu_is_scarce { (cpu, memory) } else { (memory, cpu) }
         };
         let all = shares(self.cpu, self.memory);
@@ -124,10 +125,8 @@ impl Demand {
         if all.0 <= 0.0 || requested.0 + requested.1 <= 0.0 {
             return 0.0;
         }
-        let (left, ratio) = (
-            ((free.0 - requested.0).max(0.0), (free.1 - requested.1).max(0.0)),
-            all.1 / all.0,
-        );
+        let left = ((free.0 - requested.0).max(0.0), (free.1 - requested.1).max(0.0));
+        let ratio = all.1 / all.0;
         let more = (stranded(left, ratio) - stranded(free, ratio)) / (requested.0 + requested.1);
         // A batch that is much of the total demand contains complementary shapes and can mix them from the start.
         more + MISMATCH_COST * self.batch * mismatch(requested, free)

@@ -215,7 +215,8 @@ impl SchedulerCache {
         order.sort_by_cached_key(|request| sort_key(request));
         let mut decided = IdMap::with_capacity_and_hasher(requests.len(), Default::default());
         let demand = Demand::of(self.nodes.capacity(), total_requested(&order), backlog);
-        let (mut rest, mut refused) = (order.as_slice(), None);
+        let mut rest = order.as_slice();
+        let mut refused = None;
         let mut bindings = VolumeBindings::default();
         while let Some(first) = rest.first() {
             let like = rest.iter().take_while(|other| same_group(first, other)).count();

@@ -317,10 +317,8 @@ fn feasibility(
         Some(_) | None => return Feasibility::None,
     }
     let needed = &ctx.reservation;
-    let (cpu, memory) = (
-        used.cpu_free() + used.terminating.cpu,
-        used.memory_free() + used.terminating.memory,
-    );
+    let cpu = used.cpu_free() + used.terminating.cpu;
+    let memory = used.memory_free() + used.terminating.memory;
     let is_enough = used.terminating.replicas > 0 && needed.cpu <= cpu && needed.memory <= memory;
     if is_enough && (!needed.has_extended_resources() || fits(&without_terminating(), needed)) {
         return Feasibility::AfterTermination;

@@ -71,8 +71,10 @@ impl SchedulerCache {
                 .then_some(RebalanceReason::Load)?,
             (Ordering::Less | Ordering::Equal, ..) => return None,
         };
-        let (from, to) = (self.nodes.get(home)?, self.nodes.get(there.key.node)?);
-        let (old, new) = (from.name(), to.name());
+        let from = self.nodes.get(home)?;
+        let to = self.nodes.get(there.key.node)?;
+        let old = from.name();
+        let new = to.name();
         let others = ctx.count(there.key.node).all;
         Some(RebalanceTarget {
             node: to.id,

@@ -128,9 +128,12 @@ impl State {
     }
 
     fn apply_ops(&mut self, ops: &[Op], at: Timestamp) -> Vec<Change> {
-        let (mut changes, mut explanations) = (Vec::with_capacity(ops.len()), ExplanationInterner::default());
-        let (mut pending, mut prefetched) = (PendingInserts::default(), IdMap::default());
-        let (events_before, mut actor) = (self.history.recorded(), None);
+        let mut changes = Vec::with_capacity(ops.len());
+        let mut explanations = ExplanationInterner::default();
+        let mut pending = PendingInserts::default();
+        let mut prefetched = IdMap::default();
+        let events_before = self.history.recorded();
+        let mut actor = None;
         for op in ops {
             if let Op::Audit(record) = op {
                 actor = Some(record.user.as_str());
@@ -406,7 +409,8 @@ impl State {
         if !edit(&mut edited) {
             return;
         }
-        let (before, after) = (&replica.observed, &edited.observed);
+        let before = &replica.observed;
+        let after = &edited.observed;
         if after.phase != before.phase {
             return self.store_transition(edited, at, changes);
         }
@@ -421,7 +425,8 @@ impl State {
     fn store_transition(&mut self, replica: Replica, at: Timestamp, changes: &mut Vec<Change>) {
         let node = replica.node.filter(|_| replica.observed.phase == Phase::Assigned);
         let node = node.and_then(|id| Some(self.get(&Key::Node(id))?.object.clone()));
-        let (key, replica) = (Key::Replica(replica.id), Arc::new(Object::Replica(replica)));
+        let key = Key::Replica(replica.id);
+        let replica = Arc::new(Object::Replica(replica));
         self.store(key, replica.clone(), changes);
         let stored = replica.clone();
         self.history.record(at, Entry::Transition { replica, node });
@@ -452,7 +457,8 @@ impl State {
     /// Records an event for each condition of the node that starts or ends.
     fn record_node_conditions(&mut self, node: &Node, at: Timestamp) {
         let before = self.node(node.id).map(|known| known.facts.conditions.clone());
-        let (before, after) = (before.unwrap_or_default(), &node.facts.conditions);
+        let before = before.unwrap_or_default();
+        let after = &node.facts.conditions;
         for condition in before.symmetric_difference(after).take(NODE_CONDITIONS_MAX) {
             let object = format!("node {}", node.name);
             let event = if after.contains(condition) {

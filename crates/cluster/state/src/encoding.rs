@@ -127,7 +127,8 @@ fn explanation_of(op: &Op) -> Option<&Arc<Explanation>> {
 }
 
 fn steps(ops: &[Op]) -> Vec<Step<'_>> {
-    let (mut templates, mut reasons) = (Templates::default(), BTreeMap::new());
+    let mut templates = Templates::default();
+    let mut reasons = BTreeMap::new();
     let steps = ops.iter().enumerate().map(|(index, op)| {
         if let Op::Assign {
             replica,

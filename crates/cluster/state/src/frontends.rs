@@ -150,7 +150,9 @@ impl<'a> Claimant<'a> {
     /// Returns its frontend; `None` for a route.
     #[must_use]
     pub fn frontend(self) -> Option<Frontend<'a>> {
-        let (id, namespace, name) = (self.id, self.namespace, self.name);
+        let id = self.id;
+        let namespace = self.namespace;
+        let name = self.name;
         match self.source {
             Source::Service(service) => Some(Frontend {
                 id,
@@ -264,7 +266,8 @@ impl FrontendIndex {
         } else if let Object::Resource(resource) = object
             && let Some(claimant) = Claimant::of_resource(resource)
         {
-            let (id, namespace) = (claimant.id, claimant.namespace.as_str());
+            let id = claimant.id;
+            let namespace = claimant.namespace.as_str();
             set(&mut self.keys, (id, resource.key()), is_present);
             if let Source::Frontend(spec) = claimant.source
                 && let Some((key, value)) = anchor(&spec.selector)
@@ -360,7 +363,9 @@ impl State {
     /// The stored routes that have a rule for the frontend, in order of id.
     #[must_use]
     pub fn routes_to(&self, frontend: Frontend<'_>) -> Vec<Claimant<'_>> {
-        let (index, namespace, name) = (&self.indexes.frontends.routes, frontend.namespace, frontend.name);
+        let index = &self.indexes.frontends.routes;
+        let namespace = frontend.namespace;
+        let name = frontend.name;
         if index.is_empty() || frontend.endpoint_mode == EndpointMode::None {
             return Vec::new();
         }

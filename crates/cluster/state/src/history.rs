@@ -71,7 +71,8 @@ impl History {
 
     /// Returns the events, oldest first.
     pub(crate) fn events(&self) -> impl DoubleEndedIterator<Item = Event> {
-        let (first, entries) = (self.first(), self.entries.iter().enumerate());
+        let first = self.first();
+        let entries = self.entries.iter().enumerate();
         entries.filter_map(move |(index, (at, entry))| entry.numbered(first + index as u64, *at))
     }
 

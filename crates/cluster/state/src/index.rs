@@ -263,7 +263,8 @@ impl Indexes {
 
     /// Returns the manifests that reference a digest in the given way.
     pub(crate) fn referencing(&self, digest: Digest, kind: ReferenceKind) -> impl Iterator<Item = Digest> + '_ {
-        let (least, greatest) = (Digest::from_bytes([0; 32]), Digest::from_bytes([u8::MAX; 32]));
+        let least = Digest::from_bytes([0; 32]);
+        let greatest = Digest::from_bytes([u8::MAX; 32]);
         let range = (digest, kind, least)..=(digest, kind, greatest);
         self.referenced_by.range(range).map(|(_, _, manifest)| *manifest)
     }

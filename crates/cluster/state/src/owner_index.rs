@@ -21,7 +21,8 @@ pub(crate) struct OwnerIndex {
 impl OwnerIndex {
     /// Replaces one version of an object with another; `None` if it does not exist.
     pub(crate) fn replace(&mut self, before: Option<&Object>, after: Option<&Object>) {
-        let (old, new) = (before.and_then(ownership), after.and_then(ownership));
+        let old = before.and_then(ownership);
+        let new = after.and_then(ownership);
         if old == new {
             return;
         }

@@ -57,7 +57,9 @@ mod tests {
             vec![Op::put(user("a")), Op::put(user("a"))],
             vec![Op::Delete(Key::Resource(user("b").key())), Op::put(user("c"))],
         ];
-        let (mut state, mut past, mut changes) = (State::default(), Vec::new(), Vec::new());
+        let mut state = State::default();
+        let mut past = Vec::new();
+        let mut changes = Vec::new();
         for (index, ops) in (1..).zip(transactions) {
             past.push((state.clone(), changes.len()));
             changes.extend(state.apply(index, 1, &Transaction::new(Timestamp(1), ops)).1);

@@ -62,7 +62,8 @@ impl<V> Trie<V> {
     /// Returns the value for the key.
     #[must_use]
     pub fn get(&self, key: u64) -> Option<&V> {
-        let (mut node, mut depth) = (&self.0, 0);
+        let mut node = &self.0;
+        let mut depth = 0;
         loop {
             match node {
                 TrieNode::Empty => return None,
@@ -100,7 +101,8 @@ impl<V> Trie<V> {
 
     /// Returns the list that would hold the key, and the greatest key that the list covers.
     fn list_at(&self, key: u64) -> (&[(u64, V)], u64) {
-        let (mut node, mut depth) = (&self.0, 0);
+        let mut node = &self.0;
+        let mut depth = 0;
         let list = loop {
             match node {
                 TrieNode::Empty => break &[][..],
@@ -115,7 +117,8 @@ impl<V> Trie<V> {
 impl<V: Clone> Trie<V> {
     /// Returns a mutable reference to the value for the key.
     pub fn get_mut(&mut self, key: u64) -> Option<&mut V> {
-        let (mut node, mut depth) = (&mut self.0, 0);
+        let mut node = &mut self.0;
+        let mut depth = 0;
         loop {
             match node {
                 TrieNode::Empty => return None,

@@ -42,7 +42,8 @@ impl State {
         let Some(before) = self.node(node.id).map(|known| &known.facts) else {
             return;
         };
-        let (after, is_first) = (&node.facts, before.is_outdated && !node.facts.is_outdated);
+        let after = &node.facts;
+        let is_first = before.is_outdated && !node.facts.is_outdated;
         let is_changed = |(name, copy): &(&String, &VolumeCopy)| {
             copy.kind == CopyKind::Current
                 && before.copies.get(*name) != Some(*copy)

@@ -292,7 +292,8 @@ impl State {
             None if old.node == node => return None,
             None => format!("the data is on node {}", self.node(old.node)?.name),
         };
-        let (node, what) = (self.node(node)?, old.kind.describe(&old.name));
+        let node = self.node(node)?;
+        let what = old.kind.describe(&old.name);
         let instead = match node.facts.volumes.contains_key(&old.name) {
             true => "; it uses the existing volume of that name on its node",
             false => "",

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn delay_doubles_to_the_limit_and_resets() {
-        let (env, mut backoff) = (Seeded::new(1, Timestamp(0)), Backoff::new(FIRST, MAX));
+        let env = Seeded::new(1, Timestamp(0));
+        let mut backoff = Backoff::new(FIRST, MAX);
         for bound in [200, 400, 800, 1600]
             .into_iter()
             .chain([2000; 100])
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn full_jitter_uses_the_whole_range() {
-        let (env, mut backoff) = (Seeded::new(1, Timestamp(0)), Backoff::new(MAX, MAX).with_full_jitter());
+        let env = Seeded::new(1, Timestamp(0));
+        let mut backoff = Backoff::new(MAX, MAX).with_full_jitter();
         let delays: Vec<Duration> = (0..200).map(|_| backoff.next_delay(&env)).collect();
         assert!(delays.iter().all(|delay| *delay < MAX));
         assert!(delays.iter().any(|delay| *delay < MAX / 4) && delays.iter().any(|delay| *delay > MAX / 2));

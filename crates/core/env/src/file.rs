@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn a_leftover_symlink_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("key"), dir.path().join("other"));
+        let path = dir.path().join("key");
+        let other = dir.path().join("other");
         std::os::unix::fs::symlink(&other, dir.path().join("key.new")).unwrap();
         write_atomic(&path, b"secret", WriteOptions::PRIVATE).unwrap();
         assert!(!other.exists() && !path.is_symlink());

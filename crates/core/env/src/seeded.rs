@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_history() {
-        let (left, right) = (Seeded::new(7, Timestamp(1)), Seeded::new(7, Timestamp(1)));
+        let left = Seeded::new(7, Timestamp(1));
+        let right = Seeded::new(7, Timestamp(1));
         for _ in 0..100 {
             assert_eq!(left.replica_id(), right.replica_id());
         }

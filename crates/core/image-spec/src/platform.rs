@@ -30,11 +30,9 @@ impl Platform {
     /// Creates a platform, normalizing aliases as containerd does.
     #[must_use]
     pub fn new(os: &str, architecture: &str, variant: &str) -> Self {
-        let (os, architecture, variant) = (
-            os.to_ascii_lowercase(),
-            architecture.to_ascii_lowercase(),
-            variant.to_ascii_lowercase(),
-        );
+        let os = os.to_ascii_lowercase();
+        let architecture = architecture.to_ascii_lowercase();
+        let variant = variant.to_ascii_lowercase();
         let (architecture, variant) = match (architecture.as_str(), variant.as_str()) {
             ("x86_64" | "x86-64" | "amd64", "v1" | "") => ("amd64", ""),
             ("x86_64" | "x86-64" | "amd64", variant) => ("amd64", variant),

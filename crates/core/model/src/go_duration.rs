@@ -73,8 +73,10 @@ pub fn show(duration: Duration) -> String {
             .unwrap_or(("ns", 1));
         return format!("{}{name}", decimal(nanos, unit));
     }
-    let (hours, rest) = (nanos / 3_600_000_000_000, nanos % 3_600_000_000_000);
-    let (minutes, rest) = (rest / 60_000_000_000, rest % 60_000_000_000);
+    let hours = nanos / 3_600_000_000_000;
+    let rest = nanos % 3_600_000_000_000;
+    let minutes = rest / 60_000_000_000;
+    let rest = rest % 60_000_000_000;
     let seconds = format!("{}s", decimal(rest, 1_000_000_000));
     match (hours, minutes) {
         (0, 0) => seconds,
@@ -84,7 +86,8 @@ pub fn show(duration: Duration) -> String {
 }
 
 fn decimal(nanos: u128, unit: u128) -> String {
-    let (whole, fraction) = (nanos / unit, nanos % unit);
+    let whole = nanos / unit;
+    let fraction = nanos % unit;
     if fraction == 0 {
         return whole.to_string();
     }

@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_successor_supersedes_its_ancestors_until_they_fork() {
-        let (first, other) = (Lineage::new(Uid(1)), Lineage::new(Uid(2)));
+        let first = Lineage::new(Uid(1));
+        let other = Lineage::new(Uid(2));
         let moved = first.advance(MoveId(300), &[]);
         assert!(moved.supersedes(&first) && !first.includes(&moved) && !moved.includes(&other));
         assert_eq!((moved.uid, moved.generation), (Uid(1), 2));

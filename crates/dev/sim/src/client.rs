@@ -104,7 +104,8 @@ impl World {
     /// Picks a reachable server that claims to be the leader.
     fn find_leader(&mut self) -> Option<(usize, u32)> {
         let leads = |one: &usize| {
-            let (there, back) = (Host::Server(*one), Host::Client);
+            let there = Host::Server(*one);
+            let back = Host::Client;
             self.servers[*one].leader.is_some() && !self.is_cut(there, back) && !self.is_cut(back, there)
         };
         let leading: Vec<usize> = (0..SERVERS).filter(leads).collect();
@@ -218,7 +219,8 @@ impl World {
         match task.request {
             TaskRequest::Register(node, incarnation, tenure, since) => {
                 if self.nodes[node].incarnation == incarnation && !self.nodes[node].removed {
-                    let (id, server_incarnation) = (self.nodes[node].id, self.servers[server].incarnation);
+                    let id = self.nodes[node].id;
+                    let server_incarnation = self.servers[server].incarnation;
                     self.open_session((node, incarnation), id, (server, server_incarnation, tenure), since);
                 }
             }

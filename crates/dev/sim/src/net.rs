@@ -169,7 +169,8 @@ impl World {
         let Some(connection) = self.connections.get(&id) else {
             return;
         };
-        let (server, node) = (Host::Server(connection.server.0), Host::Node(connection.node.0));
+        let server = Host::Server(connection.server.0);
+        let node = Host::Node(connection.node.0);
         let (from, to) = if up { (node, server) } else { (server, node) };
         let waiting = if up {
             connection.up.front().map(|one| one.0)

@@ -298,7 +298,8 @@ impl World {
         self.fall_back_to_saved_state(node);
         self.maintain_session(node, incarnation);
         self.flush(node);
-        let (now, wall) = (self.now, self.node_wall(node));
+        let now = self.now;
+        let wall = self.node_wall(node);
         let Some(agent) = self.agent(node) else { return };
         if agent.save_at.is_some_and(|at| at <= now) {
             agent.save_at = None;
@@ -608,10 +609,8 @@ impl World {
         let Some((epoch, number, routes)) = agent.applying.take() else {
             return;
         };
-        let (again, acknowledges) = (
-            agent.wanted != (epoch, number, routes.clone()),
-            epoch == agent.epoch && number > 0,
-        );
+        let again = agent.wanted != (epoch, number, routes.clone());
+        let acknowledges = epoch == agent.epoch && number > 0;
         let connection = agent.connection;
         self.trace.log(self.now, || {
             format!("node {node} applied routes of set {number} in session {epoch}: {routes:?}")

@@ -150,7 +150,8 @@ impl World {
         self.servers[candidate].election_timeout = LEASE_MS + self.rng.between(100, 700);
         let own = last(&self.servers[candidate].log);
         let reachable = |other: &usize| {
-            let (one, two) = (Host::Server(candidate), Host::Server(*other));
+            let one = Host::Server(candidate);
+            let two = Host::Server(*other);
             *other == candidate || !(self.is_cut(one, two) || self.is_cut(two, one))
         };
         let grants_vote = |other: &usize| {
@@ -202,7 +203,8 @@ impl World {
             _ => None,
         });
         let delay = 1 + self.rng.below(3 + slow.unwrap_or(0));
-        let (incarnation, log) = (self.servers[server].incarnation, self.servers[server].log.clone());
+        let incarnation = self.servers[server].incarnation;
+        let log = self.servers[server].log.clone();
         self.schedule(delay, Event::Synced(server, incarnation, log));
     }
 
@@ -297,7 +299,8 @@ impl World {
 
     fn stored(&mut self, from: usize, to: usize, term: u64, (length, sent): (usize, u64)) {
         let server = &mut self.servers[to];
-        let (own, now) = (server.term, self.now);
+        let own = server.term;
+        let now = self.now;
         let Some(progress) = server.progress.as_mut().filter(|_| term == own) else {
             return;
         };
@@ -375,7 +378,8 @@ impl World {
         let one = &self.servers[server];
         let Some(progress) = &one.progress else { return false };
         let agrees = |other: &usize| {
-            let (here, there) = (Host::Server(server), Host::Server(*other));
+            let here = Host::Server(server);
+            let there = Host::Server(*other);
             let other_server = &self.servers[*other];
             *other == server
                 || (other_server.up

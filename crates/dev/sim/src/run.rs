@@ -65,7 +65,8 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
 }
 
 pub(crate) fn shrink_steps<T: Clone>(mut steps: Vec<T>, fails: impl Fn(&[T]) -> bool, runs_max: usize) -> Vec<T> {
-    let (mut chunk, mut runs) = (steps.len().div_ceil(2), 0);
+    let mut chunk = steps.len().div_ceil(2);
+    let mut runs = 0;
     while chunk > 0 && runs < runs_max {
         let mut at = 0;
         while at < steps.len() && runs < runs_max {
@@ -91,7 +92,8 @@ pub fn run_all(
     threads: usize,
     failures_max: usize,
 ) -> Vec<(u64, Violation)> {
-    let (next, failures) = (AtomicU64::new(seeds.start), Mutex::new(Vec::new()));
+    let next = AtomicU64::new(seeds.start);
+    let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {

@@ -383,7 +383,8 @@ fn add_affinities(steps: &mut Vec<Step>, seed: u64) {
 fn register_operations(rng: &mut Rng) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..rng.between(10, 30) {
-        let (at, node) = (rng.between(3_000, FAULT_PHASE_MS), rng.below(2) as usize);
+        let at = rng.between(3_000, FAULT_PHASE_MS);
+        let node = rng.below(2) as usize;
         let value = rng.next_u64() >> 32;
         let write = ScriptAction::Write { node, value };
         steps.push(Step { at, action: write });

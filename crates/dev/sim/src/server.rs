@@ -165,10 +165,12 @@ impl World {
 
     /// Returns whether the term continues. As in production, a leader survives a short loss of quorum.
     fn term_continues(&mut self, server: usize) -> bool {
-        let (now, bug) = (self.now, self.bug);
+        let now = self.now;
+        let bug = self.bug;
         let one = &mut self.servers[server];
         let lease = one.holds_lease(server, now);
-        let (is_leader, term) = (one.progress.is_some(), one.term);
+        let is_leader = one.progress.is_some();
+        let term = one.term;
         let Some(leader) = &mut one.leader else { return false };
         let same = is_leader && leader.term == term;
         if same && lease {
@@ -354,7 +356,8 @@ impl World {
     }
 
     fn expire_leases(&mut self, server: usize) {
-        let (now, deadline) = (DurationMs(self.now), self.lease_deadline());
+        let now = DurationMs(self.now);
+        let deadline = self.lease_deadline();
         let Some(leader) = &mut self.servers[server].leader else {
             return;
         };
@@ -387,9 +390,11 @@ impl World {
             now: self.wall(server),
             monotonic: DurationMs(self.now),
         };
-        let (bug, mut rng) = (self.bug, crate::rng::Rng::new(self.rng.next_u64()));
+        let bug = self.bug;
+        let mut rng = crate::rng::Rng::new(self.rng.next_u64());
         let leader = self.servers[server].leader.as_mut()?;
-        let (acks, leases) = (&leader.acks, &leader.leases);
+        let acks = &leader.acks;
+        let leases = &leader.leases;
         let volatile = VolatileState {
             applied: &|node| match bug {
                 Some(bugs::InjectedBug::AckEarly) => u64::MAX,

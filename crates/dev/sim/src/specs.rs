@@ -309,7 +309,8 @@ pub fn add_affinities(spec: &mut ServiceSpec, name: &str, rng: &mut Rng) {
         }));
     }
     if rng.one_in(3) {
-        let (kind, value) = (GPU.to_string(), rng.between(1, 2));
+        let kind = GPU.to_string();
+        let value = rng.between(1, 2);
         spec.template.containers[0]
             .resources
             .generic_reservations

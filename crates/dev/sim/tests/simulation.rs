@@ -11,7 +11,8 @@ fn runs_are_deterministic() {
     for seed in 0..2 {
         let script = Script::from_seed(seed);
         assert_eq!(script, Script::from_seed(seed));
-        let (one, two) = (run(&script, None, false), run(&script, None, false));
+        let one = run(&script, None, false);
+        let two = run(&script, None, false);
         assert_eq!(one, two, "seed {seed}");
         assert_ne!(one.hash, run(&Script::from_seed(seed + 100), None, false).hash);
     }

@@ -26,7 +26,8 @@ pub fn check(sources: &[Source]) -> Vec<String> {
 }
 
 fn graph<'a>(sources: &'a [Source], dir: &str) -> Graph<'a> {
-    let (mut graph, mut exporters) = (Graph::new(), BTreeMap::<String, String>::new());
+    let mut graph = Graph::new();
+    let mut exporters = BTreeMap::<String, String>::new();
     for Source { path, text } in sources {
         let Some(file) = path.strip_prefix(dir).and_then(|file| file.strip_suffix(".rs")) else {
             continue;
@@ -60,7 +61,8 @@ fn identifiers(code: &str) -> impl Iterator<Item = &str> {
 
 /// Returns the first segments of the path or use tree at the start of `code`: `a` and `d` for `{a::{b, c}, d}`.
 fn first_segments(code: &str) -> Vec<&str> {
-    let (mut segments, mut depth) = (Vec::new(), 0);
+    let mut segments = Vec::new();
+    let mut depth = 0;
     for (at, c) in code.char_indices() {
         depth += i32::from(c == '{') - i32::from(c == '}');
         if at == 0 || (depth == 1 && c == ',' && !code[at + 1..].trim_start().starts_with('}')) {
@@ -83,7 +85,8 @@ fn find_cycle(mut graph: Graph<'_>) -> Option<Vec<&str>> {
         graph.remove(leaf);
     }
     // Every remaining module imports another remaining one, so any walk ends in a cycle.
-    let (mut path, mut module) = (Vec::new(), *graph.keys().next()?);
+    let mut path = Vec::new();
+    let mut module = *graph.keys().next()?;
     while !path.contains(&module) {
         path.push(module);
         module = first_import(&graph, module)?;

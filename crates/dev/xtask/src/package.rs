@@ -176,7 +176,8 @@ fn tarball(tree: &Path, version: &str, options: &Options) -> Result<String, Stri
 
 /// Turns the tree into a package. Its `postinst` explains why the binary moves.
 fn deb(workspace: &Path, tree: &Path, version: &str, options: &Options) -> Result<String, String> {
-    let (private, sources) = (tree.join("usr/lib/gantry"), workspace.join("deploy/debian"));
+    let private = tree.join("usr/lib/gantry");
+    let sources = workspace.join("deploy/debian");
     fs::create_dir_all(&private)
         .and_then(|()| fs::rename(tree.join("usr/bin"), private.join("bin")))
         .map_err(failed("create", &private))?;

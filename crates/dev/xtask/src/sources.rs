@@ -26,12 +26,14 @@ pub struct Source {
 
 /// Reads all UTF-8 files below `root`, sorted by path. Skips hidden files, symbolic links and [`SKIPPED_DIRS`].
 pub fn read_all(root: &Path) -> Result<Vec<Source>, String> {
-    let (mut sources, mut pending) = (Vec::new(), vec![root.to_path_buf()]);
+    let mut sources = Vec::new();
+    let mut pending = vec![root.to_path_buf()];
     while let Some(dir) = pending.pop() {
         let failed = |error| format!("failed to read {}: {error}", dir.display());
         for entry in fs::read_dir(&dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            let (path, kind) = (entry.path(), entry.file_type().map_err(failed)?);
+            let path = entry.path();
+            let kind = entry.file_type().map_err(failed)?;
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with('.') {
                 continue;

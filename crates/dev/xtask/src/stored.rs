@@ -69,10 +69,8 @@ mod tests {
             ("enum A {\n    B(u8),\n}", 0),
             ("struct A(u8);", 0),
         ] {
-            let (path, text) = (
-                "agent/src/disk.rs".to_string(),
-                format!("#[derive(Deserialize)]\n{item}\n"),
-            );
+            let path = "agent/src/disk.rs".to_string();
+            let text = format!("#[derive(Deserialize)]\n{item}\n");
             assert_eq!(check(&Source { path, text }).len(), findings, "{item}");
         }
     }

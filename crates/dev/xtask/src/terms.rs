@@ -52,7 +52,8 @@ pub fn check(Source { path, text }: &Source) -> Vec<String> {
 
 /// Returns the words of `line` outside backticks in lower case, with a space before and after each.
 fn words(line: &str) -> String {
-    let (mut words, mut previous) = (String::from(" "), ' ');
+    let mut words = String::from(" ");
+    let mut previous = ' ';
     for character in line.split('`').step_by(2).flat_map(|part| part.chars().chain([' '])) {
         let is_boundary = !character.is_alphabetic() || (character.is_uppercase() && previous.is_lowercase());
         if is_boundary && !words.ends_with(' ') {
@@ -75,7 +76,8 @@ mod tests {
     use super::*;
 
     fn count(path: &str, text: &str) -> usize {
-        let (path, text) = (path.to_string(), text.to_string());
+        let path = path.to_string();
+        let text = text.to_string();
         check(&Source { path, text }).len()
     }
 

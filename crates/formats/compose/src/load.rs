@@ -136,7 +136,8 @@ fn read(
     project_paths: &RefCell<BTreeMap<String, Site>>,
     inspect: Inspect<'_>,
 ) -> Option<compose::ParsedApplication> {
-    let (files, sink) = (referenced.files, referenced.sink);
+    let files = referenced.files;
+    let sink = referenced.sink;
     let (namespace, environment, root) = merge_all(sources, options, referenced)?;
     let context = Context {
         options,

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn aliases_expand_to_fewer_values_than_in_a_file() {
-        let (items, copies) = (["1"; 1000].join(","), ["*a"; 200].join(","));
+        let items = ["1"; 1000].join(",");
+        let copies = ["*a"; 200].join(",");
         let (loaded, _) = load(&format!("name: shop\nx-a: &a [{items}]\nx-b: [{copies}]\n"));
         assert!(loaded.diagnostics[0].message.contains("more than 100000 values"));
     }

@@ -27,7 +27,8 @@ pub(crate) fn split(text: &str) -> Result<Words, WordsError> {
     let mut found = Words::default();
     let mut word: Option<String> = None;
     // The characters that end the open quotation and the open command substitution.
-    let (mut quote, mut substitution) = (None, None);
+    let mut quote = None;
+    let mut substitution = None;
     let mut characters = text.chars();
     while let Some(mut character) = characters.next() {
         let is_bare = quote.is_none() && substitution.is_none();

@@ -4,7 +4,8 @@
 /// token.
 #[must_use]
 pub fn redact_credentials(text: &str) -> String {
-    let (mut redacted, mut rest) = (String::new(), text);
+    let mut redacted = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         redacted.push_str(before);
         redacted.push_str("://");

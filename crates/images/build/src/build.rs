@@ -331,7 +331,8 @@ fn execute(
     let failures: Mutex<Vec<BuildFailure>> = Mutex::default();
     std::thread::scope(|scope| {
         for (id, stage) in &stages {
-            let (results, failures) = (&results, &failures);
+            let results = &results;
+            let failures = &failures;
             scope.spawn(move || match execute_stage(work, *id, stage, results) {
                 Ok(top) => work.finish(*id, top),
                 Err(failure) => {

@@ -248,11 +248,9 @@ mod tests {
             }
             digest
         };
-        let (new, old, fresh) = (
-            put(b"newer", Some(2000)),
-            put(b"older", Some(1000)),
-            put(b"fresh", None),
-        );
+        let new = put(b"newer", Some(2000));
+        let old = put(b"older", Some(1000));
+        let fresh = put(b"fresh", None);
         let shrink = |max_bytes| contents.shrink(max_bytes, &System).expect("shrinks");
         assert_eq!(shrink(15), 0, "within the limit");
         assert_eq!(shrink(14), 5);

@@ -133,7 +133,8 @@ fn mount_layers(layers: &Layers, point: &Path) -> Result<()> {
     let failed = BuildError::errno("mount layers on", point);
     let (options, _held) = match &layers.writable {
         Some((upper, work)) => {
-            let (upper, work) = (open_dir(upper)?, open_dir(work)?);
+            let upper = open_dir(upper)?;
+            let work = open_dir(work)?;
             let options = format!("lowerdir={names},upperdir={},workdir={}", by_fd(&upper), by_fd(&work));
             (options, Some((upper, work)))
         }
@@ -179,7 +180,11 @@ mod tests {
             fs::create_dir(&path).expect("directory");
             path
         };
-        let (low, high, upper, work, point) = (make("low"), make("high"), make("upper"), make("work"), make("point"));
+        let low = make("low");
+        let high = make("high");
+        let upper = make("upper");
+        let work = make("work");
+        let point = make("point");
         fs::write(low.join("a"), "low").expect("file");
         fs::write(low.join("b"), "low").expect("file");
         fs::write(high.join("b"), "high").expect("file");

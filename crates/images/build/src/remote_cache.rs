@@ -335,7 +335,8 @@ mod tests {
     fn inline_cache_is_enabled_by_option_or_build_argument() {
         let is_inline = |argument: &str, options: &[&str]| {
             let mut request = BuildRequest::default();
-            let (name, value) = ("BUILDKIT_INLINE_CACHE".to_string(), Some(argument.to_string()));
+            let name = "BUILDKIT_INLINE_CACHE".to_string();
+            let value = Some(argument.to_string());
             request.spec.args.insert(name, value);
             request.spec.cache_to = options.iter().map(ToString::to_string).collect();
             CacheExports::of(&request).expect("valid").inline

@@ -72,7 +72,8 @@ fn export(built: &[BuiltTarget<'_>], first: &BuiltTarget<'_>, exports: &CacheExp
         let own = if is_indexed { BTreeSet::new() } else { names.clone() };
         images.push(image(built, exports.inline, own.into_iter().collect())?);
     }
-    let (info, digests) = (&images[0], images.iter().map(|image| image.digest));
+    let info = &images[0];
+    let digests = images.iter().map(|image| image.digest);
     let digests: Vec<Digest> = digests.collect();
     let digest = if is_indexed {
         index(built, &digests, &references, names)?
@@ -127,7 +128,8 @@ fn index(
 }
 
 fn image(built: &BuiltTarget<'_>, with_cache: bool, references: Vec<ImageReference>) -> Result<ImageInfo> {
-    let (work, finished) = (&built.work, &built.finished);
+    let work = &built.work;
+    let finished = &built.finished;
     let now = work.epoch().unwrap_or_else(|| work.builder.config.env.now());
     let mut metadata = work.request.annotations.clone();
     if with_cache {
@@ -268,7 +270,8 @@ fn append(tree: &RootTree, archive: &mut tar::Builder<Sink<'_>>) -> Result<()> {
     let mut walk = Walk::new(tree, Path::new(""))?;
     while let Some(visit) = walk.step()? {
         let Visit::Entry(entry) = visit else { continue };
-        let (path, node) = (entry.path.as_path(), &entry.node);
+        let path = entry.path.as_path();
+        let node = &entry.node;
         let mut header = tar::Header::new_gnu();
         header.set_mode(node.mode);
         header.set_uid(node.uid.into());
@@ -297,7 +300,8 @@ fn append(tree: &RootTree, archive: &mut tar::Builder<Sink<'_>>) -> Result<()> {
             }
             NodeKind::Special { format, device } => {
                 header.set_entry_type(special(*format));
-                let (major, minor) = (nix::sys::stat::major(*device), nix::sys::stat::minor(*device));
+                let major = nix::sys::stat::major(*device);
+                let minor = nix::sys::stat::minor(*device);
                 let number = |number: u64| u32::try_from(number).unwrap_or(0);
                 header
                     .set_device_major(number(major))

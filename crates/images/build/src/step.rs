@@ -124,7 +124,8 @@ impl BuildJob<'_> {
 
     /// Rebases a locally cached linked layer. Returns `None` if it was garbage collected or cannot be rebased.
     fn rebase_local(&self, own: Key, top: TopLayer) -> Option<CacheRecord> {
-        let (cache, config) = (&self.builder.cache, &self.builder.config);
+        let cache = &self.builder.cache;
+        let config = &self.builder.config;
         let record = cache.find(Key(cache.digest(own)?), &*config.env)?;
         let chain = config.store.rebase_layer(self.lease, record.chain, top.0).ok()?;
         Some(CacheRecord { chain, ..record })

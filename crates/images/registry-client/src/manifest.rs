@@ -192,7 +192,8 @@ fn rank(wanted: &Platform, entry: &Entry) -> Option<u8> {
         // The only variant of 64-bit ARM in use, and the baseline of amd64.
         (None, Some("v8" | "v1")) | (Some("v8" | "v1"), None) => Some(1),
         (variant, found) if wanted.architecture == "arm" => {
-            let (variant, found) = (arm_version(variant)?, arm_version(found)?);
+            let variant = arm_version(variant)?;
+            let found = arm_version(found)?;
             variant.checked_sub(found).map(|older| older + 2)
         }
         (None, None | Some(_)) => Some(LAST - 1),

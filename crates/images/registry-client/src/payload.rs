@@ -52,7 +52,8 @@ impl Payload {
 fn read_ahead(file: Arc<File>, offset: u64, len: u64) -> mpsc::Receiver<io::Result<Bytes>> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
     tokio::task::spawn_blocking(move || {
-        let (mut at, end) = (offset, offset + len);
+        let mut at = offset;
+        let end = offset + len;
         while at < end {
             let wanted = usize::try_from(end - at).unwrap_or(READ_BYTES).min(READ_BYTES);
             let mut chunk = vec![0; wanted];

@@ -342,7 +342,9 @@ impl Pull<'_> {
             source.read_from_origin();
         }
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-        let (store, pull_lease, unpack_into) = (self.store.clone(), job.pull_lease.clone(), job.unpack_into);
+        let store = self.store.clone();
+        let pull_lease = job.pull_lease.clone();
+        let unpack_into = job.unpack_into;
         // Only active downloads occupy a thread, not waiting ones.
         source.wait_for_slot().await;
         let writer = tokio::task::spawn_blocking(move || {

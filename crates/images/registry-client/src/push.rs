@@ -225,7 +225,8 @@ impl Push<'_> {
 
     /// Opens a blob and checks its size against the manifest, to avoid starting the upload of a corrupt blob.
     async fn open(&self, entry: &Entry) -> Result<File> {
-        let (digest, expected) = (entry.digest, entry.size);
+        let digest = entry.digest;
+        let expected = entry.size;
         self.blocking(move |store| {
             let file = store.open_blob(digest)?;
             let metadata = file.metadata().map_err(|source| ImageError::Source {
@@ -282,7 +283,8 @@ fn read_manifest(store: &Store, digest: Digest) -> Result<Bytes, ImageError> {
 /// Finds candidates for cross-repository mounts, based on local images tagged in other repositories of the same
 /// registry. A wrong guess costs one request.
 async fn mount_sources(store: &Arc<Store>, target: &ImageReference) -> BTreeMap<Digest, String> {
-    let (store, target) = (store.clone(), target.clone());
+    let store = store.clone();
+    let target = target.clone();
     let task = tokio::task::spawn_blocking(move || {
         let mut sources = BTreeMap::new();
         for image in store.list() {

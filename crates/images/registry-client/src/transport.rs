@@ -422,7 +422,8 @@ impl Transport {
 
     /// Parses a JSON response. A non-JSON body means that the server is not a registry.
     pub(crate) async fn json<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Cause> {
-        let (status, media_type) = (response.status(), headers::media_type(response.headers()));
+        let status = response.status();
+        let media_type = headers::media_type(response.headers());
         let bytes = self.read(response, RESPONSE_BYTES_MAX).await?;
         serde_json::from_slice(&bytes).map_err(|error| match bytes.trim_ascii_start().first() {
             Some(b'{' | b'[') => Cause::malformed(format!("JSON: {error}")),

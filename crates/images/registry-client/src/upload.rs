@@ -209,7 +209,8 @@ impl<'a> Upload<'a> {
         // The registry may have accepted less than was sent; the rest is resent. Any other offset cannot belong to this
         // upload.
         if next.offset > self.blob.size || next.offset < session.offset {
-            let (offset, size) = (next.offset, self.blob.size);
+            let offset = next.offset;
+            let size = self.blob.size;
             return Err(Cause::malformed(format!(
                 "registry reports {offset} bytes for an upload of {size}"
             )));

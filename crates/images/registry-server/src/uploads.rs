@@ -112,10 +112,8 @@ pub(crate) fn offset(headers: &HeaderMap) -> Result<Option<u64>, RegistryError> 
     let text = text.trim_start_matches("bytes").trim_start_matches([' ', '=']);
     let (start, end) = text.split_once('-').ok_or_else(invalid)?;
     let end = end.split('/').next().unwrap_or_default();
-    let (start, end): (u64, u64) = (
-        start.trim().parse().map_err(|_| invalid())?,
-        end.trim().parse().map_err(|_| invalid())?,
-    );
+    let start: u64 = start.trim().parse().map_err(|_| invalid())?;
+    let end: u64 = end.trim().parse().map_err(|_| invalid())?;
     let length = headers
         .get(header::CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok()?.parse::<u64>().ok());

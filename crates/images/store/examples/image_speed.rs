@@ -22,7 +22,8 @@ const TTL: gantry_model::DurationMs = gantry_model::DurationMs::secs(3600);
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut number = |default: usize| arguments.next().map_or(Ok(default), |text| text.parse());
-    let (megabytes, layers) = (number(500)?, number(5)?);
+    let megabytes = number(500)?;
+    let layers = number(5)?;
     let dir = tempfile::tempdir_in(".")?;
     let from = Store::open(dir.path().join("from"))?;
     let image = build_image(&from, megabytes * MB / layers, layers)?;
@@ -109,7 +110,8 @@ fn build_image(store: &Store, layer_bytes: usize, layers: usize) -> Result<Image
 }
 
 fn fill(upper: &Path, layer: usize, bytes: usize, noise: &[u8], text: &[u8]) -> io::Result<()> {
-    let (mut written, mut number) = (0, 0);
+    let mut written = 0;
+    let mut number = 0;
     while written < bytes {
         let size = FILE_BYTES[number % FILE_BYTES.len()].min(bytes - written);
         let dir = upper.join(format!("l{layer}/d{}", number / 100));

@@ -222,7 +222,8 @@ impl<'a> Batch<'a> {
     fn image_entry(&self, digest: Digest, manifest: &Manifest, base: Entry) -> Result<Entry> {
         let parsed = ImageConfig::parse(base.config, &self.store.blobs.read_document(base.config)?)?;
         if parsed.diff_ids.len() != manifest.layers.len() {
-            let (ids, layers) = (parsed.diff_ids.len(), manifest.layers.len());
+            let ids = parsed.diff_ids.len();
+            let layers = manifest.layers.len();
             return Err(invalid(
                 format!("image {digest}"),
                 format!("config lists {ids} layers, but the manifest lists {layers}"),

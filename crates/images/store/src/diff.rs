@@ -524,7 +524,8 @@ fn data_segments(file: &File, size: u64) -> io::Result<Option<Vec<Segment>>> {
     }
     let mut block = vec![0; HOLE_BYTES as usize];
     let mut segments: Vec<Segment> = Vec::new();
-    let (mut offset, mut data) = (0, 0);
+    let mut offset = 0;
+    let mut data = 0;
     while offset < size {
         // Only an optimization for skipping holes: stored zeros produce the same segments.
         let next = match rustix::fs::seek(file, rustix::fs::SeekFrom::Data(offset)) {

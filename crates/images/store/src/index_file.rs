@@ -12,7 +12,8 @@ use std::path::Path;
 /// # Errors
 /// When the file cannot be written or synced.
 pub fn replace_index_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let (new, reserve) = (path.with_extension("new"), path.with_extension("reserve"));
+    let new = path.with_extension("new");
+    let reserve = path.with_extension("reserve");
     let write_through = |temporary: &Path| {
         // Truncating first would release the blocks of the reserve.
         let mut file = File::options()

@@ -153,7 +153,8 @@ pub fn archive_references(source: impl Read) -> Result<BTreeSet<String>> {
         if !is_document || !matches!(member.kind, Kind::File) || member.size > DOCUMENT_BYTES_MAX {
             continue;
         }
-        let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut bytes = Vec::new();
+        let mut buffer = [0; 4096];
         while let count @ 1.. = tar.read_body(&mut buffer).map_err(archive_error)? {
             bytes.extend_from_slice(&buffer[..count]);
         }

@@ -54,7 +54,8 @@ impl ManifestInfo {
                 unit: "bytes",
             });
         }
-        let (digest, size) = (digest_of(bytes), bytes.len() as u64);
+        let digest = digest_of(bytes);
+        let size = bytes.len() as u64;
         let or = |given: String, default: &str| if given.is_empty() { default.to_string() } else { given };
         Ok(match Document::parse(digest, bytes)? {
             Document::Manifest(manifest) => Self {

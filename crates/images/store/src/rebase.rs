@@ -24,7 +24,8 @@ impl Store {
         let chain = self.retain_on_parent(lease, record.diff_id, parent)?;
         let _guard = self.layer_locks.lock(chain);
         if !self.blobs.has_layer(chain) {
-            let (from, workspace) = (self.blobs.layer_path(layer), self.workspace());
+            let from = self.blobs.layer_path(layer);
+            let workspace = self.workspace();
             let dir = workspace.create_subdir("layer")?;
             copy_tree(&from, &dir, CopyMode::Link).map_err(ImageError::io("link the files of", &from))?;
             let record = LayerRecord { parent, ..record };

@@ -78,7 +78,8 @@ impl Store {
                 .filter(|node| ref_counts.get(node) == Some(&1))
                 .copied()
                 .collect();
-            let (size, unique) = (size_of_nodes(nodes), size_of_nodes(&unique));
+            let size = size_of_nodes(nodes);
+            let unique = size_of_nodes(&unique);
             usage.images.push(ImageUsage {
                 digest: info.digest,
                 references: info.references.clone(),

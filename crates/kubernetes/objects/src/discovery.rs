@@ -81,7 +81,8 @@ fn entries(resource: &ResourceType) -> Vec<Value> {
     main.set_or_omit("categories", resource.categories.clone());
     let subresources = resource.subresources.iter().map(|name| {
         let (api_version, kind, verbs) = subresource(name);
-        let (name, kind) = (format!("{}/{name}", resource.plural), kind.unwrap_or(&resource.kind));
+        let name = format!("{}/{name}", resource.plural);
+        let kind = kind.unwrap_or(&resource.kind);
         let mut entry = json!({"name": name, "singularName": "", "namespaced": resource.is_namespaced, "kind": kind, "verbs": verbs});
         let (group, version) = split_api_version(api_version.unwrap_or_default());
         entry.set_or_omit("group", group);

@@ -84,7 +84,8 @@ impl Builder {
             return;
         };
         self.list_schema(&subject);
-        let (prefix, plural) = (prefix(resource), &resource.plural);
+        let prefix = prefix(resource);
+        let plural = &resource.plural;
         let scope = if resource.is_namespaced {
             "/namespaces/{namespace}"
         } else {

@@ -74,14 +74,16 @@ impl Quantity {
     /// Creates a quantity of thousandths, with decimal suffixes.
     #[must_use]
     pub fn from_milli(milli: impl Into<i128>) -> Self {
-        let (nano, notation) = (milli.into().saturating_mul(1_000_000), Notation::Decimal);
+        let nano = milli.into().saturating_mul(1_000_000);
+        let notation = Notation::Decimal;
         Self { nano, notation }
     }
 
     /// Creates a quantity with binary suffixes.
     #[must_use]
     pub fn from_bytes(bytes: impl Into<i128>) -> Self {
-        let (nano, notation) = (bytes.into().saturating_mul(NANO), Notation::Binary);
+        let nano = bytes.into().saturating_mul(NANO);
+        let notation = Notation::Binary;
         Self { nano, notation }
     }
 

@@ -11,7 +11,8 @@ pub(crate) type Table<T> = BTreeMap<&'static str, Vec<(Vec<Vec<&'static str>>, T
 
 /// Parses a table.
 pub(crate) fn parse<T>(text: &'static str, action: impl Fn(&'static str) -> T) -> Table<T> {
-    let (mut table, mut section) = (Table::new(), "");
+    let mut table = Table::new();
+    let mut section = "";
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         if line.starts_with('[') {
             section = line.trim_matches(['[', ']']);

@@ -424,7 +424,8 @@ fn creators(cluster: &ClusterRecord, creator: &Creator) -> Vec<Value> {
 
 /// Returns the field and the value of the claim that binds a token to an object.
 fn bind(state: &State, account: &ObjectKey, reference: &Value) -> Result<(&'static str, Value), Status> {
-    let (kind, name) = (reference.text("kind"), reference.text("name"));
+    let kind = reference.text("kind");
+    let name = reference.text("name");
     let known = BOUND_KINDS.iter().find(|(known, _)| *known == kind);
     let (kind, field) = known.ok_or_else(|| Status::bad_request("a token can only be bound to a Pod or a Secret"))?;
     let resource = ResourceType::named(kind);

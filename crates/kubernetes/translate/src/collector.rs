@@ -114,7 +114,8 @@ pub(crate) fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -
 
 /// Returns the objects that a finalizer waits for; `None` if it is not one of the collector.
 fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key>> {
-    let (name, key) = (&deleted.metadata.name, |one: &Resource| Key::Resource(one.key()));
+    let name = &deleted.metadata.name;
+    let key = |one: &Resource| Key::Resource(one.key());
     match (finalizer, &deleted.spec) {
         (FINALIZER_FOREGROUND, _) => {
             let dependents = state.owned_by(deleted.metadata.uid);

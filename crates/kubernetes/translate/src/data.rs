@@ -27,7 +27,8 @@ impl Handler for ConfigMaps {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
-        let (mut text, mut binary) = (Map::new(), Map::new());
+        let mut text = Map::new();
+        let mut binary = Map::new();
         for (key, content) in content(state, entry)?.data.iter() {
             let is_text = object.value.at("binaryData").get(key).is_none();
             match std::str::from_utf8(&content.0).ok().filter(|_| is_text) {
@@ -48,7 +49,8 @@ impl Handler for ConfigMaps {
         _: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
-        let (mut rest, mut data) = (new.clone(), decode(new, "binaryData")?);
+        let mut rest = new.clone();
+        let mut data = decode(new, "binaryData")?;
         // The document only records which keys are binary.
         let binary: Value = data.keys().map(|key| (key.as_str(), "")).collect();
         rest.set_or_omit("binaryData", binary);
@@ -68,7 +70,8 @@ impl Handler for Secrets {
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let (mut object, secret) = (document::render(state, resource, entry)?, content(state, entry)?);
+        let mut object = document::render(state, resource, entry)?;
+        let secret = content(state, entry)?;
         let encoded = secret
             .data
             .iter()

@@ -110,7 +110,8 @@ pub fn find(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<E
 #[must_use]
 pub fn list(state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
     let first = key_of(resource, &ObjectKey::new(namespace.unwrap_or_default(), ""));
-    let (kind, generic_type) = (first.kind, first.generic_type.clone());
+    let kind = first.kind;
+    let generic_type = first.generic_type.clone();
     let is_bounded = namespace.is_some() || !resource.is_namespaced;
     let namespace = first.namespace.clone();
     let keys = state.resources_from(first).map(|(key, _)| key);
@@ -143,7 +144,8 @@ pub fn read_all(state: &State, kind: &str, namespace: Option<&str>) -> Vec<Value
 #[must_use]
 pub fn render(state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
     let Key::Resource(key) = &entry.source else { return None };
-    let (value, version) = (value_of(resource, state.resource(key)?), state.modified(&entry.source));
+    let value = value_of(resource, state.resource(key)?);
+    let version = state.modified(&entry.source);
     Some(Object {
         value,
         version,
@@ -189,7 +191,8 @@ pub fn put_as(write: &mut Write<'_>, resource: &ResourceType, mut document: Valu
     let key = ObjectKey::of(&document);
     let existing = stored(write.state(), resource, &key).cloned();
     let metadata = metadata::extract(write, resource, &mut document, existing.as_ref())?;
-    let (mut requested, text) = (Resource { metadata, spec }, Bytes64(document.to_string().into_bytes()));
+    let mut requested = Resource { metadata, spec };
+    let text = Bytes64(document.to_string().into_bytes());
     match &mut requested.spec {
         Spec::Generic(generic) => generic.body = text,
         _ => requested.metadata.document = text,

@@ -247,7 +247,8 @@ fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<Vie
 }
 
 fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Replica>) -> View {
-    let (kind, cause) = (event.kind.as_str(), replica.and_then(forced_stop));
+    let kind = event.kind.as_str();
+    let cause = replica.and_then(forced_stop);
     let capitalized = kind.split('_').flat_map(|word| {
         let mut letters = word.chars();
         letters

@@ -48,7 +48,8 @@ pub(crate) fn check(resource: &ResourceType, old: Option<&Value>, new: &Value) -
 
 /// Returns the number of items of the lists and the `matchLabels` at any depth, by the name of their field.
 pub(crate) fn count(root: &Value) -> BTreeMap<&str, usize> {
-    let (mut counts, mut pending) = (BTreeMap::new(), vec![("", root)]);
+    let mut counts = BTreeMap::new();
+    let mut pending = vec![("", root)];
     while let Some((name, value)) = pending.pop() {
         match value {
             Value::Array(items) => {

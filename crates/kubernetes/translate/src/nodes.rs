@@ -139,7 +139,8 @@ fn render(node: &Node) -> Value {
 fn status(node: &Node) -> Value {
     let facts = &node.facts;
     let amounts = |cpu: MilliCpu, memory: ByteSize, generic: &dyn Fn(&str, u64) -> u64| {
-        let (cpu, memory) = (Quantity::from_milli(cpu.0), Quantity::from_bytes(memory.0));
+        let cpu = Quantity::from_milli(cpu.0);
+        let memory = Quantity::from_bytes(memory.0);
         let mut amounts = json!({"cpu": cpu.to_string(), "memory": memory.to_string()});
         for one in &facts.generic {
             let name = if one.kind == "disk" {

@@ -35,7 +35,8 @@ pub fn put(
     new: &Value,
 ) -> Result<Object, Status> {
     crate::lengths::check(resource, old, new)?;
-    let (handler, key) = (handler::of(resource), ObjectKey::of(new));
+    let handler = handler::of(resource);
+    let key = ObjectKey::of(new);
     if old.is_none() {
         if resource.is_namespaced {
             namespaces::check_active(write, resource, &key)?;

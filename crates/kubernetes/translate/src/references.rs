@@ -44,7 +44,8 @@ pub(crate) fn check(
     let Some((kind, name)) = references.iter().find(|(kind, name)| !may_get(*kind, name)) else {
         return Ok(());
     };
-    let (user, plural) = (&write.principal.name, plural(*kind));
+    let user = &write.principal.name;
+    let plural = plural(*kind);
     let why = format!("it refers to {plural} {name:?}, which User {user:?} cannot get");
     Err(Status::forbidden(resource, &key.name, why))
 }

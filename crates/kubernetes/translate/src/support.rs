@@ -57,7 +57,8 @@ struct Findings {
 /// # Errors
 /// Fails with 422 if ignoring one of those fields would be unsafe.
 pub fn check(resource: &ResourceType, object: &Value) -> Result<Vec<String>, Status> {
-    let (kind, mut findings) = (resource.built_in_kind(), Findings::default());
+    let kind = resource.built_in_kind();
+    let mut findings = Findings::default();
     let schemas = Schemas::of_kind(object["apiVersion"].as_str().unwrap_or_default(), kind);
     let Some(schemas) = schemas.filter(|_| !kind.is_empty()) else {
         return Ok(Vec::new());
@@ -97,7 +98,9 @@ pub fn reference() -> String {
                 .accepted
                 .map(|value| format!(", unless `{value}`"))
                 .unwrap_or_default();
-            let (owner, fields, note) = (rule.owner, fields.join(", "), rule.note.replace('|', "\\|"));
+            let owner = rule.owner;
+            let fields = fields.join(", ");
+            let note = rule.note.replace('|', "\\|");
             let _ = writeln!(text, "| {owner} | {fields} | {support}{unless} | {note} |");
         }
     }
@@ -112,7 +115,8 @@ fn parse(table: &'static str) -> impl Iterator<Item = Rule> {
     let lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(move |line| {
         let (subject, rest) = word(line);
-        let ((owner, fields), (status, note)) = (subject.split_once('.').unwrap_or((subject, "")), word(rest));
+        let (owner, fields) = subject.split_once('.').unwrap_or((subject, ""));
+        let (status, note) = word(rest);
         let (status, accepted) = status
             .split_once('=')
             .map_or((status, None), |(one, value)| (one, Some(value)));

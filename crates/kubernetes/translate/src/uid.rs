@@ -38,7 +38,9 @@ pub fn parse(text: &str) -> Option<Uid> {
 }
 
 fn tagged(id: u64, tag: u16) -> String {
-    let (high, middle, low) = (id >> 32, (id >> 16) & 0xffff, id & 0xffff);
+    let high = id >> 32;
+    let middle = (id >> 16) & 0xffff;
+    let low = id & 0xffff;
     format!("{high:08x}-{middle:04x}-4{tag:03x}-8000-{low:012x}")
 }
 

@@ -69,7 +69,8 @@ impl Object {
     /// Returns a text such as `deployment shop/web`.
     pub fn title(&self) -> String {
         let separator = if self.namespace.is_empty() { "" } else { "/" };
-        let (kind, name) = (self.kind().to_lowercase(), self.name());
+        let kind = self.kind().to_lowercase();
+        let name = self.name();
         format!("{kind} {}{separator}{name}", self.namespace)
     }
 
@@ -130,7 +131,8 @@ pub(super) fn rank(object: &Object) -> u8 {
 /// have no [`Object::plural`].
 pub fn validate(mut objects: Vec<Object>, report: &mut Report, namespace: Option<&str>) -> Vec<Object> {
     objects.retain(|object| is_identified(object, report));
-    let (mut defined, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut defined = Vec::new();
+    let mut seen = BTreeSet::new();
     let (definitions, others): (Vec<_>, Vec<_>) = objects
         .iter_mut()
         .partition(|object| object.built_in_kind() == "CustomResourceDefinition");
@@ -215,7 +217,8 @@ fn is_identified(object: &Object, report: &mut Report) -> bool {
 
 /// Returns the type of an object if it is built in or defined. Reports an unknown type of a built-in group.
 fn type_of(object: &Object, defined: &[ResourceType], report: &mut Report) -> Option<ResourceType> {
-    let (api_version, kind) = (object.value().text("apiVersion"), object.kind());
+    let api_version = object.value().text("apiVersion");
+    let kind = object.kind();
     let served = ResourceType::built_in().iter().chain(defined);
     let served = served.filter(|one| one.access == Access::ReadWrite);
     let mut versions = served.clone().filter(|one| one.kind == kind);

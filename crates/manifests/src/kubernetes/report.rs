@@ -117,7 +117,8 @@ impl Report {
             Some(index) => origin.document.locate(&format!("items[{index}].{path}")),
             None => origin.document.locate(path),
         };
-        let (kind, name) = (origin.value().text("kind"), origin.value().text("metadata.name"));
+        let kind = origin.value().text("kind");
+        let name = origin.value().text("metadata.name");
         let message = match format!("{kind:.64} {name:.253}").trim() {
             "" => message.to_string(),
             object => format!("{object}: {message}"),

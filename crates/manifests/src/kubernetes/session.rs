@@ -194,7 +194,8 @@ impl<'a> Preview<'a> {
 
 /// Returns whether the cluster may have refused an object with this status code only because another is not applied yet.
 fn may_need(object: &Object, other: &Object, code: u16) -> bool {
-    let (value, is_missing) = (object.value(), matches!(code, 403 | 404));
+    let value = object.value();
+    let is_missing = matches!(code, 403 | 404);
     match other.built_in_kind() {
         "CustomResourceDefinition" => other.name() == format!("{}.{}", object.plural, object.group()),
         "Namespace" => is_missing && other.name() == object.namespace,

@@ -75,7 +75,9 @@ pub(crate) async fn delete_stale(netfilter: &Arc<Netfilter>, stale: StaleFlows) 
 
 /// Returns the source address and the destination of one direction of a UDP flow.
 fn udp_flow(tuples: &[Tuple]) -> Option<(IpAddr, SocketAddr)> {
-    let (mut source, mut destination, mut port) = (None, None, None);
+    let mut source = None;
+    let mut destination = None;
+    let mut port = None;
     for tuple in tuples {
         match tuple {
             Tuple::Ip(parts) => parts.iter().for_each(|part| match part {
@@ -203,7 +205,8 @@ fn dump(socket: &Socket, mut filter: impl FnMut(&[Tuple], &[Tuple], bool) -> boo
     let mut wanted = Vec::new();
     receive(socket, |attributes| {
         let is_answered = is_replied(&attributes);
-        let (mut original, mut reply) = (None, None);
+        let mut original = None;
+        let mut reply = None;
         for attribute in attributes {
             match attribute {
                 ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
@@ -222,7 +225,8 @@ fn dump(socket: &Socket, mut filter: impl FnMut(&[Tuple], &[Tuple], bool) -> boo
 
 /// Returns the protocol and source address of the reply direction, or `None` if the source cannot be a replica.
 fn reply_source(reply: &[Tuple]) -> Option<(Protocol, Ipv4Addr)> {
-    let (mut protocol, mut address) = (None, None);
+    let mut protocol = None;
+    let mut address = None;
     for tuple in reply {
         match tuple {
             Tuple::Ip(parts) => {

@@ -561,9 +561,11 @@ impl NodeDatapath {
             return Ok(unreachable);
         }
         let present = self.links.own_routes().await?;
-        let (present_limits, limits) = (self.links.own_route_mtus().await?, self.tunnels.limits());
+        let present_limits = self.links.own_route_mtus().await?;
+        let limits = self.tunnels.limits();
         for (subnet, node) in desired {
-            let (target, mtu) = (self.tunnels.target(*subnet, *node), limits.get(subnet));
+            let target = self.tunnels.target(*subnet, *node);
+            let mtu = limits.get(subnet);
             if (present.get(subnet), present_limits.get(subnet)) == (Some(&target), mtu) {
                 continue;
             }

@@ -115,7 +115,8 @@ impl EncryptedLinks {
         index: usize,
         work: impl FnOnce(&Device) -> std::io::Result<T> + Send + 'static,
     ) -> Result<T, NetworkError> {
-        let (name, port) = (&self.names[index], PORTS[index]);
+        let name = &self.names[index];
+        let port = PORTS[index];
         let is_tun = links.find(name).await?.is_some_and(|link| link.is_tun);
         let device = match &self.userspace[index] {
             Some(userspace) if is_tun => Device::Userspace(userspace.clone()),
@@ -186,7 +187,8 @@ impl EncryptedLinks {
 
     /// Rotates the spare link's key. Its peers are re-added, so that only handshakes with the new key count.
     async fn rotate_key(&self, links: &Links, epoch: KeyEpoch, applied: &mut AppliedState) -> Result<(), NetworkError> {
-        let (index, name) = (epoch.standby(), &self.names[epoch.standby()]);
+        let index = epoch.standby();
+        let name = &self.names[epoch.standby()];
         if links.find(name).await?.is_none() {
             self.init_link(links, index).await?;
         }

@@ -78,7 +78,8 @@ pub(crate) async fn attach_namespace(
     inside: &Namespace,
     endpoint: &Endpoint<'_>,
 ) -> Result<(), NetworkError> {
-    let (address, gateway) = (endpoint.address, endpoint.gateway);
+    let address = endpoint.address;
+    let gateway = endpoint.gateway;
     let known = match inside.is_fresh {
         true => None,
         false => links.find(endpoint.name).await?,
@@ -110,7 +111,9 @@ pub(crate) async fn attach_namespace(
 
 /// Finds the peer of the host's `link`, or picks a free name for it.
 async fn inner(inside: &Namespace, link: Option<&Link>) -> Result<InnerLink, NetworkError> {
-    let (mut own, mut free, mut other) = (None, None, None);
+    let mut own = None;
+    let mut free = None;
+    let mut other = None;
     if inside.is_fresh {
         free = Some(0);
     } else {
@@ -141,13 +144,15 @@ async fn add_fresh(links: &Links, veth: &Veth<'_>) -> Result<(), NetworkError> {
 }
 
 async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint<'_>) -> Result<(), NetworkError> {
-    let (address, gateway) = (endpoint.address, endpoint.gateway);
+    let address = endpoint.address;
+    let gateway = endpoint.gateway;
     let loopback = existing(inside, "lo").await?;
     inside.set_up(&loopback).await?;
     let link = existing(inside, REPLICA_LINKS[inner.index]).await?;
     inside.set_up(&link).await?;
     // Suppress the subnet route, because the link only reaches the gateway.
-    let (prefix, flags) = (gateway.subnet.prefix(), AddressFlags::Noprefixroute);
+    let prefix = gateway.subnet.prefix();
+    let flags = AddressFlags::Noprefixroute;
     inside.ensure_address(&link, address, prefix, flags).await?;
     inside.set_neighbor(&link, gateway.address).await?;
     let next_hop = Ipv4Net::new(gateway.address, 32);

@@ -44,7 +44,8 @@ pub(crate) async fn search(
             }
             continue;
         };
-        let (before, mut limits) = (known.load_full().unwrap_or_default(), PathMtus::new());
+        let before = known.load_full().unwrap_or_default();
+        let mut limits = PathMtus::new();
         for chunk in link_mtus.chunks(NODES_MAX) {
             limits.extend(measure(own, chunk, &before).await);
         }

@@ -288,7 +288,8 @@ impl Batch<'_> {
         };
         let hashed_bucket = || {
             let (key, length) = key();
-            let (bucket, client) = (FIRST_REGISTER + length, FIRST_REGISTER + length + 1);
+            let bucket = FIRST_REGISTER + length;
+            let client = FIRST_REGISTER + length + 1;
             let hash = Attributes::default().number(1, client).number(2, bucket);
             let hash = hash.number(3, address * 4).number(4, LbAlgorithm::BUCKETS);
             key.payload(client, (NETWORK_HEADER, source, address * 4))

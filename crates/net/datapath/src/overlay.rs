@@ -61,7 +61,8 @@ impl Links {
 
     /// Sets the rules that select each other node's routing table by its mark.
     pub(crate) async fn set_tunnel_rules(&self, plan: &Plan) -> Result<(), NetworkError> {
-        let (subnet, ends) = (plan.gateway.subnet, plan.tunnel_ends());
+        let subnet = plan.gateway.subnet;
+        let ends = plan.tunnel_ends();
         let mut desired = rules(subnet.base().into(), subnet.prefix(), &ends);
         if plan.has_ipv6() {
             let (base, prefix) = mapped_ipv6_net(subnet);
@@ -158,7 +159,9 @@ fn match_mark(mark: u32) -> [RuleAttribute; 2] {
 }
 
 fn key(rule: &RuleMessage) -> RuleKey {
-    let (mut priority, mut mark, mut destination) = (0, 0, None);
+    let mut priority = 0;
+    let mut mark = 0;
+    let mut destination = None;
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Priority(value) => priority = *value,

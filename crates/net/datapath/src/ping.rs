@@ -67,7 +67,8 @@ pub(crate) async fn largest_sizes(
     let socket = UdpSocket::from_std(std::net::UdpSocket::from(socket))?;
     // A new identifier per round, so that late replies to earlier rounds are ignored.
     let identifier = [b'm', System.random_u64() as u8];
-    let (mut largest_sizes, mut buffer) = (BTreeMap::new(), [0; 128]);
+    let mut largest_sizes = BTreeMap::new();
+    let mut buffer = [0; 128];
     let all = async {
         for (gateway, sizes) in sizes {
             for size in sizes {
@@ -109,7 +110,8 @@ async fn probe(
 ) -> io::Result<BTreeSet<Ipv4Addr>> {
     // The socket only sends and receives whole packets, which works the same for raw and UDP sockets.
     let socket = UdpSocket::from_std(std::net::UdpSocket::from(socket))?;
-    let (mut replied, mut buffer) = (BTreeSet::new(), [0; 128]);
+    let mut replied = BTreeSet::new();
+    let mut buffer = [0; 128];
     let all = async {
         for end in ends {
             setsockopt(&socket, sockopt::Mark, &mark(end))?;

@@ -275,7 +275,9 @@ fn destination(route: &RouteMessage) -> Option<Ipv4Net> {
 }
 
 fn parse(route: &RouteMessage) -> Option<(Ipv4Net, Target)> {
-    let (mut base, mut via, mut source) = (Ipv4Addr::UNSPECIFIED, None, None);
+    let mut base = Ipv4Addr::UNSPECIFIED;
+    let mut via = None;
+    let mut source = None;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => base = *address,

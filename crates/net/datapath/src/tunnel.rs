@@ -180,7 +180,8 @@ impl Tunnels {
 
     /// Returns the paths in which the probes have found a problem.
     pub(crate) fn degraded_paths(&self) -> Vec<DegradedPath> {
-        let (reachability, limits) = (self.reachability.load_full(), self.limits());
+        let reachability = self.reachability.load_full();
+        let limits = self.limits();
         let targets = self.probe_targets.borrow();
         let paths = targets.link_mtus.iter().filter_map(|(end, link_mtu)| {
             let transport = *targets.transports.get(end)?;

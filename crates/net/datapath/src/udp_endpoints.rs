@@ -60,7 +60,8 @@ impl UdpEndpoints {
         if self.state().older.as_ref().is_none_or(overlaps) {
             return Ok(true);
         }
-        let (netfilter, addresses) = (Arc::clone(netfilter), addresses.clone());
+        let netfilter = Arc::clone(netfilter);
+        let addresses = addresses.clone();
         let found = tokio::task::spawn_blocking(move || {
             netfilter.exchange(|socket| {
                 for address in addresses {

@@ -57,7 +57,8 @@ fn vip_latency_compared_to_ipvs() {
     for (kind, mut took) in ["keep-alive", "new"].into_iter().zip(took) {
         took.iter_mut().for_each(|took| took.sort_unstable());
         for (path, own) in ["direct", "virtual address", "IPVS"].into_iter().zip(&took) {
-            let (median, p99) = (own[REQUESTS / 2], own[REQUESTS * 99 / 100]);
+            let median = own[REQUESTS / 2];
+            let p99 = own[REQUESTS * 99 / 100];
             let ratio = took[0][REQUESTS / 2] as f64 / median as f64;
             println!(
                 "FIGURE {kind} connection, {path}: median {median} µs, p99 {p99} µs, {ratio:.2} of the direct rate"

@@ -45,7 +45,8 @@ fn no_plaintext_between_nodes_when_encryption_applies() {
         }
         lab.exchange_keys();
         lab.drop_plaintext();
-        let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+        let one = lab.nodes[0].replica(11);
+        let two = lab.nodes[1].replica(21);
         let mut web = service(1, "web", &[&two]);
         web.ports = vec![port(PUBLISHED, Protocol::Tcp, PortMode::Ingress)];
         lab.publish(&web);
@@ -103,7 +104,8 @@ fn a_node_has_the_same_keys_after_a_reboot() {
 #[test]
 fn node_without_keys_is_unreachable_when_encryption_is_required() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     one.run(move || request_tcp(to)).expect("the replica responds");
     lab.nodes[0].network.encryption = Encryption::Always;
@@ -172,7 +174,8 @@ fn tunnel_daemons(node: &Node) -> BTreeMap<String, Pid> {
 fn tunnel_daemon_outlives_agent_and_is_restarted_when_killed() {
     let mut lab = encrypted(mixed());
     lab.drop_plaintext();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     let expect_response = |when| eventually(when, || one.run(move || request_tcp(to)).is_ok());
     expect_response("a response");
@@ -225,7 +228,8 @@ fn no_plaintext_while_the_route_to_a_node_is_missing() {
     let node = &lab.nodes[0];
     node.machine.ip("route del default");
     node.machine.ip("route del 10.128.2.0/24");
-    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+    let datapath = Arc::clone(&node.datapath);
+    let plan = node.plan();
     let reapplied = node.machine.run(move || async move { datapath.reapply(&plan).await });
     reapplied.expect("the plan is applied");
     node.machine.ip("route add default via 10.77.0.254");
@@ -238,7 +242,8 @@ fn no_plaintext_while_the_route_to_a_node_is_missing() {
 fn no_packet_is_lost_during_key_rotation() {
     let mut lab = encrypted(mixed());
     lab.drop_plaintext();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     eventually("the replica on the other node responds", || {
         one.run(move || request_tcp(to)).is_ok()
@@ -281,14 +286,16 @@ fn no_packet_is_lost_during_key_rotation() {
             lab.distribute_keys();
             eventually("each node reaches the other with its new key", || {
                 lab.nodes.iter().for_each(|node| {
-                    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+                    let datapath = Arc::clone(&node.datapath);
+                    let plan = node.plan();
                     let applied = node.machine.run(move || async move { datapath.reapply(&plan).await });
                     applied.expect("the plan is applied");
                 });
                 let renewed = |node: &Node| node.datapath.tunnels().rotated_in == Some(number);
                 lab.nodes.iter().all(renewed)
             });
-            let (active, spare) = (epoch(number, true).active(), epoch(number, true).standby());
+            let active = epoch(number, true).active();
+            let spare = epoch(number, true).standby();
             for (before, after) in before.iter().zip(keys(&lab)) {
                 assert!(
                     before[active] == after[active] && before[spare] != after[spare],
@@ -338,7 +345,8 @@ async fn send_bulk(to: SocketAddr) -> u64 {
 #[ignore = "prints measurements: tests/vm/run gantry-datapath encryption --ignored throughput"]
 fn replica_throughput_compared_to_tunnel() {
     let mut lab = encrypted(Lab::start(2));
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     eventually("the replica on the other node responds", || {
         one.run(move || request_tcp(to)).is_ok()
@@ -346,9 +354,11 @@ fn replica_throughput_compared_to_tunnel() {
     let inside = SocketAddr::from((two.address, 9000));
     let bare = SocketAddr::from((lab.nodes[1].plan().gateway.address, 9000));
     let (ready, listens) = std::sync::mpsc::channel();
-    let (mut by_tunnel, mut by_network) = (Vec::new(), Vec::new());
+    let mut by_tunnel = Vec::new();
+    let mut by_network = Vec::new();
     std::thread::scope(|scope| {
-        let (here, there) = (ready.clone(), ready);
+        let here = ready.clone();
+        let there = ready;
         scope.spawn(|| two.run(move || receive_bulk(inside, here)));
         scope.spawn(|| lab.nodes[1].machine.run(move || receive_bulk(bare, there)));
         (0..2).for_each(|_| listens.recv().expect("both listen"));
@@ -360,7 +370,8 @@ fn replica_throughput_compared_to_tunnel() {
     by_tunnel.sort_unstable();
     by_network.sort_unstable();
     let rate = |took: &[u64]| BULK_BYTES as f64 / took[took.len() / 2] as f64;
-    let (tunnel, network) = (rate(&by_tunnel), rate(&by_network));
+    let tunnel = rate(&by_tunnel);
+    let network = rate(&by_network);
     println!(
         "FIGURE encrypted: between nodes {tunnel:.1} MB/s, between replicas {network:.1} MB/s, {:.0} %",
         network / tunnel * 100.0

@@ -165,7 +165,8 @@ where
 {
     let limits = &worker.common.limits;
     let service = service_fn(|request: Request<Incoming>| {
-        let (worker, client) = (Rc::clone(worker), Rc::clone(&client));
+        let worker = Rc::clone(worker);
+        let client = Rc::clone(&client);
         let (mut request, body) = request.into_parts();
         async move { Ok::<_, Infallible>(request::handle(&worker, &client, &mut request, body).await) }
     });

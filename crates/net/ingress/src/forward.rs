@@ -80,8 +80,10 @@ pub(crate) async fn forward(
 ) -> Result<Forwarded, ForwardError> {
     let limits = &worker.common.limits;
     let is_retryable = matches!(body, ClientBody::Empty) && request.parts.method.is_idempotent();
-    let (mut matched, mut now_us) = (context.matched, context.started_us);
-    let (mut tried, mut attempts) = (Vec::new(), 1);
+    let mut matched = context.matched;
+    let mut now_us = context.started_us;
+    let mut tried = Vec::new();
+    let mut attempts = 1;
     let mut routing;
     loop {
         let hint = BackendHint {
@@ -235,7 +237,8 @@ impl Attempt<'_> {
     }
 
     fn unreachable(&self, error: &ConnectError) -> AttemptError {
-        let (replica, address) = (self.upstream.replica(), self.upstream.backend.address);
+        let replica = self.upstream.replica();
+        let address = self.upstream.backend.address;
         tracing::debug!(%error, %replica, %address, "failed to connect to replica");
         AttemptError::Unreachable
     }

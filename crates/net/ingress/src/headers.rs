@@ -187,7 +187,9 @@ impl Outgoing<'_> {
 
     /// Calls `emit` with the name and value slices of each header, except host, framing and upgrade headers.
     pub(crate) fn fields(&self, mut emit: impl FnMut(&str, &[&[u8]])) {
-        let (mut takes_trailers, mut proxies, mut host) = (false, String::new(), None);
+        let mut takes_trailers = false;
+        let mut proxies = String::new();
+        let mut host = None;
         for (name, value) in &self.parts.headers {
             match name.as_str() {
                 // gRPC requires `te: trailers`, the only value that may be forwarded (RFC 9113, 8.2.2).
@@ -201,7 +203,8 @@ impl Outgoing<'_> {
         if takes_trailers {
             emit("te", &[b"trailers"]);
         }
-        let (peer, scheme) = (&self.origin.address_text, scheme(self.client_info.is_https).as_bytes());
+        let peer = &self.origin.address_text;
+        let scheme = scheme(self.client_info.is_https).as_bytes();
         let other = (self.client_info.address != self.origin.address).then(|| self.client_info.address.to_string());
         let client = other.as_ref().unwrap_or(peer).as_bytes();
         let host = host.unwrap_or_else(|| self.host());

@@ -279,7 +279,8 @@ fn finish(
     context: &RequestContext<'_>,
     upgrade_request: Option<UpgradeRequest>,
 ) -> Response<ServerBody> {
-    let (rule, replica) = (&context.matched.route.rule, handle.lease.replica());
+    let rule = &context.matched.route.rule;
+    let replica = handle.lease.replica();
     let mut response = if handle.response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let joined =
             upgrade_request.and_then(|upgrade_request| upgrade_request.join(client, handle, context.matched.stats));

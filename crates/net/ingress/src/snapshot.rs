@@ -110,7 +110,8 @@ impl IngressSnapshot {
     /// Returns the certificates of all hosts, and an error message for each unusable one.
     #[must_use]
     pub fn certificates(&self) -> (Certificates, Vec<String>) {
-        let (mut certificates, mut problems) = (Certificates::default(), Vec::new());
+        let mut certificates = Certificates::default();
+        let mut problems = Vec::new();
         for service in self.services.values() {
             for rule in rules(service) {
                 let Some(tls) = &rule.tls else { continue };
@@ -127,7 +128,8 @@ impl IngressSnapshot {
                     (_, _) => Err("not available on this node".to_string()),
                 };
                 if let Err(reason) = added {
-                    let (namespace, name) = (&service.namespace, &service.name);
+                    let namespace = &service.namespace;
+                    let name = &service.name;
                     problems.push(format!(
                         "secret {} of {namespace}/{name} for {}: {reason}",
                         tls.secret.source, rule.host

@@ -57,7 +57,8 @@ fn bucket(us: u64) -> usize {
 
 /// Returns the upper bound of a bucket in microseconds.
 fn upper(bucket: usize) -> u64 {
-    let (power, sub_bucket) = (bucket as u64 / SUB_BUCKETS, bucket as u64 % SUB_BUCKETS);
+    let power = bucket as u64 / SUB_BUCKETS;
+    let sub_bucket = bucket as u64 % SUB_BUCKETS;
     (SUB_BUCKETS + sub_bucket + 1) << power
 }
 

@@ -164,7 +164,8 @@ mod tests {
 
     fn service(id: u64, name: &str, rules: &[(&str, &str)]) -> FrontendAssignment {
         let rule = |(host, path): &(&str, &str)| {
-            let (host, path) = (host.parse().expect("a host"), path.parse().expect("a path"));
+            let host = host.parse().expect("a host");
+            let path = path.parse().expect("a path");
             IngressRule::new(host, path, Some(80))
         };
         let endpoint = |replica: u64| Endpoint {

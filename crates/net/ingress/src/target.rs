@@ -22,7 +22,8 @@ pub(crate) enum TargetError {
 /// Returns the host in lower case, without port and trailing dot. Empty for an HTTP/1.0 request without a host.
 pub(crate) fn host<'a>(version: Version, uri: &'a Uri, headers: &'a HeaderMap) -> Result<Cow<'a, str>, TargetError> {
     let mut hosts = headers.get_all(HOST).iter();
-    let (header, more) = (hosts.next(), hosts.next());
+    let header = hosts.next();
+    let more = hosts.next();
     if more.is_some() {
         return Err(TargetError::Hosts);
     }

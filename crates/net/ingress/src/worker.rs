@@ -161,7 +161,8 @@ impl Worker {
         let Some(listener) = listener else { return };
         match Listener::share(&listener) {
             Ok(listener) => {
-                let (worker, until) = (Rc::clone(self), until.clone());
+                let worker = Rc::clone(self);
+                let until = until.clone();
                 spawn_local(async move { until.run_until_cancelled(worker.accept(listener, is_https)).await });
             }
             Err(error) => tracing::error!(%error, "ingress worker failed to register the listener"),

@@ -336,12 +336,14 @@ impl Difference {
         }
         let [old, new] = [before, after].map(|entry| entry.map(LbEntry::buckets).unwrap_or_default());
         for bucket in 0..old.len().max(new.len()) {
-            let (old, new) = (old.get(bucket), new.get(bucket).copied());
+            let old = old.get(bucket);
+            let new = new.get(bucket).copied();
             if old == new.as_ref() {
                 continue;
             }
             let bucket = bucket as u32;
-            let (removed, added) = (old.map(|_| (key, bucket)), new.map(|target| (key, bucket, target)));
+            let removed = old.map(|_| (key, bucket));
+            let added = new.map(|target| (key, bucket, target));
             self.targets_removed.entry(match_key).or_default().extend(removed);
             self.targets_added.entry(match_key).or_default().extend(added);
         }

@@ -109,7 +109,8 @@ fn srv_targets(frontend: &FrontendAssignment, name: &str, protocol: &str) -> Opt
     let mut mappings = frontend.vip_ports.iter();
     let mapping = mappings.find(|one| one.name.as_deref() == Some(name) && one.protocol.to_string() == protocol)?;
     if let Some(address) = vip(frontend) {
-        let (name, port) = (service_name(frontend), mapping.port);
+        let name = service_name(frontend);
+        let port = mapping.port;
         return Some(vec![SrvTarget { name, address, port }]);
     }
     let targets = frontend.mapped_backends(mapping).map(|(endpoint, port)| SrvTarget {

@@ -49,9 +49,11 @@ impl AddressRefCounts {
         if new.has_selector {
             return Some(());
         }
-        let (before, after) = (claimed_addresses(old), claimed_addresses(new));
+        let before = claimed_addresses(old);
+        let after = claimed_addresses(new);
         for address in changed_addresses(old, new) {
-            let (was_claimed, is_claimed) = (before.contains(&address), after.contains(&address));
+            let was_claimed = before.contains(&address);
+            let is_claimed = after.contains(&address);
             if self.0.get(&address).copied().unwrap_or_default() != u32::from(was_claimed) {
                 return None;
             }
@@ -238,9 +240,11 @@ fn claimed_addresses(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
 fn changed_addresses(old: &FrontendAssignment, new: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
     let endpoints = |service: &FrontendAssignment| service.endpoints.iter().cloned().collect::<BTreeSet<_>>();
     let members = |service: &FrontendAssignment| service.members.values().flatten().copied().collect::<BTreeSet<_>>();
-    let (before, after) = (endpoints(old), endpoints(new));
+    let before = endpoints(old);
+    let after = endpoints(new);
     let endpoints = before.symmetric_difference(&after).map(|endpoint| endpoint.address);
-    let (before, after) = (members(old), members(new));
+    let before = members(old);
+    let after = members(new);
     endpoints.chain(before.symmetric_difference(&after).copied()).collect()
 }
 
@@ -308,7 +312,8 @@ fn apply_ruleset_diff(whole: &mut Ruleset, old: &Ruleset, new: &Ruleset) -> Opti
 fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
     let clients: BTreeSet<Ipv4Addr> = old.clients.keys().chain(new.clients.keys()).copied().collect();
     for address in clients {
-        let (before, after) = (old.clients.get(&address), new.clients.get(&address));
+        let before = old.clients.get(&address);
+        let after = new.clients.get(&address);
         if before == after {
             continue;
         }
@@ -363,7 +368,8 @@ fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
     }
     let addresses: BTreeSet<Ipv4Addr> = old.owners.addresses().chain(new.owners.addresses()).collect();
     for address in addresses {
-        let (before, after) = (old.owners.get(address), new.owners.get(address));
+        let before = old.owners.get(address);
+        let after = new.owners.get(address);
         if before == after {
             continue;
         }

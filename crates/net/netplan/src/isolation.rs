@@ -117,7 +117,8 @@ pub(crate) fn isolate(network: &NodeNetwork, table: &mut impl Table) -> BTreeSet
 
 /// Returns the isolation chains that do not depend on replicas.
 pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>); 6] {
-    let (subnet, gateway) = (network.subnet, network.gateway);
+    let subnet = network.subnet;
+    let gateway = network.gateway;
     let outside = network.outside_subnets();
     let published = published(network);
     let egress = vec![
@@ -275,7 +276,8 @@ impl<'a, T: Table> Isolation<'a, T> {
 
     fn add_replica(&mut self, replica: &LocalReplica) {
         let host = u32::from(replica.address);
-        let (from, to) = (format!("from_{host:08x}"), format!("to_{host:08x}"));
+        let from = format!("from_{host:08x}");
+        let to = format!("to_{host:08x}");
         let is_internal = |name: &String| self.facts.get(name.as_str()).is_some_and(|facts| facts.internal);
         let is_confined = self.network.own_networks(replica).all(is_internal);
         let mut egress = Vec::new();

@@ -86,7 +86,8 @@ mod tests {
     fn finds_every_mtu_exactly_without_intermediate_limits() {
         for before in [None, Some(1000)] {
             for path_mtu in BYTES_MIN..=1500 {
-                let (mut search, after) = (MtuSearch::new(1500, before), (path_mtu < 1500).then_some(path_mtu));
+                let mut search = MtuSearch::new(1500, before);
+                let after = (path_mtu < 1500).then_some(path_mtu);
                 for _ in 0..14 {
                     round(&mut search, path_mtu);
                     assert!([before, after].contains(&search.limit()), "{search:?}");

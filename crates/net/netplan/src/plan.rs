@@ -160,7 +160,8 @@ impl NodeNetwork {
     }
 
     fn routes(&self) -> (BTreeMap<Ipv4Net, IpAddr>, Vec<Warning>) {
-        let (mut routes, mut warnings) = (BTreeMap::new(), Vec::new());
+        let mut routes = BTreeMap::new();
+        let mut warnings = Vec::new();
         for (node, peer) in &self.peers {
             if *node == self.node {
                 continue;

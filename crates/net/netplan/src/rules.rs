@@ -233,7 +233,8 @@ impl Rules {
             self.add_element(closed, key, None);
             return;
         }
-        let (sticky, to) = (service.balance.sticky, self.prefer_local(service, to));
+        let sticky = service.balance.sticky;
+        let to = self.prefer_local(service, to);
         targets.retain(|_, target| *target != port.target);
         let entry = LbEntry {
             sticky,
@@ -259,7 +260,8 @@ impl Rules {
 
     /// Claims a published port and returns its key, or `None` if it cannot be published.
     fn claim(&mut self, service: &FrontendAssignment, port: &PortSpec, published: u16) -> Option<Key> {
-        let (namespace, name) = (service.namespace.clone(), service.name.clone());
+        let namespace = service.namespace.clone();
+        let name = service.name.clone();
         let is_own_family = |address: IpAddr| address.is_ipv6() == (self.family == Family::Ipv6);
         let key = match (port.interface, port.host_ip) {
             (Some(link), _) => Key::LinkPort(link, port.protocol, published),
@@ -362,18 +364,21 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
 
 /// Returns the chains that depend only on the pools.
 fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Chain>> {
-    let (subnet, gateway) = (network.subnet, network.gateway);
+    let subnet = network.subnet;
+    let gateway = network.gateway;
     let inside = network.in_subnets();
     let outside = network.outside_subnets();
     let vips = any_of(&network.vip_ranges());
-    let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
+    let tcp = Protocol::Tcp;
+    let udp = Protocol::Udp;
     let chain = |name: &str, hook: Option<&'static str>, rules: &[String]| {
         let rules = rules.iter().cloned().map(Rule::Text).collect();
         (name.to_string(), Arc::new(Chain { hook, rules }))
     };
     let text = |text: &str| text.to_string();
     let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
-    let (published, unmarked) = (isolation::published(network), tunnel::unmarked(network));
+    let published = isolation::published(network);
+    let unmarked = tunnel::unmarked(network);
     let mut chains = BTreeMap::from([
         chain(
             "pre_nat",

@@ -143,7 +143,8 @@ impl Ruleset {
             if after.is_none() && before.is_some_and(|set| matches!(set.kind, SetKind::Keys(_))) {
                 continue;
             }
-            let (before, after) = (elements(*before), elements(*after));
+            let before = elements(*before);
+            let after = elements(*after);
             let removed = before.iter().filter(|(key, value)| after.get(*key) != Some(*value));
             push_some(&mut commands, removed.map(|(key, _)| *key), |keys| {
                 Command::DeleteElements(name.to_string(), keys)
@@ -169,7 +170,8 @@ impl Ruleset {
         let new = lb_table.chains_added.iter();
         commands.extend(new.map(|lb_chain| Command::AddRules(lb_chain.chain(), vec![Rule::LoadBalance(*lb_chain)])));
         for (name, before, after) in &sets {
-            let (before, after) = (elements(*before), elements(*after));
+            let before = elements(*before);
+            let after = elements(*after);
             let added = after.iter().filter(|(key, value)| before.get(*key) != Some(*value));
             push_some(
                 &mut commands,
@@ -224,7 +226,8 @@ pub(crate) fn differing<'a, K: Ord, V: Eq>(
     old: &'a BTreeMap<K, Arc<V>>,
     new: &'a BTreeMap<K, Arc<V>>,
 ) -> Vec<Difference<'a, K, V>> {
-    let (mut before, mut after) = (old.iter().peekable(), new.iter().peekable());
+    let mut before = old.iter().peekable();
+    let mut after = new.iter().peekable();
     let mut found = Vec::new();
     loop {
         let order = match (before.peek(), after.peek()) {
@@ -236,7 +239,8 @@ pub(crate) fn differing<'a, K: Ord, V: Eq>(
         let old = if order.is_le() { before.next() } else { None };
         let new = if order.is_ge() { after.next() } else { None };
         let name = old.or(new).map(|(name, _)| name);
-        let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
+        let old = old.map(|(_, value)| value);
+        let new = new.map(|(_, value)| value);
         if let Some(name) = name
             && old != new
         {

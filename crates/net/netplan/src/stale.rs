@@ -128,10 +128,8 @@ mod tests {
             ("172.28.0.10:53", "172.28.0.10", true),
             ("172.28.0.10:53", "10.128.1.9", false),
         ] {
-            let (to, from) = (
-                destination.parse().expect("valid"),
-                reply_address.parse().expect("valid"),
-            );
+            let to = destination.parse().expect("valid");
+            let from = reply_address.parse().expect("valid");
             assert_eq!(
                 stale.matches(to, from, is_local),
                 expected,

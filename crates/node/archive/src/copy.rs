@@ -30,7 +30,8 @@ pub enum CopyMode {
 /// # Errors
 /// Returns the OS error, or an error if a path in the tree exceeds `PATH_MAX`.
 pub fn copy_tree(from: &Path, to: &Path, files: CopyMode) -> io::Result<()> {
-    let (from, to) = (Rc::new(open_directory(AT_FDCWD, from)?), open_directory(AT_FDCWD, to)?);
+    let from = Rc::new(open_directory(AT_FDCWD, from)?);
+    let to = open_directory(AT_FDCWD, to)?;
     let mut first_links = HashMap::new();
     walk(&from, |entry| {
         check_path_length(entry.path)?;
@@ -116,8 +117,10 @@ mod tests {
 
     #[test]
     fn copy_preserves_holes_hard_links_and_symlinks() {
-        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (from, to) = (from.path(), to.path());
+        let from = tempfile::tempdir().unwrap();
+        let to = tempfile::tempdir().unwrap();
+        let from = from.path();
+        let to = to.path();
         fs::create_dir(from.join("a")).unwrap();
         let sparse = File::create(from.join("a/sparse")).unwrap();
         sparse.write_all_at(b"data", 8 << 20).unwrap();

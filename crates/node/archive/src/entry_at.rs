@@ -144,7 +144,8 @@ impl EntryAt {
     /// Returns whether both entries refer to the same inode.
     pub fn is_same_file(&self, other: &Self) -> io::Result<bool> {
         let inode = |status: FileStat| (status.st_dev, status.st_ino);
-        let (ours, theirs) = (self.status()?.map(inode), other.status()?.map(inode));
+        let ours = self.status()?.map(inode);
+        let theirs = other.status()?.map(inode);
         Ok(ours.is_some() && ours == theirs)
     }
 
@@ -240,9 +241,12 @@ impl EntryAt {
 
     /// [`Metadata::apply`] for files that must not be opened.
     fn apply_by_name(&self, metadata: &Metadata, mode: Option<Mode>) -> io::Result<()> {
-        let (directory, name, time) = (&self.directory, self.name(), metadata.time());
+        let directory = &self.directory;
+        let name = self.name();
+        let time = metadata.time();
         if let Some((uid, gid)) = metadata.owner {
-            let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+            let uid = Some(Uid::from_raw(uid));
+            let gid = Some(Gid::from_raw(gid));
             fchownat(directory, name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
         if let Some(mode) = mode {

@@ -385,7 +385,8 @@ mod tests {
             header.set_cksum();
             builder.append(&header, io::empty())?;
         }
-        let (bytes, root) = (builder.into_inner()?, File::open(root)?);
+        let bytes = builder.into_inner()?;
+        let root = File::open(root)?;
         let mut tar = TarReader::new(bytes.as_slice(), Limits::UNLIMITED);
         let set_owners = false;
         let mut extractor = Extractor::new(&root, ExtractOptions { set_owners, ..options });
@@ -427,7 +428,8 @@ mod tests {
 
     #[test]
     fn overwrite_option_controls_conflicts() {
-        let (file, directory) = ((EntryType::Regular, "a", ""), (EntryType::Directory, "a", ""));
+        let file = (EntryType::Regular, "a", "");
+        let directory = (EntryType::Directory, "a", "");
         for (overwrite, expected) in [
             (Overwrite::SameKind, [true, false, false]),
             (Overwrite::NonDirectories, [true, true, false]),

@@ -208,7 +208,8 @@ impl Checks {
 
     /// Records a result. Ignores it if no such check is in progress.
     pub(crate) fn record(&mut self, kind: CheckKind, result: &HealthResult, now: Timestamp) -> Verdict {
-        let (is_success, noun) = (result.exit_code == 0, kind.noun());
+        let is_success = result.exit_code == 0;
+        let noun = kind.noun();
         let describe = |what: &str| with_output(&format!("{noun} {what}"), &result.output);
         let failing = || Verdict::Unready(describe("is failing"));
         let failed = |times: u32| Verdict::Failed(describe(&format!("failed {}", plural(times, "time"))));

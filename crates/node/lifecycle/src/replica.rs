@@ -194,7 +194,9 @@ impl Machine {
 
     /// Handles an event and returns the actions to execute, in order.
     pub fn step(&mut self, event: Event, now: Timestamp) -> Vec<Action> {
-        let (mark, before, was_withheld) = (self.checkpoint(), self.observed.clone(), self.withholds_reports());
+        let mark = self.checkpoint();
+        let before = self.observed.clone();
+        let was_withheld = self.withholds_reports();
         // An exit is persisted only once its status is known. Traffic must be diverted before that, without waiting for
         // the disk.
         let should_persist = !matches!(event, Event::Container(_, ContainerEvent::Exiting { .. }));
@@ -347,8 +349,10 @@ impl Machine {
     }
 
     fn step_container(&mut self, index: usize, event: ContainerEvent, now: Timestamp) -> Vec<Action> {
-        let (container, policy) = (&mut self.containers[index], &self.policy.members[index].policy);
-        let (was_running, is_recovery) = (container.is_running(), matches!(event, ContainerEvent::Recovered(_)));
+        let container = &mut self.containers[index];
+        let policy = &self.policy.members[index].policy;
+        let was_running = container.is_running();
+        let is_recovery = matches!(event, ContainerEvent::Recovered(_));
         let actions = container.step(event, policy, now).into_iter();
         let mut actions: Vec<Action> = actions.map(|action| Action::Container(index, action)).collect();
         if container.is_running() && (is_recovery || !was_running) && self.first_main() == Some(index) {

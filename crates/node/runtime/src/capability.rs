@@ -93,7 +93,8 @@ fn is_all(name: &str) -> bool {
 /// Computes a container's set by Docker's rules: add ALL and drop some, drop ALL and add some, or apply both lists to
 /// the default set.
 pub(crate) fn resolve(add: &[String], drop: &[String]) -> Result<u64, ApiError> {
-    let (added, dropped) = (bits(add)?, bits(drop)?);
+    let added = bits(add)?;
+    let dropped = bits(drop)?;
     let default = DEFAULT
         .iter()
         .filter_map(|name| bit(name))

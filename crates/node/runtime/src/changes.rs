@@ -84,7 +84,8 @@ fn is_opaque(dir: &Path) -> bool {
 impl Comparison<'_> {
     /// Compares one entry of the upper layer. A directory is compared after its contents.
     fn entry(&mut self, entry: &Entry<'_>) -> io::Result<()> {
-        let (path, status) = (&Path::new("/").join(entry.path), entry.status);
+        let path = &Path::new("/").join(entry.path);
+        let status = entry.status;
         check_path_length(path)?;
         let (is_dir, is_empty) = match entry.visit {
             Visit::Enter => return Ok(()),

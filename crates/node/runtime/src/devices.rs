@@ -116,7 +116,8 @@ fn collect(directory: &Path, target: &Path, found: &mut Vec<DevicePlan>) {
     let mut pending = vec![(directory.to_path_buf(), target.to_path_buf())];
     while let Some((directory, target)) = pending.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let (path, target) = (entry.path(), target.join(entry.file_name()));
+            let path = entry.path();
+            let target = target.join(entry.file_name());
             if NOT_COPIED.iter().any(|skipped| path == Path::new(skipped)) {
                 continue;
             }

@@ -37,7 +37,10 @@ impl Record {
     #[must_use]
     pub fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.splitn(4, |byte| *byte == b' ');
-        let (time, stream, tag, text) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        let time = fields.next()?;
+        let stream = fields.next()?;
+        let tag = fields.next()?;
+        let text = fields.next()?;
         Some(Self {
             time: std::str::from_utf8(time).ok()?.to_string(),
             stream: match stream {

@@ -9,7 +9,8 @@ use gantry_shim::plan::{IdRanges, NamespacePlan, NamespacesPlan, UserNamespacePl
 use crate::{LaunchInput, Network};
 
 pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<NamespacesPlan, ApiError> {
-    let (container, peers) = (input.container, input.options.peers);
+    let container = input.container;
+    let peers = input.options.peers;
     Ok(NamespacesPlan {
         pid: namespace("pid", &container.pid, peers.pid)?,
         ipc: namespace("ipc", &container.ipc, peers.ipc)?,

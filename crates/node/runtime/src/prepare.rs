@@ -252,7 +252,8 @@ fn create_bundle(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result
 fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<RootPlan, LaunchError> {
     let bundle = &input.bundle;
     ensure_dir(bundle, 0o700)?;
-    let (upper, empty) = (bundle.join("upper"), bundle.join("empty"));
+    let upper = bundle.join("upper");
+    let empty = bundle.join("empty");
     ensure_dir(&upper, 0o755)?;
     for name in ["work", "files"] {
         ensure_dir(&bundle.join(name), 0o700)?;

@@ -12,7 +12,8 @@ use crate::{ImageDefaults, LaunchInput, apparmor, capability, seccomp};
 const UNLIMITED: u64 = u64::MAX;
 
 pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<ProcessPlan, ApiError> {
-    let (container, image) = (input.container, input.image);
+    let container = input.container;
+    let image = input.image;
     let (user, group) = user(container, image);
     let capabilities = if container.privileged {
         capability::ALL
@@ -147,7 +148,8 @@ fn rlimit(name: &str, limit: Ulimit) -> Result<(u32, u64, u64), ApiError> {
         ApiError::new(ErrorCode::Invalid, "", format!("unknown ulimit '{name}'")).hint(format!("use one of {names}"))
     })?;
     let value = |value: i64| u64::try_from(value).unwrap_or(UNLIMITED);
-    let (soft, hard) = (value(limit.soft), value(limit.hard));
+    let soft = value(limit.soft);
+    let hard = value(limit.hard);
     if soft > hard {
         let problem = ApiError::new(
             ErrorCode::Invalid,

@@ -70,7 +70,8 @@ impl Copy<'_> {
     }
 
     fn leaf(&mut self, entry: &Entry<'_>, to: &OwnedFd) -> io::Result<()> {
-        let (name, status) = (entry.name, entry.status);
+        let name = entry.name;
+        let status = entry.status;
         if status.st_nlink > 1 {
             let inode = (status.st_dev, status.st_ino);
             if let Some(first) = self.links.get(&inode) {
@@ -92,7 +93,8 @@ impl Copy<'_> {
         } else {
             mknodat(to, name, kind, mode_of(status), status.st_rdev)?;
         }
-        let (uid, gid) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+        let uid = Uid::from_raw(status.st_uid);
+        let gid = Gid::from_raw(status.st_gid);
         fchownat(to, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         if kind != SFlag::S_IFLNK {
             fchmodat(to, name, mode_of(status), FchmodatFlags::NoFollowSymlink)?;

@@ -83,10 +83,12 @@ fn create(root: &OwnedFd, plan: &DevicePlan, userns: Option<&UserNamespace>) -> 
     }
     // An owner that is unmapped in the container stays unmapped.
     let owner = |userns: &UserNamespace| {
-        let (uid, gid) = (userns.ranges.uid_outside(plan.uid), userns.ranges.gid_outside(plan.gid));
+        let uid = userns.ranges.uid_outside(plan.uid);
+        let gid = userns.ranges.gid_outside(plan.gid);
         (uid.unwrap_or(plan.uid), gid.unwrap_or(plan.gid))
     };
     let (uid, gid) = userns.map_or((plan.uid, plan.gid), owner);
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    let uid = Uid::from_raw(uid);
+    let gid = Gid::from_raw(gid);
     fchownat(&dir, name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW).context("change owner of device", object)
 }

@@ -66,7 +66,8 @@ impl Exec {
         // In v2 the exec's cgroup is a child of the container's, which it need not join first. In v1 it is in the
         // freezer hierarchy.
         let own = cgroups::join_file(group);
-        let (is_unified, container_files) = (own.ends_with("cgroup.procs"), &target.cgroup.procs);
+        let is_unified = own.ends_with("cgroup.procs");
+        let container_files = &target.cgroup.procs;
         let joined = container_files
             .iter()
             .filter(|file| !is_unified || !file.ends_with("cgroup.procs"));

@@ -261,7 +261,8 @@ mod tests {
             (SyslogTime::Rfc5424, "<30>1 2026-11-03T10:00:00Z web: hi\n"),
             (SyslogTime::Rfc5424Micro, "<30>1 2026-11-03T10:00:00.123456Z web: hi\n"),
         ] {
-            let (facility, header) = (3, "web:".to_string());
+            let facility = 3;
+            let header = "web:".to_string();
             let message = encode(&ForwardFormat::Syslog { facility, time, header }, line("hi"));
             assert_eq!(String::from_utf8_lossy(&message), expected);
         }
@@ -289,7 +290,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("socket");
         let receiver = UnixDatagram::bind(&path).unwrap();
-        let (mut forwarder, mut count) = (forwarder(&path), 0);
+        let mut forwarder = forwarder(&path);
+        let mut count = 0;
         while !forwarder.is_blocked() {
             forwarder.push(line(&count.to_string()));
             count += 1;

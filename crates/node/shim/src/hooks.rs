@@ -53,7 +53,8 @@ fn run(hook: &HookPlan, state: &HookState) -> Result<(), Failure> {
     let object = hook.path.display();
     let text = serde_json::to_vec(state).map_err(|error| Failure::with_reason("run hook", &object, error))?;
     let pipe = || pipe2(OFlag::O_CLOEXEC).context("create", "a pipe");
-    let ((state_read, state_write), (stderr_read, stderr_write)) = (pipe()?, pipe()?);
+    let (state_read, state_write) = pipe()?;
+    let (stderr_read, stderr_write) = pipe()?;
     // Avoid clone3, because a hook in the container runs under its seccomp filter, which may deny it.
     let Some(pid) = fork().context("fork", "a process for a hook")? else {
         execute(hook, &state_read, &stderr_write)

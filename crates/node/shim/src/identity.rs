@@ -145,8 +145,11 @@ pub(crate) fn chown_streams(identity: &Identity, userns: Option<&UserNamespace>)
         Some(userns) => (userns.uid(identity.uid)?, userns.gid(identity.gid)?),
         None => (identity.uid, identity.gid),
     };
-    let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
-    let (input, output, error) = (std::io::stdin(), std::io::stdout(), std::io::stderr());
+    let uid = Some(Uid::from_raw(uid));
+    let gid = Some(Gid::from_raw(gid));
+    let input = std::io::stdin();
+    let output = std::io::stdout();
+    let error = std::io::stderr();
     for stream in [input.as_fd(), output.as_fd(), error.as_fd()] {
         if !crate::devices::is_null(stream) {
             // If this fails, the process can still use the stream but cannot reopen it.
@@ -177,13 +180,15 @@ pub(crate) fn drop_privileges(plan: &ProcessPlan, identity: &Identity) -> Result
     prctl::set_keepcaps(true).context("keep", "capabilities")?;
     let groups: Vec<Gid> = identity.groups.iter().copied().map(Gid::from_raw).collect();
     setgroups(&groups).context("set", "supplementary groups")?;
-    let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
+    let uid = Uid::from_raw(identity.uid);
+    let gid = Gid::from_raw(identity.gid);
     setresgid(gid, gid, gid).context("switch to group", gid)?;
     setresuid(uid, uid, uid).context("switch to user", uid)?;
     prctl::set_keepcaps(false).context("keep", "capabilities")?;
     let permitted = capability::permitted().context("read", "capabilities")?;
     let sets = plan.capabilities;
-    let (allowed, inheritable) = (sets.permitted & permitted, sets.inheritable & permitted);
+    let allowed = sets.permitted & permitted;
+    let inheritable = sets.inheritable & permitted;
     capability::set(sets.effective & allowed, allowed, inheritable).context("set", "capabilities")?;
     capability::clear_ambient().context("clear", "ambient capabilities")?;
     for number in (0..=CAPABILITY_MAX).filter(|number| sets.ambient & allowed & inheritable & 1 << number != 0) {

@@ -64,7 +64,8 @@ pub(crate) fn check(plan: Option<&LeasePlan>) -> Result<(), Failure> {
 #[must_use]
 pub fn since_boot_ms() -> u64 {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME).unwrap_or(nix::sys::time::TimeSpec::new(0, 0));
-    let (seconds, nanoseconds) = (now.tv_sec(), now.tv_nsec());
+    let seconds = now.tv_sec();
+    let nanoseconds = now.tv_nsec();
     u64::try_from(seconds).unwrap_or(0) * 1_000 + u64::try_from(nanoseconds).unwrap_or(0) / 1_000_000
 }
 

@@ -137,7 +137,9 @@ pub fn format_timestamp(seconds: i64, nanoseconds: u32) -> String {
     let days = seconds.div_euclid(86_400);
     let in_day = seconds.rem_euclid(86_400);
     let (year, month, day) = civil_from_days(days);
-    let (hour, minute, second) = (in_day / 3600, in_day / 60 % 60, in_day % 60);
+    let hour = in_day / 3600;
+    let minute = in_day / 60 % 60;
+    let second = in_day % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{nanoseconds:09}Z")
 }
 

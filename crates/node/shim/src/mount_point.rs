@@ -80,6 +80,7 @@ fn open(root: &OwnedFd, target: &Path, kind: Kind, is_refused: impl Fn(&Path) ->
 /// Returns the absolute path of a descriptor as the container sees it. `/proc` is still the host's.
 fn path_in_root(root: &OwnedFd, point: &OwnedFd) -> Result<PathBuf, Errno> {
     let path_of = |fd: &OwnedFd| nix::fcntl::readlink(&proc_path(fd)).map(PathBuf::from);
-    let (root, point) = (path_of(root)?, path_of(point)?);
+    let root = path_of(root)?;
+    let point = path_of(point)?;
     Ok(Path::new("/").join(point.strip_prefix(root).map_err(|_| Errno::EXDEV)?))
 }

@@ -61,7 +61,8 @@ fn clone_source(plan: &MountPlan, userns: Option<&UserNamespace>) -> Result<Opti
 
 /// Resolves the subpath once and clones what the descriptor refers to, so that a container cannot swap it in between.
 fn clone_subpath(volume: &Path, subpath: &Path, recursive: bool) -> Result<OwnedFd, Failure> {
-    let (action, target_path) = ("mount volume subpath", subpath.display());
+    let action = "mount volume subpath";
+    let target_path = subpath.display();
     match open_subpath(volume, subpath) {
         Err(Errno::EXDEV) => Err(Failure::with_reason(action, target_path, "it escapes its volume")),
         result => result

@@ -54,7 +54,8 @@ impl UserNamespace {
     /// Makes this process create files as the namespace's root user, while keeping its privileges. Host IDs are
     /// unmapped in an ID-mapped mount.
     pub(crate) fn set_fs_ids_to_root(&self) -> Result<(), Failure> {
-        let (uid, gid) = (self.uid(0)?, self.gid(0)?);
+        let uid = self.uid(0)?;
+        let gid = self.gid(0)?;
         keep_across_setuid().context("keep", "capabilities")?;
         setfsgid(Gid::from_raw(gid));
         setfsuid(Uid::from_raw(uid));

@@ -76,7 +76,8 @@ impl Output {
 
     fn accept(&mut self, mut bytes: &[u8], log: &mut LogWriter) {
         while let Some(end) = bytes.iter().position(|byte| *byte == b'\n') {
-            let (line, after) = (&bytes[..end], &bytes[end + 1..]);
+            let line = &bytes[..end];
+            let after = &bytes[end + 1..];
             self.rest.extend_from_slice(line);
             self.split_long_line(log);
             log.append(self.stream, true, &self.rest);

@@ -55,7 +55,8 @@ pub(crate) fn create(tty: bool, stdin: bool) -> Result<Streams, Failure> {
     } else {
         (open_null()?, None)
     };
-    let ((out_read, out_write), (error_read, error_write)) = (pipe()?, pipe()?);
+    let (out_read, out_write) = pipe()?;
+    let (error_read, error_write) = pipe()?;
     let shim = ShimStreams {
         stdin: in_write,
         outputs: vec![out_read, error_read],

@@ -84,7 +84,8 @@ pub(crate) fn receive() -> Result<Received, Failure> {
 }
 
 fn read_task(delivery: TaskHeader, fds: Vec<OwnedFd>) -> Result<TaskInput, Failure> {
-    let (action, object) = (RECEIVE, TASK);
+    let action = RECEIVE;
+    let object = TASK;
     let reporter = Reporter::open()?;
     dup2_stdin(open_null()?).context("close", "standard input")?;
     let mut fds = fds.into_iter();

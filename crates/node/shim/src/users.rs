@@ -46,7 +46,10 @@ struct Account<'a> {
 fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
     passwd.lines().filter_map(|line| {
         let mut fields = line.split(':');
-        let (name, _, uid, gid) = (fields.next()?, fields.next()?, fields.next()?, fields.next()?);
+        let name = fields.next()?;
+        let _password = fields.next()?;
+        let uid = fields.next()?;
+        let gid = fields.next()?;
         let _comment = fields.next();
         Some(Account {
             name,
@@ -61,7 +64,9 @@ fn accounts(passwd: &str) -> impl Iterator<Item = Account<'_>> {
 fn groups(group: &str) -> impl Iterator<Item = (&str, u32, &str)> {
     group.lines().filter_map(|line| {
         let mut fields = line.split(':');
-        let (name, _, gid) = (fields.next()?, fields.next()?, fields.next()?);
+        let name = fields.next()?;
+        let _password = fields.next()?;
+        let gid = fields.next()?;
         Some((name, gid.parse().ok()?, fields.next().unwrap_or_default()))
     })
 }

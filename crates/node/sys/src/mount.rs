@@ -129,7 +129,8 @@ pub fn clone_tree<P: ?Sized + NixPath>(dir: impl AsFd, path: &P, recursive: bool
 /// `ENOTDIR` if one is a directory and the other a file.
 pub fn attach(mount: impl AsFd, target: impl AsFd) -> Result<()> {
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
-    let (from, to) = (mount.as_fd().as_raw_fd(), target.as_fd().as_raw_fd());
+    let from = mount.as_fd().as_raw_fd();
+    let to = target.as_fd().as_raw_fd();
     // SAFETY: both descriptors are borrowed for the call, both paths are empty C strings.
     let result = unsafe { libc::syscall(libc::SYS_move_mount, from, c"".as_ptr(), to, c"".as_ptr(), flags) };
     Errno::result(result).map(drop)
@@ -199,7 +200,8 @@ fn set_attributes(mount: BorrowedFd<'_>, attributes: &MountAttr, recursive: bool
     if recursive {
         flags |= libc::AT_RECURSIVE;
     }
-    let (fd, size) = (mount.as_raw_fd(), std::mem::size_of::<MountAttr>());
+    let fd = mount.as_raw_fd();
+    let size = std::mem::size_of::<MountAttr>();
     let attributes = std::ptr::from_ref(attributes);
     // SAFETY: `attributes` has the kernel's layout and outlives the call, `size` is its size.
     let result = unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, attributes, size) };

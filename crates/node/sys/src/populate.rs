@@ -50,7 +50,8 @@ pub fn populate(
             Err(errno) => return Err(errno.into()),
         }
     }
-    let (user, group) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+    let user = Uid::from_raw(status.st_uid);
+    let group = Gid::from_raw(status.st_gid);
     fchown(volume, Some(user), Some(group))?;
     fchmod(volume, Mode::from_bits_truncate(status.st_mode & 0o7777))?;
     remove_at(volume, Path::new(COMPLETE))?;

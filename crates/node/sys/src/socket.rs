@@ -34,7 +34,8 @@ pub fn unacknowledged_silence(socket: impl AsFd) -> Result<Option<Duration>> {
     // SAFETY: `tcp_info` consists of integers, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    let (fd, value) = (socket.as_fd().as_raw_fd(), (&raw mut info).cast());
+    let fd = socket.as_fd().as_raw_fd();
+    let value = (&raw mut info).cast();
     // SAFETY: the kernel writes at most `length` bytes to `value`, which points to that many.
     crate::Errno::result(unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut length) })?;
     let silence_ms = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
@@ -111,8 +112,10 @@ pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> Result<(usize, Vec<Owned
 /// # Errors
 /// Fails if the socket is not an IPv4 socket.
 pub fn enable_pmtu_probe(socket: impl AsFd) -> Result<()> {
-    let (raw, mode) = (socket.as_fd().as_raw_fd(), libc::IP_PMTUDISC_PROBE);
-    let (value, length) = ((&raw const mode).cast(), size_of_val(&mode) as libc::socklen_t);
+    let raw = socket.as_fd().as_raw_fd();
+    let mode = libc::IP_PMTUDISC_PROBE;
+    let value = (&raw const mode).cast();
+    let length = size_of_val(&mode) as libc::socklen_t;
     // SAFETY: pointer and length are those of an integer that outlives the call.
     let result = unsafe { libc::setsockopt(raw, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, value, length) };
     crate::Errno::result(result).map(drop)

@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn entries_are_visited_in_order_and_symlinks_are_not_followed() {
-        let (top, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let top = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         fs::write(outside.path().join("marker"), "marker").unwrap();
         let root = top.path().join("root");
         fs::create_dir_all(root.join("b")).unwrap();
@@ -292,7 +293,8 @@ mod tests {
 
     #[test]
     fn a_walk_does_not_continue_in_the_new_parent_of_a_moved_directory() {
-        let (top, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let top = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         let depth = 2 * OPEN_DIRECTORIES_MAX;
         drop(nest(top.path(), depth));
         let move_away = |entry: &Entry<'_>| -> Result<()> {

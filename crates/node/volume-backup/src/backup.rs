@@ -60,7 +60,9 @@ pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read) -> Re
     }
     let cancel = AtomicBool::new(false);
     Lock::shared(store, &cancel)?.hold(|lock| {
-        let (time, writer, mut content) = (store::now(), Writer::new(store, lock), Content::default());
+        let time = store::now();
+        let writer = Writer::new(store, lock);
+        let mut content = Content::default();
         let mut archiver = Archiver::new(store, &std::env::temp_dir(), &cancel)?;
         let tree = writer.run_here(None, |queue| {
             archiver.stream(queue, input, name.as_ref(), &mut content)?;
@@ -114,7 +116,8 @@ impl<'a> Backup<'a> {
     /// Uses a snapshot as the base of the first pass, unless it proves nothing or has lost its trees.
     fn start_from(&mut self, parent: SnapshotFile) -> Result<()> {
         self.flush = parent.gantry_flush.filter(Flush::is_from_this_boot);
-        let (reader, mut tree) = (&mut self.archiver.reader, Some(parent.tree));
+        let reader = &mut self.archiver.reader;
+        let mut tree = Some(parent.tree);
         for name in self.request.series.split('/') {
             let node = match tree {
                 Some(id) if self.flush.is_some() && reader.index.contains(BlobType::Tree, id)? => {
@@ -250,7 +253,8 @@ impl Commit<'_, '_> {
     ) -> Result<Node> {
         check_cancel(self.archiver.cancel)?;
         if let Some(extent) = entries {
-            let (mut drafts, mut listing) = (scan::read_drafts(self.drafts, extent)?, ListingBuilder::new());
+            let mut drafts = scan::read_drafts(self.drafts, extent)?;
+            let mut listing = ListingBuilder::new();
             while let Some(draft) = drafts.next::<Draft>()? {
                 let child = path.join(draft.node.file_name()?);
                 listing.push(&self.entry(draft, &child)?, path)?;

@@ -81,7 +81,8 @@ impl Chunker {
     }
 
     fn boundary(&self, data: &[u8]) -> usize {
-        let (end, mut hash) = (data.len().min(CHUNK_BYTES_MAX), 0_u64);
+        let end = data.len().min(CHUNK_BYTES_MAX);
+        let mut hash = 0_u64;
         let found = data
             .get(CHUNK_BYTES_MIN..end)
             .unwrap_or_default()

@@ -90,7 +90,8 @@ impl<'a> Archiver<'a> {
 
     /// Reads the start of a file with the boundaries of an earlier pass, and hashes only the chunks that have changed.
     fn reread(&mut self, queue: &Queue, mut input: impl Read, known: Vec<KnownChunk>, path: &Path) -> Result<Content> {
-        let (mut content, mut buffer) = (Content::default(), Vec::new());
+        let mut content = Content::default();
+        let mut buffer = Vec::new();
         for mut chunk in known {
             check_cancel(self.cancel)?;
             buffer.resize(chunk.bytes as usize, 0);
@@ -117,7 +118,8 @@ impl<'a> Archiver<'a> {
         self.chunker.split(input, path, |chunk, id| {
             check_cancel(self.cancel)?;
             if content.known.len() == content.chunks.len() {
-                let (bytes, fingerprint) = (chunk.len() as u64, self.fingerprinter.of(chunk));
+                let bytes = chunk.len() as u64;
+                let fingerprint = self.fingerprinter.of(chunk);
                 content.known.push(KnownChunk { id, bytes, fingerprint });
             }
             if self.reader.index.add(BlobType::Data, id)? {

@@ -155,7 +155,8 @@ impl KeyFile {
             && memory_bytes * u128::from(self.p) <= SCRYPT_WORK_BYTES_MAX;
         let log_n = valid.then(|| self.n.ilog2())?.try_into().ok()?;
         let parameters = scrypt::Params::new(log_n, self.r, self.p, 64).ok()?;
-        let (salt, mut key) = (BASE64.decode(self.salt.as_bytes()).ok()?, [0; 64]);
+        let salt = BASE64.decode(self.salt.as_bytes()).ok()?;
+        let mut key = [0; 64];
         let lock = deriving_lock(memory_bytes * u128::from(self.p));
         let _deriving = lock.lock().unwrap_or_else(PoisonError::into_inner);
         scrypt::scrypt(password.as_bytes(), &salt, &parameters, &mut key).ok()?;
@@ -191,7 +192,8 @@ mod tests {
 
     #[test]
     fn any_change_or_truncation_is_detected() {
-        let (key, mut sealed) = (Key::generate(), Vec::new());
+        let key = Key::generate();
+        let mut sealed = Vec::new();
         key.seal(b"plaintext", &mut sealed);
         assert_eq!(key.open(sealed.clone()).unwrap(), b"plaintext");
         for index in 0..sealed.len() {

@@ -85,7 +85,8 @@ mod tests {
     use super::*;
 
     fn count(json: &str) -> Result<usize> {
-        let (mut listing, mut count) = (Listing::new(json.into(), "tree".into())?, 0);
+        let mut listing = Listing::new(json.into(), "tree".into())?;
+        let mut count = 0;
         while listing.next::<serde_json::Value>()?.is_some() {
             count += 1;
         }

@@ -130,7 +130,8 @@ fn xattr_names(handle: &Path, path: &Path) -> Result<Vec<String>> {
 }
 
 fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<Attribute>> {
-    let (mut xattrs, mut bytes) = (Vec::new(), 0);
+    let mut xattrs = Vec::new();
+    let mut bytes = 0;
     for name in xattr_names(handle, path)? {
         let value = match read_sized(|buffer| fs::getxattr(handle, &name, buffer)) {
             Err(Errno::NODATA) => continue,

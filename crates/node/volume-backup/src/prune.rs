@@ -122,7 +122,9 @@ fn sweep(
     number: usize,
     pack: PackEntry,
 ) -> Result<Decision> {
-    let (mut used, mut total_bytes, mut unused_bytes) = (Vec::new(), 0, 0);
+    let mut used = Vec::new();
+    let mut total_bytes = 0;
+    let mut unused_bytes = 0;
     for blob in &pack.blobs {
         total_bytes += u64::from(blob.length);
         if reader.index.take_mark(number, blob)? {

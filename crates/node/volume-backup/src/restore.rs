@@ -30,7 +30,8 @@ use crate::{Error, Result, Snapshot, metadata, scan, snapshot};
 const BLOCK_BYTES: usize = 4096;
 
 pub fn volume(store: &Store, snapshot: &Snapshot, into: BorrowedFd<'_>, cancel: &AtomicBool) -> Result<()> {
-    let (root, path) = (scan::reopen(into)?, Path::new("."));
+    let root = scan::reopen(into)?;
+    let path = Path::new(".");
     if !gantry_sys::tree::names(&root).context("list", path)?.is_empty() {
         let target = std::fs::read_link(proc_path(&root)).unwrap_or_default();
         return Err(io::ErrorKind::DirectoryNotEmpty).context("restore into", target);
@@ -133,7 +134,8 @@ impl Restore<'_> {
         while let Some(child) = listing.next::<Node>()? {
             check_cancel(self.cancel)?;
             let name = child.file_name()?;
-            let (parent, path) = (self.open(path)?, scan::join(path, &name)?);
+            let parent = self.open(path)?;
+            let path = scan::join(path, &name)?;
             if let Some(first) = self.earlier_link(&child, &path) {
                 let first = self.open(&first)?;
                 fs::linkat(CWD, proc_path(&first), &parent, &name, AtFlags::SYMLINK_FOLLOW).context("link", &path)?;
@@ -222,7 +224,9 @@ impl Restore<'_> {
 
 /// Writes the parts of `data` whose blocks have other bytes than zeros. Returns whether there were any.
 fn write_sparse(file: &File, data: &[u8], offset: u64) -> io::Result<bool> {
-    let (mut unwritten, mut position, mut any) = (0, 0, false);
+    let mut unwritten = 0;
+    let mut position = 0;
+    let mut any = false;
     while position < data.len() {
         let end = data
             .len()
@@ -251,7 +255,8 @@ mod tests {
     use crate::store::{self, tests::temporary};
 
     fn node(name: &str, kind: Kind) -> Node {
-        let (uid, gid) = (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw());
+        let uid = nix::unistd::getuid().as_raw();
+        let gid = nix::unistd::getgid().as_raw();
         Node {
             name: name.into(),
             uid,
@@ -263,11 +268,14 @@ mod tests {
 
     /// Restores a directory with `entries`, in which every directory contains a file, and checks the confinement.
     fn restore(entries: &[Node]) -> Result<()> {
-        let ((top, store), cancel) = (temporary(), AtomicBool::new(false));
+        let (top, store) = temporary();
+        let cancel = AtomicBool::new(false);
         let lock = Lock::exclusive(&store)?;
-        let (writer, mut archiver) = (Writer::new(&store, &lock), Archiver::new(&store, top.path(), &cancel)?);
+        let writer = Writer::new(&store, &lock);
+        let mut archiver = Archiver::new(&store, top.path(), &cancel)?;
         let tree = writer.run(None, |queue| {
-            let (mut inner, mut outer) = (ListingBuilder::new(), ListingBuilder::new());
+            let mut inner = ListingBuilder::new();
+            let mut outer = ListingBuilder::new();
             inner.push(&node("file", Kind::File), top.path())?;
             let subtree = Some(archiver.tree(queue, inner)?);
             entries.iter().try_for_each(|entry| {

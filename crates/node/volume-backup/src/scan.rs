@@ -117,7 +117,8 @@ impl Scan<'_, '_> {
             }
             result => result.context("list", path)?,
         };
-        let (mut base, mut listing) = (self.base(base)?, ListingBuilder::new());
+        let mut base = self.base(base)?;
+        let mut listing = ListingBuilder::new();
         for name in names {
             if let Some(draft) = self.entry(&join(path, &name)?, base.take(&name)?)? {
                 listing.push(&draft, path)?;
@@ -127,10 +128,8 @@ impl Scan<'_, '_> {
     }
 
     fn base(&mut self, directory: Option<Draft>) -> Result<Base> {
-        let (reader, directory) = (
-            &mut self.archiver.reader,
-            directory.filter(|_| self.base_flush.is_some()),
-        );
+        let reader = &mut self.archiver.reader;
+        let directory = directory.filter(|_| self.base_flush.is_some());
         let (listing, is_draft) = match directory.map(|draft| (draft.entries, draft.node.subtree)) {
             Some((Some(extent), _)) => (Some(read_drafts(self.drafts, extent)?), true),
             Some((_, Some(id))) if reader.index.contains(BlobType::Tree, id)? => (Some(reader.tree(id)?), false),

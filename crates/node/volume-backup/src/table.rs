@@ -82,7 +82,8 @@ impl Table {
     }
 
     fn grow(&mut self) -> io::Result<()> {
-        let (old_slots, slots) = (self.slots, self.slots * 2);
+        let old_slots = self.slots;
+        let slots = self.slots * 2;
         let storage = match (slots > SLOTS_IN_MEMORY_MAX).then(|| self.allocate_file(slots)) {
             Some(Ok(file)) => Storage::File(file),
             Some(Err(error)) if !is_full(&error) => return Err(error),

@@ -86,12 +86,14 @@ impl Target {
 }
 
 fn start(pass: Pass) -> Message {
-    let (version, key) = (PROTOCOL_VERSION, [7; 16]);
+    let version = PROTOCOL_VERSION;
+    let key = [7; 16];
     Message::Start { version, pass, key }
 }
 
 fn leaf(name: &str, leaf: Leaf) -> Message {
-    let (name, id) = (CString::new(name).unwrap(), Some((1, name.len() as u64)));
+    let id = Some((1, name.len() as u64));
+    let name = CString::new(name).unwrap();
     Message::Leaf { name, id, leaf }
 }
 
@@ -156,7 +158,9 @@ fn the_receiver_rejects_invalid_messages() {
 #[test]
 fn the_receiver_rejects_another_version_wrong_digests_and_endless_nesting() {
     let target = Target::new();
-    let (version, pass, key) = (PROTOCOL_VERSION + 1, Pass::Live, [0; 16]);
+    let version = PROTOCOL_VERSION + 1;
+    let pass = Pass::Live;
+    let key = [0; 16];
     let outcome = target.receive(encode([Message::Start { version, pass, key }]));
     assert!(matches!(outcome, Err(Error::Version { .. })), "{outcome:?}");
     let outcome = target.receive(encode([start(pass)].into_iter().chain(in_file(4, data(0)))));
@@ -238,7 +242,8 @@ fn the_sender_rejects_invalid_responses() {
         let error = run(case);
         assert!(matches!(error, Error::Protocol(_)), "{error}");
     }
-    let (kind, message) = (ErrorKind::Failed, "\x1b[2J\n".repeat(9000));
+    let kind = ErrorKind::Failed;
+    let message = "\x1b[2J\n".repeat(9000);
     let text = run(vec![Message::Failed { kind, message }]).to_string();
     assert!(text.len() < 1000 && !text.contains(char::is_control), "{text}");
 }

@@ -40,7 +40,8 @@ impl Index {
                 result => break result.context("lock", state)?,
             }
         }
-        let (marker, path) = (state.join("clean"), state.join("stamps"));
+        let marker = state.join("clean");
+        let path = state.join("stamps");
         let is_clean = match std::fs::remove_file(&marker) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             result => result.map(|()| true).context("remove", &marker)?,

@@ -99,7 +99,8 @@ mod tests {
             File::create(top.path().join(name)).unwrap();
         }
         expected.sort();
-        let (directory, mut listing) = (File::open(top.path()).unwrap(), small_listing());
+        let directory = File::open(top.path()).unwrap();
+        let mut listing = small_listing();
         let mut names = Vec::new();
         while let Some(name) = listing.next(&directory, top.path(), None).unwrap() {
             assert!(listing.names.len() < 14);
@@ -115,7 +116,8 @@ mod tests {
         for even in (0..200).step_by(2) {
             File::create(top.path().join(name(even))).unwrap();
         }
-        let (directory, mut listing) = (File::open(top.path()).unwrap(), small_listing());
+        let directory = File::open(top.path()).unwrap();
+        let mut listing = small_listing();
         for odd in (1..200).step_by(2) {
             let bound = CString::new(name(odd)).unwrap();
             let mut next = || listing.next(&directory, top.path(), Some(&bound)).unwrap();

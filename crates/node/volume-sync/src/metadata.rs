@@ -91,7 +91,8 @@ fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<(CString, Vec<u8>)>> {
         Err(Errno::NOTSUP) => Vec::new(),
         result => result.context("list the extended attributes of", path)?,
     };
-    let (mut xattrs, mut bytes) = (Vec::new(), names.len());
+    let mut xattrs = Vec::new();
+    let mut bytes = names.len();
     let names = names
         .split_inclusive(|byte| *byte == 0)
         .flat_map(CStr::from_bytes_with_nul);

@@ -48,7 +48,8 @@ fn receive_pass<S: Read + Write>(
         return Err(UNEXPECTED);
     };
     if version != PROTOCOL_VERSION {
-        let (sender, receiver) = (version, PROTOCOL_VERSION);
+        let sender = version;
+        let receiver = PROTOCOL_VERSION;
         return Err(Error::Version { sender, receiver });
     }
     ensure_directory(state)?;
@@ -72,7 +73,8 @@ fn receive_pass<S: Read + Write>(
         syncfs(&tree).context("sync", staging)?;
         index.mark_clean()?;
     }
-    let (vanished, progress) = (outcome?, control.progress());
+    let vanished = outcome?;
+    let progress = control.progress();
     connection.send(&Message::Finished)?;
     connection.flush()?;
     Ok(Report {
@@ -169,7 +171,8 @@ impl<S: Read + Write> Receiver<'_, S> {
     fn apply(&self, metadata: &Metadata, entry: impl AsFd, path: &Path) -> Result<bool> {
         let is_exact = metadata.apply(entry, path)?;
         if !is_exact && self.pass == Pass::Final {
-            let (path, what) = (path.into(), "owner, mode or extended attributes");
+            let path = path.into();
+            let what = "owner, mode or extended attributes";
             return Err(Error::Mismatch { path, what });
         }
         Ok(is_exact)
@@ -240,7 +243,8 @@ impl<S: Read + Write> Receiver<'_, S> {
         let written = content.file.write_all_at(self.connection.payload(), range.start);
         written.context("write", &content.path)?;
         if self.reader.chunk(content, range)?.1 != expected {
-            let (path, what) = (content.path.clone(), "content");
+            let path = content.path.clone();
+            let what = "content";
             return Err(Error::Mismatch { path, what });
         }
         Ok(())

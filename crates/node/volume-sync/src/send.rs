@@ -75,7 +75,9 @@ impl<'a, S: Read + Write> Sender<'a, S> {
         options: &SendOptions,
         control: &'a Control,
     ) -> Result<Self> {
-        let (version, pass, mut key) = (PROTOCOL_VERSION, options.pass, Key::default());
+        let version = PROTOCOL_VERSION;
+        let pass = options.pass;
+        let mut key = Key::default();
         System.fill_random(&mut key);
         connection.send(&Message::Start { version, pass, key })?;
         connection.flush()?;
@@ -106,7 +108,8 @@ impl<'a, S: Read + Write> Sender<'a, S> {
             }
         }
         self.send_batch()?;
-        let (pass, vanished) = (self.pass, self.vanished);
+        let pass = self.pass;
+        let vanished = self.vanished;
         self.connection.send(&Message::Finish { vanished })?;
         let Message::Finished = self.connection.receive()? else {
             return Err(UNEXPECTED);
@@ -208,7 +211,9 @@ impl<'a, S: Read + Write> Sender<'a, S> {
 
     /// Sends the holes, and groups the extents between them into windows.
     fn send_content(&mut self, content: &Content, size: u64, need: Need) -> Result<()> {
-        let (mut window, mut window_bytes, mut offset) = (Vec::new(), 0, 0);
+        let mut window = Vec::new();
+        let mut window_bytes = 0;
+        let mut offset = 0;
         while offset < size {
             let extent = content.first_extent(offset..size)?;
             if extent.start > offset && need == Need::Differences {
@@ -233,7 +238,8 @@ impl<'a, S: Read + Write> Sender<'a, S> {
             ranges = self.differences(content, &ranges)?;
         }
         for chunk in ranges.iter().flat_map(|range| split(range, CHUNK_BYTES)) {
-            let (offset, bytes) = (chunk.start, length(&chunk));
+            let offset = chunk.start;
+            let bytes = length(&chunk);
             if let Some(limiter) = &mut self.limiter {
                 self.control.sleep(limiter.delay(bytes))?;
             }

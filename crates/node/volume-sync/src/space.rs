@@ -56,7 +56,8 @@ impl Usage {
 pub fn measure(root: &Path, control: &Control) -> Result<Usage> {
     const FRACTION_BITS: u32 = 32;
     let tree = Tree::new(root)?;
-    let (mut bytes, mut inodes) = (0_u128, 0_u128);
+    let mut bytes = 0_u128;
+    let mut inodes = 0_u128;
     let mut count = |status: Status, names: u32| {
         let share = |amount: u64| (u128::from(amount) << FRACTION_BITS).div_ceil(names.max(1).into());
         bytes += share(status.allocated_bytes);

@@ -46,7 +46,8 @@ pub struct ChangeDetector {
 
 impl ChangeDetector {
     pub fn new(tree: &Tree) -> Result<Self> {
-        let (root, boot_id) = (Path::new(ROOT), Path::new("/proc/sys/kernel/random/boot_id"));
+        let root = Path::new(ROOT);
+        let boot_id = Path::new("/proc/sys/kernel/random/boot_id");
         let file_system = fstatfs(tree).context("read the file system type of", root)?.f_type;
         let (device, _) = Status::of(tree, root)?.id;
         Ok(Self {

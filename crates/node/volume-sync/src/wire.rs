@@ -172,7 +172,8 @@ impl<S: Read + Write> Connection<S> {
     /// Sends a local error to the peer, if the stream still works.
     pub fn report(&mut self, error: &Error) {
         if !matches!(error, Error::Stream(_) | Error::Peer { .. }) {
-            let (kind, message) = (error.kind(), printable(&error.to_string()));
+            let kind = error.kind();
+            let message = printable(&error.to_string());
             let _ = self
                 .send(&Message::Failed { kind, message })
                 .and_then(|()| self.flush());

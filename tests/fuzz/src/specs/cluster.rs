@@ -189,7 +189,8 @@ impl Cluster {
         if phase <= replica.observed.phase {
             return Vec::new();
         }
-        let (now, is_running) = (self.env.now(), phase == Phase::Running);
+        let now = self.env.now();
+        let is_running = phase == Phase::Running;
         let observed = Observed {
             phase,
             sequence: replica.observed.sequence + 1,

@@ -26,7 +26,8 @@ static APPLICATION: LazyLock<Value> = LazyLock::new(|| {
 
 /// Runs the program, then applies the result once more. Returns whether any apply was accepted.
 pub(crate) fn apply_and_schedule(input: &[u8]) -> bool {
-    let (mut cluster, mut application) = (Cluster::new(), APPLICATION.clone());
+    let mut cluster = Cluster::new();
+    let mut application = APPLICATION.clone();
     let mut accepted = false;
     for &[opcode, high, low, operand] in input.as_chunks().0.iter().take(INSTRUCTIONS_MAX) {
         let index = usize::from(u16::from_be_bytes([high, low]));

@@ -101,7 +101,8 @@ fn project_keeps_its_data_and_scale_until_down_removes_them() {
     assert_eq!(web["Publishers"][0]["PublishedPort"], 8080);
     project.in_db("echo named > /data/file; echo anonymous > /anonymous/file");
 
-    let (db, web) = (project.id("db"), project.id("web"));
+    let db = project.id("db");
+    let web = project.id("web");
     assert!(project.run("up -d").contains("shop-web Running"));
     let preview = project.compose("--dry-run down -v --rmi all").ok();
     for removed in ["service shop/db", "volume shop_data", "image busybox:v1"] {
@@ -191,10 +192,8 @@ fn attached_up_follows_logs_and_stops_the_project() {
         .stdout(Stdio::piped())
         .spawn()
         .expect("script runs");
-    let (mut keyboard, mut terminal) = (
-        child.stdin.take().expect("a pipe"),
-        child.stdout.take().expect("a pipe"),
-    );
+    let mut keyboard = child.stdin.take().expect("a pipe");
+    let mut terminal = child.stdout.take().expect("a pipe");
     let mut screen = Vec::new();
     while !String::from_utf8_lossy(&screen).contains("up db") {
         let mut chunk = [0; 4096];

@@ -85,7 +85,8 @@ impl Shop {
 
     /// Returns a shell in the project directory that has the command `gantry`.
     fn command(&self, script: &str) -> Command {
-        let (binary, dir) = (binary(), self.dir.display());
+        let binary = binary();
+        let dir = self.dir.display();
         let prelude = format!("cd {dir}; export GANTRY_CONTEXT={dir}/context; gantry() {{ {binary} \"$@\"; }}");
         let mut command = self.cluster.lab.command("h1");
         command.args(["timeout", "-k", "1", "300", "sh", "-c", &format!("{prelude}\n{script}")]);

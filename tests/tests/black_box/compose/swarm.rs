@@ -50,7 +50,8 @@ fn in_project(cluster: &Cluster, line: &str) -> CommandOutput {
     let directory = cluster.dir().join("src");
     fs::create_dir_all(&directory).expect("the directory can be created");
     let context = format!("GANTRY_CONTEXT={}", cluster.context().display());
-    let (directory, binary) = (directory.to_string_lossy(), gantry_tests::binary());
+    let directory = directory.to_string_lossy();
+    let binary = gantry_tests::binary();
     let mut command = vec!["timeout", "60", "env", "-C", &directory, &context, &binary];
     command.extend(line.split(' '));
     cluster.lab.exec("h1", &command)
@@ -60,10 +61,8 @@ fn in_project(cluster: &Cluster, line: &str) -> CommandOutput {
 fn stack_and_service_are_created_found_by_every_name_and_removed() {
     let cluster = &Cluster::start(SHAPE);
     cluster.import_busybox(&["busybox:v1"]);
-    let (file, secret) = (
-        cluster.manifest("compose.yaml", STACK),
-        cluster.manifest("password", "sesame"),
-    );
+    let file = cluster.manifest("compose.yaml", STACK);
+    let secret = cluster.manifest("password", "sesame");
     let deploy = format!("stack deploy -c {file} --detach=false my-shop");
 
     // Only a secret without a namespace is shared.

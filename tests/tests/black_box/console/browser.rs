@@ -41,10 +41,8 @@ fn run_specs(files: &[&str]) {
         lease_s: 20,
     });
     cluster.import_busybox(&[IMAGE]);
-    let (admin, viewer) = (
-        add_user(&cluster, "alice", "cluster-admin"),
-        add_user(&cluster, "victor", "view"),
-    );
+    let admin = add_user(&cluster, "alice", "cluster-admin");
+    let viewer = add_user(&cluster, "victor", "view");
     let mut proxy = Proxy::start(&cluster, &[]);
     let mut playwright = on_network(&cluster, "node_modules/.bin/playwright");
     playwright.arg("test").args(files).current_dir(console).envs([

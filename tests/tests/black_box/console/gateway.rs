@@ -235,7 +235,8 @@ fn check_viewer(browser: &Browser<'_>, token: &str) -> Session {
         identity.contains("victor") && grpc_status(&identity) == "0",
         "{identity}"
     );
-    let (cookie, key) = (session.cookie.as_str(), session.key_header());
+    let cookie = session.cookie.as_str();
+    let key = session.key_header();
     for (headers, expected) in [
         (vec![cookie, OWN_PAGE], "16"),
         (vec![key.as_str(), OWN_PAGE], "16"),

@@ -58,10 +58,8 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let port = lookup("-type=srv", "_http._tcp.web.default.svc.cluster.local");
     assert!(port.contains("8081 web.default.svc.cluster.local"), "{port}");
 
-    let (web, client) = (
-        "podSelector: {matchLabels: {app: web}}",
-        "podSelector: {matchLabels: {app: client}}",
-    );
+    let web = "podSelector: {matchLabels: {app: web}}";
+    let client = "podSelector: {matchLabels: {app: client}}";
     let egress = format!("{client}, policyTypes: [Egress]");
     for (spec, expected) in [
         (web.to_string(), "refused"),

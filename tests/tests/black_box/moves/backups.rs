@@ -145,7 +145,8 @@ impl Site {
         let marker = marker.expect("the snapshot was taken between the hooks");
         let read = |name: &str| fs::read_to_string(marker.with_file_name(name)).expect("the file was restored");
         assert_eq!(read("version"), "one\n");
-        let (first, second) = (read("first").lines().count(), read("second").lines().count());
+        let first = read("first").lines().count();
+        let second = read("second").lines().count();
         assert!(
             second > 0 && (second..=second + 1).contains(&first),
             "{first} and {second} rows"
@@ -165,7 +166,8 @@ fn a_backup_under_writes_is_restored_by_restic_and_in_place() {
     let site = Site::start(SHAPE, MANIFEST);
     let cluster = &site.cluster;
     site.back_up();
-    let (kept, digest) = (site.back_up(), site.run("md5sum /data/large"));
+    let kept = site.back_up();
+    let digest = site.run("md5sum /data/large");
     site.run("test ! -e /data/in-backup; echo two > /data/version; rm /data/large");
     let newest = site.back_up();
     assert_eq!(site.snapshots().unwrap(), [kept.clone(), newest]);
@@ -254,8 +256,10 @@ fn a_damaged_repository_overwrites_nothing_and_a_failed_backup_is_reported() {
 #[test]
 fn one_repository_restores_the_volume_of_a_lost_node_and_the_cluster() {
     let site = Site::start(ClusterSpec { lease_s: 5, ..SHAPE }, MANIFEST);
-    let (cluster, repository) = (&site.cluster, site.repository.to_string_lossy());
-    let (snapshot, digest) = (site.back_up(), site.run("md5sum /data/large"));
+    let cluster = &site.cluster;
+    let repository = site.repository.to_string_lossy();
+    let snapshot = site.back_up();
+    let digest = site.run("md5sum /data/large");
     let with_password = |arguments: &[&str]| cluster.gantry_with(&[("RESTIC_PASSWORD", PASSWORD)], arguments).ok();
     with_password(&["cluster", "backup", "--to", &repository]);
     let described = with_password(&["cluster", "restore", "--from", &repository, "--dry-run"]);
@@ -286,10 +290,8 @@ fn hooks_run_only_in_services_that_have_the_policy() {
     let site = Site::start(SHAPE, &manifest);
     let audit = "services:\n  audit: { image: 'busybox:v1', command: [sleep, '1000'], volumes: ['alias:/data'] }\n\
                  volumes: { alias: { external: true, name: shop_data } }";
-    let (shop, audit) = (
-        site.cluster.dir().join("shop.yaml"),
-        site.cluster.manifest("audit.yaml", audit),
-    );
+    let shop = site.cluster.dir().join("shop.yaml");
+    let audit = site.cluster.manifest("audit.yaml", audit);
     let _ = site
         .cluster
         .gantry(&["apply", "-f", &shop.to_string_lossy(), "-f", &audit])

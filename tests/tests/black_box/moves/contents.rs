@@ -41,7 +41,8 @@ fn a_million_small_files_move_in_bounded_memory() {
     }
     let shop = Shop::start(Cluster::start_on(lab, SHAPE));
     let cluster = &shop.cluster;
-    let (source, target) = (data_dir(cluster, "h2"), data_dir(cluster, "h3"));
+    let source = data_dir(cluster, "h2");
+    let target = data_dir(cluster, "h3");
     let file = |root: &Path, number: usize| root.join(format!("{}/{number}", number / FILES_PER_DIRECTORY));
     for number in 0..count {
         if number % FILES_PER_DIRECTORY == 0 {

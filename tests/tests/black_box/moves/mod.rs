@@ -203,7 +203,8 @@ fn only_the_target_may_read_and_a_cancelled_move_leaves_nothing() {
     // The move cannot finish without its target.
     cluster.process("agent", "h3").kill();
     let id = staging.file_name().expect("a move id").to_string_lossy();
-    let (allowed, refused) = (describe_as(cluster, "h3", &id), describe_as(cluster, "h4", &id));
+    let allowed = describe_as(cluster, "h3", &id);
+    let refused = describe_as(cluster, "h4", &id);
     assert!(allowed.contains("shop_data"), "{allowed}");
     assert!(
         refused.contains("grpc-status: 7") && !refused.contains("shop_data"),

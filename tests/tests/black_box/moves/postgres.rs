@@ -150,7 +150,8 @@ impl Bank {
             (target, "activated"),
         ];
         let (host, step) = steps[random(steps.len())];
-        let (victim, is_partition) = (["h1", source, target][random(3)], random(2) == 0);
+        let victim = ["h1", source, target][random(3)];
+        let is_partition = random(2) == 0;
         println!("{source} to {target}: at {step}, {victim}, partition: {is_partition}");
         self.await_step(host, &format!("{step}.json"), target);
         self.inject(victim, is_partition);
@@ -201,7 +202,8 @@ impl Bank {
 
     /// Performs one random operation after which no row may be missing. `backups` is the number of cluster backups so far.
     fn operate(&self, backups: usize) {
-        let (cluster, [home, other]) = (&self.cluster, self.hosts());
+        let cluster = &self.cluster;
+        let [home, other] = self.hosts();
         let operation = random(6);
         println!("operation {operation} with the database on {home}");
         match operation {

@@ -437,7 +437,8 @@ fn a_standby_copy_that_is_newer_than_the_backup_is_kept_and_promoted() {
 
 #[test]
 fn named_and_anonymous_volumes_are_found_after_moves_and_a_deployment_that_the_backup_lacks() {
-    let (cluster, mounts) = (start(), "'data:/data', /private");
+    let cluster = start();
+    let mounts = "'data:/data', /private";
     back_up(&cluster, "empty");
     apply(&cluster, mounts, "{}");
     write(&cluster, "/private/rows", "first");

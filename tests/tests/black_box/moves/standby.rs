@@ -165,7 +165,8 @@ fn a_restarted_agent_thaws_what_it_has_left_frozen() {
     let cluster = start("{ every: 5s }");
     let markers = cluster.lab.dir("h2").join("run/gantry/frozen");
     let is_frozen = || fs::read_dir(&markers).is_ok_and(|mut all| all.next().is_some());
-    let (agent, watch) = (cluster.process("agent", "h2"), Stopwatch::start());
+    let agent = cluster.process("agent", "h2");
+    let watch = Stopwatch::start();
     // The freeze may end before the signal arrives.
     loop {
         assert!(watch.elapsed() < DEADLINE, "no freeze was observed");
@@ -179,7 +180,8 @@ fn a_restarted_agent_thaws_what_it_has_left_frozen() {
         }
     }
     agent.kill();
-    let (running, taken_at) = (cluster.containers("h2"), until_copied(&cluster, 0));
+    let running = cluster.containers("h2");
+    let taken_at = until_copied(&cluster, 0);
     cluster.start_agent("h2");
     until_writing(&data(&cluster, "h2"));
     until_copied(&cluster, taken_at);

@@ -81,7 +81,8 @@ impl Site {
         );
         std::thread::scope(|scope| {
             for host in MACHINES {
-                let (site, users) = (&site, &users);
+                let site = &site;
+                let users = &users;
                 scope.spawn(move || {
                     site.lab.boot(host);
                     site.on(host, users);

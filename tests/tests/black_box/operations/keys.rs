@@ -95,7 +95,8 @@ fn secrets_stay_encrypted_through_rotations_crashes_and_a_server_that_is_down() 
         refusal.contains("wrong unlock key").then_some(()).ok_or(refusal)
     });
     cluster.process("server", "h3").kill();
-    let (binary, keys) = (binary(), cluster.dir().join("unlock.key").display().to_string());
+    let binary = binary();
+    let keys = cluster.dir().join("unlock.key").display().to_string();
     let h3 = cluster
         .lab
         .spawn("h3", "server.log", &[&binary, "server", "--unlock-key-file", &keys]);

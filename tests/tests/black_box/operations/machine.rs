@@ -18,7 +18,8 @@ impl Machine {
         let machine = Self { lab: Lab::up(1) };
         machine.lab.boot(HOST);
         // An upgrade renames another file over this one, and never writes to it.
-        let (binary, installed) = (binary(), machine.srv("gantry"));
+        let binary = binary();
+        let installed = machine.srv("gantry");
         let linked = fs::hard_link(&binary, &installed);
         linked
             .or_else(|_| fs::copy(&binary, &installed).map(drop))

@@ -79,7 +79,8 @@ fn is_installed(program: &str, arguments: &[&str]) -> bool {
 
 /// Runs a script on `h1` as the admin, in the cluster's directory.
 fn shell(cluster: &Cluster, script: &str) -> CommandOutput {
-    let (dir, context) = (cluster.dir().display(), cluster.context());
+    let dir = cluster.dir().display();
+    let context = cluster.context();
     let script = format!(
         "cd '{dir}'; export GANTRY_CONTEXT='{}' no_proxy='*'; unset GANTRY_SERVER; gantry() {{ '{}' \"$@\"; }}\n{script}",
         context.display(),
@@ -120,7 +121,8 @@ fn until_scraped(cluster: &Cluster, host: &str, token_file: &str, expected: &str
 
 /// Returns the data of a successful response of Prometheus's API.
 fn prometheus(cluster: &Cluster, path: &str, query: &str) -> Result<Value, String> {
-    let (url, query) = (format!("http://{PROMETHEUS}/api/v1/{path}"), format!("query={query}"));
+    let url = format!("http://{PROMETHEUS}/api/v1/{path}");
+    let query = format!("query={query}");
     let command = ["curl", "-sSG", "--noproxy", "*", "--data-urlencode", &query, &url];
     let output = cluster.lab.exec("h1", &command);
     match serde_json::from_str::<Value>(&output.out) {
@@ -256,10 +258,8 @@ fn alert_rules_pass_their_tests() {
     let output = Command::new("promtool").args(["test", "rules"]).arg(tests).output();
     let _ = CommandOutput::of(&output.expect("promtool runs")).ok();
 
-    let (rules, tests) = (
-        read("deploy/monitoring/alerts.yml"),
-        read("deploy/monitoring/alerts.test.yml"),
-    );
+    let rules = read("deploy/monitoring/alerts.yml");
+    let tests = read("deploy/monitoring/alerts.test.yml");
     for alert in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} has no test");
     }
@@ -340,16 +340,15 @@ fn traces_reach_a_collector() {
         lease_s: 20,
     });
     let received = cluster.dir().join("traces");
-    let (script, file) = (
-        cluster.manifest("collector.py", COLLECTOR),
-        received.display().to_string(),
-    );
+    let script = cluster.manifest("collector.py", COLLECTOR);
+    let file = received.display().to_string();
     let _ = cluster.lab.spawn("h1", "collector.log", &[PYTHON, &script, &file]);
     until("the collector listens", || {
         fs::read(&received).map_err(|error| error.to_string())
     });
 
-    let (gantry, parent) = (binary(), format!("gantry-{}-h2", cluster.lab.name()));
+    let gantry = binary();
+    let parent = format!("gantry-{}-h2", cluster.lab.name());
     let agent = [
         "--name",
         "h2",

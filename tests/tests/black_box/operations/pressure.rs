@@ -65,10 +65,8 @@ fn until_pressure_ends(cluster: &Cluster) {
 
 /// Returns the parent cgroup of the containers of [`NODE`].
 fn cgroup(cluster: &Cluster, controller: &str) -> PathBuf {
-    let (root, name) = (
-        Path::new("/sys/fs/cgroup"),
-        format!("gantry-{}-{NODE}", cluster.lab.name()),
-    );
+    let root = Path::new("/sys/fs/cgroup");
+    let name = format!("gantry-{}-{NODE}", cluster.lab.name());
     let v1 = root.join(controller).join(&name);
     if v1.exists() { v1 } else { root.join(name) }
 }
@@ -88,7 +86,8 @@ fn memory_pressure_evicts_the_lowest_priority_that_exceeds_its_reservation_and_h
         ("high", fill, &placement(1)),
     ]);
     let survivors = || ["pinned", "reserved", "high"].map(|name| replica(&cluster, name)["id"].clone());
-    let (before, low) = (survivors(), replica(&cluster, "low"));
+    let before = survivors();
+    let low = replica(&cluster, "low");
     for (service, expected) in [("low", "1000\n"), ("reserved", "0\n")] {
         let file = format!("/proc/{}/oom_score_adj", replica(&cluster, service)["observed"]["pid"]);
         assert_eq!(cluster.lab.exec(NODE, &["cat", &file]).ok(), expected, "{service}");

@@ -83,7 +83,8 @@ fn members_return_with_certificates_that_have_expired_or_are_not_valid_yet() {
         });
         cluster.until_nodes_ready(1);
     };
-    let (before, first) = (node_ids(), certificate());
+    let before = node_ids();
+    let first = certificate();
 
     restart_all(&cluster, &shifted(&cluster, "+100d"));
     until_logged(&cluster, "h3", "agent.log", "it keeps its ID and volumes");

@@ -128,7 +128,8 @@ fn every_command_and_path_reports_a_lost_quorum() {
     until_http(&cluster, &survivor, "7600/healthz", "200");
     // The errors of the frozen servers come last.
     let servers = [&survivor, &frozen[0], &frozen[1]].map(|host| format!("{}:7600", Lab::address(host)));
-    let (servers, bundle) = (servers.join(","), cluster.dir().join("support.tar.gz"));
+    let servers = servers.join(",");
+    let bundle = cluster.dir().join("support.tar.gz");
     let start = |line: &str| {
         let arguments: Vec<&str> = ["--server", &servers].into_iter().chain(line.split(' ')).collect();
         let mut command = cluster.command("h1", &arguments);

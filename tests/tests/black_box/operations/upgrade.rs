@@ -93,7 +93,8 @@ fn members_that_share_a_binary_are_rolled_back_and_upgraded_under_systemd() {
     let machine = Machine::start();
     let key = ReleaseKey::generate(&machine.srv(""), "release");
     let _ = machine.sh("cp release.pub /etc/gantry").ok();
-    let (units, inode) = (machine.sh(UNITS).ok(), machine.sh("stat -c %i gantry").ok());
+    let units = machine.sh(UNITS).ok();
+    let inode = machine.sh("stat -c %i gantry").ok();
 
     compile(&machine, &key, "future", 98, "return 0");
     assert_fails(&machine, "future", "supports cluster versions 98-99");

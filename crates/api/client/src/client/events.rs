@@ -51,7 +51,8 @@ impl EventWatch {
     pub async fn next(&mut self) -> Result<Vec<Event>, ApiError> {
         loop {
             let Some(stream) = &mut self.stream else {
-                let (client, request) = (&self.client, &self.request);
+                let client = &self.client;
+                let request = &self.request;
                 let open = || {
                     client.query(request, |mut cluster, request| async move {
                         cluster.watch_events(request).await

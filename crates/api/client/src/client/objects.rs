@@ -128,7 +128,8 @@ impl Client {
 
     /// Lists objects that change faster than their pages can be read: the initial state of a watch does not expire.
     async fn initial_state<T: Listed>(&self, query: &Query) -> Result<Vec<T>, ApiError> {
-        let (mut watch, mut objects) = (self.watch(query), Vec::new());
+        let mut watch = self.watch(query);
+        let mut objects = Vec::new();
         loop {
             match watch.next().await? {
                 Update::Reset => objects.clear(),

@@ -81,7 +81,8 @@ impl Client {
                 (address, result)
             });
         }
-        let (mut replies, mut failures) = (Vec::new(), Vec::new());
+        let mut replies = Vec::new();
+        let mut failures = Vec::new();
         while let Some(Ok((address, result))) = calls.join_next().await {
             match result {
                 Ok(reply) if !reply.leader.is_empty() => return Ok(reply),

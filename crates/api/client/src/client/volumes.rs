@@ -92,7 +92,8 @@ impl Client {
 
     /// Returns the volumes of the services that the caller may watch, in one namespace or, if it is empty, in all.
     pub async fn volume_summaries(&self, namespace: &str) -> Result<Vec<VolumeSummary>, ApiError> {
-        let (mut volumes, mut offset) = (Vec::new(), 0);
+        let mut volumes = Vec::new();
+        let mut offset = 0;
         loop {
             let window = self.volume_window(namespace, offset).await?;
             volumes.extend(window.volumes);

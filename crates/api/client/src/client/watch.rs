@@ -96,7 +96,8 @@ impl<T: Listed> Watch<T> {
             tokio::time::sleep(RECONNECT_DELAY).await;
             return Ok(());
         };
-        let (event_type, was_synced) = (event.r#type(), self.request.resource_version != 0);
+        let event_type = event.r#type();
+        let was_synced = self.request.resource_version != 0;
         if let Some(resource) = event.resource {
             let object = T::decode(resource)?;
             self.pending.push_back(match event_type {

@@ -318,7 +318,8 @@ fn decode_namespace(message: api::Namespace) -> Result<NamespaceSpec, ApiError> 
 }
 
 fn encode_binding(binding: &RoleBindingSpec) -> api::RoleBinding {
-    let (mut users, mut groups) = (Vec::new(), Vec::new());
+    let mut users = Vec::new();
+    let mut groups = Vec::new();
     for subject in &binding.subjects {
         match subject {
             Subject::User(name) => users.push(name.clone()),

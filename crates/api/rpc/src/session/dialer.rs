@@ -65,7 +65,9 @@ impl SessionDialer {
 
     /// Closes a session and starts the round for the next one.
     pub async fn close(&mut self, link: SessionLink, reason: LossReason) {
-        let (address, welcome, standby) = (link.address.clone(), link.welcome.clone(), link.standby());
+        let address = link.address.clone();
+        let welcome = link.welcome.clone();
+        let standby = link.standby();
         let is_stable = System.monotonic() >= link.opened_at + STABLE_AFTER;
         drop(link);
         let is_lost = match reason {

@@ -195,7 +195,8 @@ impl SessionLink {
         let sent_udp = self.udp_heartbeat.as_ref().is_some_and(|udp| udp.send(sent_ms));
         // UDP heartbeats get no response, so renewals go over the stream.
         let needs_stream = renew || !sent_udp;
-        let (now, lease) = (System.monotonic(), DurationMs(self.welcome.lease_ms));
+        let now = System.monotonic();
+        let lease = DurationMs(self.welcome.lease_ms);
         // The kernel detects neither a follower that hangs nor one that has lost the leader. That is urgent only if the lease
         // depends on the stream.
         let interval = match needs_stream {

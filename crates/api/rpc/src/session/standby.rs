@@ -33,7 +33,8 @@ impl Standby {
         let spread = Duration::from_millis(welcome.spread_ms);
         let delay = DELAY_MIN + spread + System.jitter(spread + DELAY_MIN);
         let (sender, connected) = watch::channel(None);
-        let (servers, current) = (servers.clone(), current.to_string());
+        let servers = servers.clone();
+        let current = current.to_string();
         let task = tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             while !candidates.is_empty() {

@@ -40,13 +40,12 @@ impl Enrollment for ThreadReporter {
 
 #[tokio::test]
 async fn agents_use_their_own_runtime_and_are_still_authenticated() {
-    let (authority, stop) = (ca(), CancellationToken::new());
+    let authority = ca();
+    let stop = CancellationToken::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("bound").to_string();
-    let (own, routes) = (
-        credentials(&authority, Role::Server),
-        Routes::new(EnrollmentServer::new(ThreadReporter)),
-    );
+    let own = credentials(&authority, Role::Server);
+    let routes = Routes::new(EnrollmentServer::new(ThreadReporter));
     let runtime = AgentRuntime::start().expect("start agent runtime");
     let serving = tokio::spawn(serve_with_options(
         listener,

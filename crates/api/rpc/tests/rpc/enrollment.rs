@@ -71,7 +71,8 @@ async fn retries_stop_at_the_deadline() {
 #[tokio::test]
 async fn foreign_server_fails_enrolment_unless_another_may_start() {
     static RETRIES: AtomicU32 = AtomicU32::new(0);
-    let (ours, theirs) = (ca(), ca());
+    let ours = ca();
+    let theirs = ca();
     let running = server(&theirs).await;
     let retry = RetryPolicy {
         timeout: DurationMs::secs(3),

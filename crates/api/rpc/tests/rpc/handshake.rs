@@ -59,7 +59,8 @@ async fn without_a_certificate_only_enrolment_is_open() {
 
 #[tokio::test]
 async fn certificate_from_another_cluster_fails_the_handshake() {
-    let (ours, theirs) = (ca(), ca());
+    let ours = ca();
+    let theirs = ca();
     let server = server(&ours).await;
     let foreign = credentials(&theirs, Role::Agent);
     let problem = whoami(&mut client(&server.address, &foreign))
@@ -146,7 +147,8 @@ async fn enrolment_succeeds_with_a_token_and_rejects_another_ca() {
 /// An impostor relays the real CA certificate, which is public, but its own certificate is signed by another CA.
 #[tokio::test]
 async fn presenting_the_pinned_ca_certificate_is_not_enough() {
-    let (ours, theirs) = (ca(), ca());
+    let ours = ca();
+    let theirs = ca();
     let mut impostor = identity(&theirs, Role::Server);
     impostor.ca_pem = ours.certificate_pem().to_string();
     let running = server_with(&theirs, impostor).await;

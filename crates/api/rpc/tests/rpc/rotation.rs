@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 #[tokio::test]
 async fn live_connections_outlast_a_replacement_and_new_ones_use_the_new_identity() {
-    let (old, new) = (ca(), ca());
+    let old = ca();
+    let new = ca();
     let server = server(&old).await;
     let agent = credentials(&old, Role::Agent);
     let mut live = client(&server.address, &agent);
@@ -70,9 +71,11 @@ async fn renewal_happens_when_due_survives_a_failure_and_is_saved() {
     let calls = Arc::new(AtomicUsize::new(0));
     let stop = CancellationToken::new();
     let renew = {
-        let (authority, calls) = (authority.clone(), calls.clone());
+        let authority = authority.clone();
+        let calls = calls.clone();
         move |csr: Vec<u8>| {
-            let (authority, call) = (authority.clone(), calls.fetch_add(1, Ordering::SeqCst));
+            let authority = authority.clone();
+            let call = calls.fetch_add(1, Ordering::SeqCst);
             async move {
                 match call {
                     0 => Err(ApiError::new(ErrorCode::Unavailable, "server", "unreachable")),
@@ -128,7 +131,8 @@ async fn during_a_ca_rotation_any_two_members_connect_and_afterwards_only_renewe
     let both = format!("{}{}", old.certificate_pem(), new.certificate_pem());
     // Unaware of the rotation, trusting both roots, renewed, and after the retirement.
     let stages = |role| {
-        let (unaware, mut renewed) = (identity(&old, role), identity(&new, role));
+        let unaware = identity(&old, role);
+        let mut renewed = identity(&new, role);
         renewed.cert_pem.push_str(&rotation.cross_signed_pem);
         renewed.ca_pem.clone_from(&both);
         let renewed = gantry_pki::Identity::parse(&renewed.to_text()).expect("a valid file");

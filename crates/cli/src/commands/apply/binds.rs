@@ -338,7 +338,8 @@ impl Resolver<'_> {
         let below = path.strip_prefix(root).ok()?;
         let delivery = match self.roots.get(root)? {
             Storage::Node(node, stored) => {
-                let (node, stored) = (*node, stored.clone());
+                let node = *node;
+                let stored = stored.clone();
                 let directory: PathBuf = stored.iter().chain(below).collect();
                 if let Some(missing) = self.deployed.missing_data(node, &directory) {
                     let message = format!(
@@ -355,7 +356,8 @@ impl Resolver<'_> {
                 Delivery::Bind { node, path }
             }
             Storage::Volume(volume, seeded) => {
-                let (volume, seeded) = (volume.clone(), seeded.clone());
+                let volume = volume.clone();
+                let seeded = seeded.clone();
                 let node_name = format!("{}_{volume}", self.namespace);
                 self.binds.notes.insert(match seeded {
                     Some(_) => format!("{source} is the volume {node_name}, already seeded: local changes are not copied"),

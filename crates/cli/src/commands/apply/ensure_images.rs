@@ -495,7 +495,8 @@ services:
   worker: {image: 'ghcr.io/acme/api:1'}
 ";
         let (mut application, mut sources) = load(manifest);
-        let (known, args) = (ClusterImages::default(), ImageArgs::default());
+        let known = ClusterImages::default();
+        let args = ImageArgs::default();
         confine_to_namespace(&mut application, &mut sources, &known, args);
         let steps = plan(&mut application, &sources, &known, args).expect("no cycle");
         let lines: Vec<String> = steps.iter().map(|step| step.line(false)).collect();

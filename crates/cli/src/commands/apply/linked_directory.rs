@@ -44,7 +44,8 @@ mod tests {
     #[test]
     fn only_a_project_named_after_a_link_has_another_name() {
         let root = tempfile::tempdir().unwrap();
-        let (target, link) = (root.path().join("Shop"), root.path().join("current"));
+        let target = root.path().join("Shop");
+        let link = root.path().join("current");
         std::fs::create_dir(&target).unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         assert_eq!(name_of_target("current", &link).as_deref(), Some("shop"));

@@ -201,7 +201,8 @@ fn read_all(paths: &[&Path]) -> Result<Vec<Digest>, ApiError> {
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                let (mut own, mut buffer) = (Vec::new(), vec![0; READ_BYTES]);
+                let mut own = Vec::new();
+                let mut buffer = vec![0; READ_BYTES];
                 loop {
                     let index = next.fetch_add(1, Ordering::Relaxed);
                     let Some(path) = paths.get(index) else { break };

@@ -65,8 +65,10 @@ pub struct BuildJob {
 
 /// Runs the build, or the `--call` method given on the command line.
 pub async fn run(global: &Global, args: BuildArgs) -> Outcome {
-    let (call, quiet) = (args.call(), args.is_quiet());
-    let (iidfile, metadata_file) = (args.iidfile.clone(), args.metadata_file.clone());
+    let call = args.call();
+    let quiet = args.is_quiet();
+    let iidfile = args.iidfile.clone();
+    let metadata_file = args.metadata_file.clone();
     let job = args.job()?;
     match call {
         Call::Build => {}
@@ -134,7 +136,8 @@ pub async fn build(global: &Global, mut job: BuildJob) -> Result<Option<BuildRes
     let engine = Engine::open(global, job.node.as_deref()).await?;
     let progress = Progress::new(job.progress);
     // Fetched contexts must stay on disk until the node has read all that it needs.
-    let (sent, ignore) = (Arc::clone(&contexts), text.ignore.clone());
+    let sent = Arc::clone(&contexts);
+    let ignore = text.ignore.clone();
     let outcome = session::run(&engine, request, move || sent.walk(&ignore), &job, progress).await?;
     contexts.remove_fetched();
     let result = dockerfile::finish(&text, outcome)?;

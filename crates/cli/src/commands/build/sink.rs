@@ -46,7 +46,8 @@ impl Target {
                 Self::Dir(text.into())
             });
         }
-        let (mut kind, mut path) = ("", None);
+        let mut kind = "";
+        let mut path = None;
         for field in text.split(',') {
             match field.split_once('=') {
                 Some(("type", value)) => kind = value,

@@ -109,8 +109,11 @@ impl Display {
                 Progress::Done(_) => (style::success("✔", colored), changed.0),
                 Progress::Failed(_) => (style::error("✘", colored), changed.0),
             };
-            let (namespace, name, (_, text, details)) = (&self.namespace, name.as_str(), progress.words());
-            let (seconds, tenths) = (time / 1000, time % 1000 / 100);
+            let namespace = &self.namespace;
+            let name = name.as_str();
+            let (_, text, details) = progress.words();
+            let seconds = time / 1000;
+            let tenths = time % 1000 / 100;
             let line = format!(" {mark} Service {namespace}-{name:width$}  {text:8} {seconds:3}.{tenths}s  {details}");
             line.trim_end().to_string()
         };

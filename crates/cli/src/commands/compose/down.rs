@@ -53,7 +53,8 @@ enum Images {
 /// Removes the services of a project.
 pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> Outcome {
     let project = Project::select(global, &options.files_for(&args.services))?;
-    let (namespace, manifest) = (project.namespace.as_str(), project.manifest.as_ref());
+    let namespace = project.namespace.as_str();
+    let manifest = project.manifest.as_ref();
     let client = Client::open(&project.global).await?;
     if args.rmi.is_some() && !client.is_allowed(verb::DELETE, resource::IMAGES).await? {
         let problem = ApiError::new(ErrorCode::Denied, "--rmi", "requires the permission to delete images");

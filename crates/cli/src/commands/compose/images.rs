@@ -148,7 +148,8 @@ impl Images {
         with_dependencies: bool,
     ) -> Result<Self, Failure> {
         let manifest = manifest::inspect(global, &options.files_for(named))?;
-        let (mut application, mut sources) = (manifest.application, manifest.images);
+        let mut application = manifest.application;
+        let mut sources = manifest.images;
         let services = Services::declared(&application);
         let mut names = services.named(named)?;
         if with_dependencies {

@@ -127,7 +127,8 @@ impl Target {
 /// Starts stopped services.
 pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let (services, namespace) = (target.services(), &target.project.namespace);
+    let services = target.services();
+    let namespace = &target.project.namespace;
     let names = target.existing(services.with_dependencies(&services.named(&args.services)?))?;
     if options.dry_run {
         return preview("start", namespace, &strings(&names));
@@ -177,7 +178,8 @@ pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) ->
 /// Replaces the replicas of services.
 pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
     let target = Target::open(global, options, &args.services).await?;
-    let (services, namespace) = (target.services(), &target.project.namespace);
+    let services = target.services();
+    let namespace = &target.project.namespace;
     let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
         how.restart && !args.no_deps
     });
@@ -255,7 +257,8 @@ pub async fn stop_services(
         .iter()
         .filter(|one| names.contains(&one.service_name) && one.holds_resources());
     for replica in unconfirmed {
-        let (label, object) = (style::warning("warning:", style::on_stderr()), replica.object());
+        let label = style::warning("warning:", style::on_stderr());
+        let object = replica.object();
         output::note(&format!(
             "{label} {object}: its node is down, and stops it when it reconnects"
         ));

@@ -110,7 +110,9 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let shows_others = args.names.is_empty() && args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
     replicas.sort_by_cached_key(|one| (one.service_name.clone(), one.slot, Reverse(one.created_at)));
-    let (mut table, mut slots, mut shown) = (ps_table(), BTreeSet::new(), BTreeSet::<&str>::new());
+    let mut table = ps_table();
+    let mut slots = BTreeSet::new();
+    let mut shown = BTreeSet::<&str>::new();
     for replica in &replicas {
         let is_newest = slots.insert((replica.service, replica.slot));
         let Some(service) = services.iter().find(|one| one.id == replica.service) else {
@@ -234,7 +236,8 @@ impl Row<'_> {
     }
 
     fn add_to(&self, table: &mut Table, no_trunc: bool, now: Timestamp) {
-        let (replica, container) = (self.replica, &self.spec.template.first().spec);
+        let replica = self.replica;
+        let container = &self.spec.template.first().spec;
         let node = self.node.map_or("", |node| node.name.as_str());
         let name = match replica.slot {
             Slot::Node(_) if !node.is_empty() => format!("{}-{}-{node}", replica.namespace, replica.service_name),
@@ -253,7 +256,9 @@ impl Row<'_> {
         let created = format!("{} ago", age::docker(now.since(replica.created_at)));
         let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();
         let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let (status, ports, service) = (self.status(now), ports.join(", "), self.service_name().as_str());
+        let status = self.status(now);
+        let ports = ports.join(", ");
+        let service = self.service_name().as_str();
         let exit = (*replica.observed.last_exit).filter(|_| self.state() != "running");
         let docker = json!({
             "ID": replica.id.to_string(), "Name": name, "Names": name, "Image": container.image, "Command": command,
@@ -280,7 +285,9 @@ impl Row<'_> {
 /// Returns a published port as text and as an entry of `Publishers`.
 fn port(spec: &PortSpec) -> (String, Value) {
     let address = spec.host_ip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
-    let (published, target, protocol) = (spec.published.unwrap_or(0), spec.target, spec.protocol);
+    let published = spec.published.unwrap_or(0);
+    let target = spec.target;
+    let protocol = spec.protocol;
     let text = format!("{}->{target}/{protocol}", std::net::SocketAddr::new(address, published));
     let json = json!({ "URL": address, "TargetPort": target, "PublishedPort": published, "Protocol": protocol });
     (text, json)

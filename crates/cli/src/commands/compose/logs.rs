@@ -231,7 +231,8 @@ impl Lines {
     fn head(&mut self, record: &LogRecord) -> String {
         let mut head = String::new();
         if !self.options.no_prefix {
-            let (name, next) = (compose_name(&record.replica), self.colors.len());
+            let name = compose_name(&record.replica);
+            let next = self.colors.len();
             self.width = self.width.max(name.len());
             let prefix = format!("{name:<width$}  | ", width = self.width);
             head = style::nth_name(&prefix, *self.colors.entry(name).or_insert(next), self.is_colored);

@@ -127,8 +127,10 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RunArgs) -> O
         options.progress()
     };
     let (deployment, name) = deploy(global, options.files_for(&args.words[..1]), args, progress).await?;
-    let (client, namespace) = (&deployment.client, deployment.namespace.as_str());
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let client = &deployment.client;
+    let namespace = deployment.namespace.as_str();
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let has_started = Cell::new(false);
     // Once the command runs, it receives the signals.
     let cancelled = async {
@@ -180,10 +182,8 @@ async fn deploy(
     let declared = &manifest.application.services;
     let service = Services::declared(&manifest.application).find(&args.words[0])?;
     if service.as_str() != args.words[0] {
-        let (object, reason) = (
-            format!("service {}", args.words[0]),
-            format!("runs only in the replicas of {service}"),
-        );
+        let object = format!("service {}", args.words[0]);
+        let reason = format!("runs only in the replicas of {service}");
         return Err(ApiError::new(ErrorCode::Invalid, object, reason)
             .hint("use `gantry compose exec`")
             .into());
@@ -366,7 +366,8 @@ async fn execute(
         return Ok(output::emit(&format!("{name}\n"))?);
     }
     let (engine, container) = Engine::of_replica(client, &replica).await?;
-    let (tty, input) = (args.terminal.tty(), args.terminal.interactive);
+    let tty = args.terminal.tty();
+    let input = args.terminal.interactive;
     let start = AttachStart {
         container,
         start_existing: true,
@@ -431,7 +432,8 @@ async fn wait_for_replica(
     let obstacle = async {
         // Most commands start before a second watch would have anything to say.
         tokio::time::sleep(NOTE_DELAY.to_std()).await;
-        let (mut services, mut noted) = (client.watch::<(Service, Option<ServiceStatus>)>(&query), String::new());
+        let mut services = client.watch::<(Service, Option<ServiceStatus>)>(&query);
+        let mut noted = String::new();
         loop {
             let (service, status) = match services.next().await? {
                 Update::Applied((service, Some(status))) if service.job.ended.is_none() => (service, status),

@@ -60,7 +60,8 @@ impl Running {
     /// # Errors
     /// Fails if none is running.
     pub async fn select(&self, client: &Client, name: &str, index: Option<u32>) -> Result<Selected, ApiError> {
-        let (mut replicas, mut container) = (self.replicas.clone(), String::new());
+        let mut replicas = self.replicas.clone();
+        let mut container = String::new();
         if let Some(service) = self.service(name) {
             replicas.retain(|one| one.service == service.id);
             if service.name.as_str() != name {

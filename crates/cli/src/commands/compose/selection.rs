@@ -79,7 +79,8 @@ impl<'a> Services<'a> {
 
     /// Returns `names` and all that they depend on, each after its dependencies.
     pub fn with_dependencies(&self, names: &Names) -> Vec<Name> {
-        let (mut seen, mut order) = (Names::new(), Vec::new());
+        let mut seen = Names::new();
+        let mut order = Vec::new();
         for name in names {
             self.visit(name, &mut seen, &mut order);
         }

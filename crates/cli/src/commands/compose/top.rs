@@ -50,7 +50,8 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
     }
     let calls = stream::iter(&replicas).map(|(replica, container)| processes(&client, replica, container));
     let replies: Vec<TopContainerReply> = calls.buffered(CALLS_MAX).try_collect().await?;
-    let (mut titles, mut rows) = (vec!["SERVICE".to_string(), "#".to_string()], Vec::new());
+    let mut titles = vec!["SERVICE".to_string(), "#".to_string()];
+    let mut rows = Vec::new();
     for ((replica, container), reply) in replicas.iter().zip(replies) {
         if rows.is_empty() && !reply.processes.is_empty() {
             titles.extend(reply.titles);

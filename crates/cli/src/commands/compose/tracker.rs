@@ -220,7 +220,8 @@ impl Tracker {
             Some(over @ (Progress::Done(_) | Progress::Failed(_))) => return over.clone(),
             None => "its state was not received",
         };
-        let (namespace, seconds) = (&self.namespace, self.timeout.unwrap_or_default().as_secs());
+        let namespace = &self.namespace;
+        let seconds = self.timeout.unwrap_or_default().as_secs();
         let reason = format!("was not ready within {seconds}s: {details}");
         let problem = ApiError::new(ErrorCode::Timeout, format!("service {namespace}/{name}"), reason);
         Progress::Failed(problem.hint(format!("see `gantry explain {namespace}/{name}`")))

@@ -114,7 +114,8 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     if options.dry_run {
         return plan.preview(global).await;
     }
-    let (progress, began) = (options.progress(), System.now());
+    let progress = options.progress();
+    let began = System.now();
     let mut deployment = plan.apply(global, &args.deploy, progress).await?;
     if args.detach || args.readiness.wait || args.deploy.no_start {
         if !args.deploy.no_start {
@@ -156,7 +157,8 @@ struct Roles {
 impl Roles {
     fn new(manifest: &Manifest, args: &UpArgs) -> Result<Self, ApiError> {
         let application = &manifest.application;
-        let (services, attachment) = (Services::declared(application), &args.attachment);
+        let services = Services::declared(application);
+        let attachment = &args.attachment;
         let mut followed = match (attachment.attach.as_slice(), attachment.attach_dependencies) {
             ([], false) => services.named(&args.deploy.services)?,
             (attach, _) => services.named(attach)?,
@@ -239,8 +241,10 @@ impl Session<'_> {
             outcome = starting => Some(outcome),
             () = self.signals.next() => None,
         };
-        let (client, namespace) = (self.deployment.client.clone(), self.deployment.namespace.clone());
-        let (followed, end) = (strings(&self.roles.followed), CancellationToken::new());
+        let client = self.deployment.client.clone();
+        let namespace = self.deployment.namespace.clone();
+        let followed = strings(&self.roles.followed);
+        let end = CancellationToken::new();
         let options = logs::Options {
             since: Some(since),
             timestamps: self.args.timestamps,
@@ -284,7 +288,9 @@ impl Session<'_> {
 
     /// Reports the exits so far, and returns whether they end the project.
     fn ending(&mut self) -> Option<Ending> {
-        let (attachment, roles, tracker) = (&self.args.attachment, &self.roles, &mut self.deployment.tracker);
+        let attachment = &self.args.attachment;
+        let roles = &self.roles;
+        let tracker = &mut self.deployment.tracker;
         let aborts_on_success =
             attachment.abort_on_container_exit || (roles.code_from.is_some() && !attachment.abort_on_container_failure);
         let aborts = aborts_on_success || attachment.abort_on_container_failure;

@@ -223,7 +223,8 @@ mod tests {
             "spec": { "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": containers } },
         }))
         .expect("a service");
-        let (mut view, name) = (View::default(), service.name.clone());
+        let mut view = View::default();
+        let name = service.name.clone();
         view.set_service(service, None, false);
         for (id, (slot, revision, desired, phase)) in (1..).zip(replicas) {
             let replica = json!({

@@ -66,7 +66,8 @@ pub async fn attach(
     let is_raw = options.tty && options.input && terminal::stdin_is_tty();
     let raw = if is_raw { Some(RawMode::enter()?) } else { None };
     if options.input {
-        let (inputs, keys) = (inputs.clone(), if is_raw { options.keys } else { DetachKeys::none() });
+        let inputs = inputs.clone();
+        let keys = if is_raw { options.keys } else { DetachKeys::none() };
         std::thread::spawn(move || forward_input(&inputs, keys));
     } else {
         send(&inputs, Input::StdinClosed(true)).await;
@@ -78,7 +79,8 @@ pub async fn attach(
 
 /// Waits for the container message, showing progress if the image is pulled first.
 async fn wait_for_container(outputs: &mut Streaming<AttachOutput>, quiet: bool) -> Result<Container, Failure> {
-    let (mut progress, mut image_pulled) = (Progress::new(quiet), false);
+    let mut progress = Progress::new(quiet);
+    let mut image_pulled = false;
     loop {
         let message = outputs.message().await.map_err(|status| stream_problem(&status))?;
         match message.and_then(|message| message.output) {

@@ -325,7 +325,8 @@ async fn copy_in(engine: &Engine, args: &CopyPaths, source: &str, container: &st
         // A tar from stdin keeps the owners recorded in it.
         archive: args.archive || from_input,
     };
-    let (follow, packed) = (args.follow_link, source.clone());
+    let follow = args.follow_link;
+    let packed = source.clone();
     let write = move |sink: &mut dyn Write| pack(&packed, name.as_deref(), follow, sink);
     send_archive(engine, start, &source, write).await
 }
@@ -560,10 +561,8 @@ mod tests {
 
     #[test]
     fn pipe_is_not_created_through_an_escaping_symlink() {
-        let (location, outside) = (
-            tempfile::tempdir().expect("temporary directory"),
-            tempfile::tempdir().expect("temporary directory"),
-        );
+        let location = tempfile::tempdir().expect("temporary directory");
+        let outside = tempfile::tempdir().expect("temporary directory");
         let mut archive = tar::Builder::new(Vec::new());
         let link = outside.path().to_string_lossy().into_owned();
         add(&mut archive, tar::EntryType::Symlink, "data/x", Some(&link), "");
@@ -594,7 +593,8 @@ mod tests {
 
     #[test]
     fn first_member_waits_for_the_header_after_long_names() {
-        let (name, target) = ("n".repeat(150), "t".repeat(150));
+        let name = "n".repeat(150);
+        let target = "t".repeat(150);
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(tar::EntryType::Symlink);
         header.set_size(0);

@@ -126,7 +126,8 @@ pub struct InspectContext {
 
 /// Returns the container in the format of `docker inspect`.
 pub fn inspect(found: &Container, context: &InspectContext) -> Value {
-    let (known, image) = (&context.image, &context.image["Config"]);
+    let known = &context.image;
+    let image = &context.image["Config"];
     let container = &found.spec.container;
     let address = found.address.map(|address| address.to_string()).unwrap_or_default();
     json!({

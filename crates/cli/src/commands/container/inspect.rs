@@ -53,7 +53,8 @@ pub async fn inspect_each(
     format: Format,
     lookup: impl AsyncFn(&String) -> Result<Vec<InspectedObject>, ApiError>,
 ) -> Outcome {
-    let (mut found, mut missing) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut missing = Vec::new();
     for name in names {
         match lookup(name).await {
             Ok(shown) => found.extend(shown),

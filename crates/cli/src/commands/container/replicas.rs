@@ -157,7 +157,8 @@ async fn is_alone(client: &Client, replica: &Replica) -> Result<bool, ApiError> 
 }
 
 async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome {
-    let (namespace, service) = (replica.namespace.as_str(), &replica.service_name);
+    let namespace = replica.namespace.as_str();
+    let service = &replica.service_name;
     let (engine, container) = Engine::of_replica(client, replica).await?;
     let response = match action {
         Action::Start => return start_quietly(client, namespace, service).await,

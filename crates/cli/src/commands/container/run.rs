@@ -122,7 +122,8 @@ pub async fn run(global: &Global, args: RunArgs) -> Outcome {
 }
 
 async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
-    let (tty, input) = (args.options.tty, args.options.interactive);
+    let tty = args.options.tty;
+    let input = args.options.interactive;
     if tty && input && !args.detach && !terminal::stdin_is_tty() {
         let problem = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
         return Err(problem.hint("remove -t").into());
@@ -272,10 +273,8 @@ async fn attach_existing(engine: &Engine, container: &str, attach_options: Exist
     let found = engine.client().inspect_container(engine.request(request)).await;
     let reply = found.map_err(|status| stream_problem(&status))?.into_inner();
     let found = Container::from_proto(reply)?;
-    let (tty, input) = (
-        found.spec.container.tty,
-        attach_options.input && found.spec.container.stdin_open,
-    );
+    let tty = found.spec.container.tty;
+    let input = attach_options.input && found.spec.container.stdin_open;
     let request = AttachStart {
         container: found.id.to_string(),
         start_existing: attach_options.start,

@@ -43,7 +43,8 @@ pub async fn write(path: &Path, client: &Client, survey: &Survey, checks: &Value
 }
 
 async fn events(client: &Client, address: &str) -> Result<Value, ApiError> {
-    let (mut all, mut after_sequence) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut after_sequence = 0;
     loop {
         let request = EventsRequest {
             namespace: String::new(),

@@ -58,7 +58,8 @@ pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Resul
 }
 
 async fn ask_servers(client: &Client) -> Survey {
-    let (mut survey, mut calls) = (Survey::default(), JoinSet::new());
+    let mut survey = Survey::default();
+    let mut calls = JoinSet::new();
     for address in client.servers() {
         calls.spawn(ask(client.clone(), address));
     }

@@ -361,7 +361,8 @@ pub async fn verify(global: &Global, args: &VerifyArgs) -> Outcome {
             .as_str_name()
             .trim_start_matches("PROBLEM_")
             .to_lowercase();
-        let (message, hint) = (&finding.message, &finding.hint);
+        let message = &finding.message;
+        let hint = &finding.hint;
         let json = json!({ "finding": problem, "object": finding.object, "message": message, "hint": hint });
         output::stream_item(global.output, "finding", (&json, &Value::Null), || {
             if args.repair {

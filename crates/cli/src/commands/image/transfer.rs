@@ -103,7 +103,8 @@ async fn pull_one(
     request: PullImageRequest,
     quiet: bool,
 ) -> Result<ImportImageReply, Failure> {
-    let (image, all_tags) = (request.reference.clone(), request.all_tags);
+    let image = request.reference.clone();
+    let all_tags = request.all_tags;
     let access = RegistryAccess {
         registry_auth: request.registry_auth.clone(),
         plain_http: request.plain_http,

@@ -52,7 +52,8 @@ pub async fn run(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
     let unique = unique.filter(|(index, machine)| !args.machines[..*index].contains(machine));
     let additions = unique.map(|(_, machine)| add(client, args, machine, &servers));
     let mut results = futures::stream::iter(additions).buffer_unordered(args.parallel.get());
-    let (mut members, mut outcome) = (Vec::new(), Ok(()));
+    let mut members = Vec::new();
+    let mut outcome = Ok(());
     while let Some(result) = results.next().await {
         match result {
             Ok(added) => members.extend(added),
@@ -88,7 +89,8 @@ async fn add(
     servers: &[String],
 ) -> Result<Vec<Member>, ApiError> {
     let machine = Machine::inspect(destination, &args.install, servers).await?;
-    let (mut members, mut new_roles) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut new_roles = Vec::new();
     // The server comes first, because an agent checks at startup whether its machine has one.
     for (role, is_requested) in [(Role::Server, args.with_server), (Role::Agent, !args.install.no_agent)] {
         if !is_requested {

@@ -107,7 +107,8 @@ fn settings(flags: &Command, mut matches: &ArgMatches) -> Vec<String> {
     let local = SshArgs::augment_args(Command::new("init"));
     let mut settings = Vec::new();
     for flag in flags.get_arguments() {
-        let (id, long) = (flag.get_id().as_str(), flag.get_long().unwrap_or_default());
+        let id = flag.get_id().as_str();
+        let long = flag.get_long().unwrap_or_default();
         if local.get_arguments().any(|own| own.get_id() == id)
             || matches.value_source(id) != Some(ValueSource::CommandLine)
         {

@@ -298,7 +298,8 @@ impl<'a> Machine<'a> {
         self.note(&format!("joining the {role}"));
         let ttl = DurationMs(self.args.timeout.0.saturating_add(TOKEN_MARGIN.0));
         let secret = token::create_single_use(client, role, ttl).await?;
-        let (servers, seconds) = (serde_json::json!(self.servers).to_string(), self.timeout_seconds());
+        let servers = serde_json::json!(self.servers).to_string();
+        let seconds = self.timeout_seconds();
         let key = format!("{role}.certificate");
         let known = self.facts.has(&key).then(|| format!("{key}={}", self.facts.get(&key)));
         let known = known.unwrap_or_default();

@@ -44,7 +44,8 @@ pub fn check(facts: &Reply, required: &Requirements<'_>) -> Vec<String> {
 
 fn system(facts: &Reply, required: &Requirements<'_>) -> Vec<String> {
     let mut failures = Vec::new();
-    let (os, architecture) = (facts.get("os"), facts.get("architecture"));
+    let os = facts.get("os");
+    let architecture = facts.get("architecture");
     if !os.split(' ').any(|id| matches!(id, "debian" | "ubuntu")) {
         failures.push(format!(
             "distribution: '{os}' is not Debian or Ubuntu; install the tarball manually"

@@ -203,7 +203,8 @@ configs: {site: {external: true}}
 volumes: {data: {name: data}}
 networks: {edge: {external: true}}
 ";
-        let (name, text) = ("compose.yaml".to_string(), text.to_string());
+        let name = "compose.yaml".to_string();
+        let text = text.to_string();
         assert_eq!(created, application(Source { name, text }, &options));
     }
 

@@ -230,7 +230,8 @@ fn mount(text: &str) -> Result<Value, String> {
 }
 
 fn network(text: &str) -> Result<Value, String> {
-    let (mut name, mut aliases) = (None, Vec::new());
+    let mut name = None;
+    let mut aliases = Vec::new();
     for field in text.split(',') {
         match field.split_once('=').unwrap_or(("name", field)) {
             ("name", value) => name = Some(value),

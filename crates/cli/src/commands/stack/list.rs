@@ -111,7 +111,8 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
         "ERROR",
         "PORTS",
     ];
-    let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
+    let mut table = Table::new(titles.map(Column::new).into());
+    let now = System.now();
     for replica in replicas {
         let name = format!("{}_{}", args.stack, ps::short_name(&replica, &names));
         let node_id = replica.node.map(|id| id.to_string()).unwrap_or_default();

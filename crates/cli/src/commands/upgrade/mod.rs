@@ -116,7 +116,8 @@ async fn plan(
         object,
         timeout: args.timeout,
     };
-    let (mut plan, mut members) = (Plan::default(), Vec::new());
+    let mut plan = Plan::default();
+    let mut members = Vec::new();
     for server in &status.servers {
         members.push(member(
             format!("server/{}", server.id),

@@ -107,8 +107,11 @@ pub async fn back_up(global: &Global, args: &BackupArgs) -> Outcome {
         verified = format!("restored and verified: {identical} identical, {changed} changed since the snapshot\n");
     }
     let text = || {
-        let (volume, id, files) = (&snapshot.volume, short_id(&snapshot.id), plural(snapshot.files, "file"));
-        let (size, added) = (ByteSize(snapshot.size_bytes), ByteSize(snapshot.added_bytes));
+        let volume = &snapshot.volume;
+        let id = short_id(&snapshot.id);
+        let files = plural(snapshot.files, "file");
+        let size = ByteSize(snapshot.size_bytes);
+        let added = ByteSize(snapshot.added_bytes);
         format!("volume {volume}: saved snapshot {id} with {files}, {size} ({added} added)\n{verified}")
     };
     Ok(output::object(global.output, &snapshot.id, &json, text)?)
@@ -125,7 +128,8 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
     };
     let snapshots = client.volume_snapshots(request).await?;
     let titles = ["ID", "TIME", "AGE", "FILES", "SIZE", "ADDED", "VOLUME UID"];
-    let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
+    let mut table = Table::new(titles.map(Column::new).into());
+    let now = System.now();
     for snapshot in &snapshots {
         let taken_at = Timestamp(snapshot.taken_at_ms);
         let cells = [
@@ -155,7 +159,8 @@ pub async fn restore(global: &Global, args: &RestoreArgs) -> Outcome {
     let client = Client::open(global).await?;
     let reply = client.restore_volume(request).await?;
     let describe = |snapshot: &VolumeSnapshot| {
-        let (id, taken) = (short_id(&snapshot.id), taken(Timestamp(snapshot.taken_at_ms)));
+        let id = short_id(&snapshot.id);
+        let taken = taken(Timestamp(snapshot.taken_at_ms));
         format!("snapshot {id} of {}, {taken}", snapshot.volume)
     };
     let origin: Vec<String> = reply.snapshots.iter().map(describe).collect();
@@ -187,7 +192,10 @@ pub async fn promote(global: &Global, args: &ReplaceArgs) -> Outcome {
 
 fn print(global: &Global, reply: &VolumeMoveReply, origin: &str) -> Outcome {
     let current = VolumeMove::from_proto(reply.volume_move.clone())?;
-    let (id, what, source, target) = (current.id(), &current.transfer, &reply.source, &reply.target);
+    let id = current.id();
+    let what = &current.transfer;
+    let source = &reply.source;
+    let target = &reply.target;
     let text = || {
         if !has_moved(current.phase) {
             return format!("{what}: restoring on node {target} from {origin}\n");

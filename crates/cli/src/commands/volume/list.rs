@@ -186,7 +186,8 @@ pub(super) async fn fetch(engine: &Engine, request: &ListVolumesRequest) -> Resu
 
 /// Returns the volumes of the nodes that respond, and prints a note for each of the others.
 pub(super) async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> Result<Vec<Volume>, ApiError> {
-    let (nodes, any) = (client.nodes().await?, Engine::relayed(client).await?);
+    let nodes = client.nodes().await?;
+    let any = Engine::relayed(client).await?;
     let timeout = if request.sizes { Duration::MAX } else { NODE_TIMEOUT };
     let ask = async |node: &Node| {
         let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, format!("node {}", node.name), reason);

@@ -121,7 +121,8 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
         "LAST STARTED OR RETIRED",
         "SIZE",
     ];
-    let (mut table, now) = (Table::new(titles.map(Column::new).into()), System.now());
+    let mut table = Table::new(titles.map(Column::new).into());
+    let now = System.now();
     for summary in &reply.copies {
         let copy = VolumeCopy::from_proto(summary.copy.clone())?;
         let status = match (copy.kind, summary.is_bound) {

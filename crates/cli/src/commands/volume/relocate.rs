@@ -65,7 +65,8 @@ pub async fn run(global: &Global, args: &MoveArgs) -> Outcome {
 
 /// Shows the progress until the target has the volumes.
 pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<VolumeMoveReply, ApiError> {
-    let (mut screen, mut shown) = (Screen::default(), String::new());
+    let mut screen = Screen::default();
+    let mut shown = String::new();
     let mut retiring_polls = 0;
     loop {
         let current = VolumeMove::from_proto(reply.volume_move.clone())?;
@@ -108,7 +109,9 @@ pub const fn has_moved(phase: MovePhase) -> bool {
 
 fn print(global: &Global, reply: &VolumeMoveReply) -> Outcome {
     let current = VolumeMove::from_proto(reply.volume_move.clone())?;
-    let (what, source, target) = (&current.transfer, &reply.source, &reply.target);
+    let what = &current.transfer;
+    let source = &reply.source;
+    let target = &reply.target;
     let text = || match current.phase {
         phase if has_moved(phase) => format!("{what}: moved from node {source} to node {target}\n"),
         MovePhase::Aborted | MovePhase::Standby => format!("{what}: kept on node {source}\n"),

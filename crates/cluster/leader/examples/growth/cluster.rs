@@ -213,7 +213,9 @@ impl Cluster {
             now: self.env.now(),
             monotonic: self.env.monotonic(),
         };
-        let (controller, acks, env) = (&mut self.controller, &self.acks, &self.env);
+        let controller = &mut self.controller;
+        let acks = &self.acks;
+        let env = &self.env;
         let memory = VolatileState {
             applied: &|node| acks.revision(node),
             lease_deadline: &|_| DurationMs(u64::MAX),
@@ -247,7 +249,9 @@ impl Cluster {
     }
 
     fn follow(&mut self, changes: &[Change]) {
-        let (state, controller, routes) = (&self.state, &mut self.controller, &mut self.routes);
+        let state = &self.state;
+        let controller = &mut self.controller;
+        let routes = &mut self.routes;
         self.watch
             .time("controller follows", || controller.changed(state.clone(), changes));
         let affected = self.watch.time("route", || routes.changed(state.clone(), changes));
@@ -262,7 +266,9 @@ impl Cluster {
             let Some(session) = self.sessions.get_mut(&node) else {
                 continue;
             };
-            let (leases, routes, acks) = (&self.leases, &mut self.routes, &mut self.acks);
+            let leases = &self.leases;
+            let routes = &mut self.routes;
+            let acks = &mut self.acks;
             let update = self.watch.time("dispatch", || session.refresh(leases, routes, || acks));
             let Ok(SessionUpdate::Delta(increment)) = update else {
                 continue;
@@ -292,7 +298,8 @@ impl Cluster {
                 continue;
             }
             let status = respond(replica.desired, self.env.now());
-            let (state, id) = (&self.state, replica.id);
+            let state = &self.state;
+            let id = replica.id;
             ops.extend(self.watch.time("handle reports", || report(state, node, id, status)));
         }
         ops

@@ -71,7 +71,8 @@ pub fn apply_workload(
 }
 
 fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune: bool) -> Result<Decision, ApiError> {
-    let (state, namespace) = (builder.state, &application.namespace);
+    let state = builder.state;
+    let namespace = &application.namespace;
     let valid = application.validate();
     valid.map_err(|violations| violations.into_error(format!("application {namespace}")))?;
     if !prune || !application.unselected.is_empty() {
@@ -683,7 +684,8 @@ fn reject_mode_change(existing: &Service, spec: &ServiceSpec) -> Result<(), ApiE
         Mode::ReplicatedJob { .. } => "replicated-job",
         Mode::GlobalJob => "global-job",
     };
-    let (from, to) = (kind(&existing.spec.mode), kind(&spec.mode));
+    let from = kind(&existing.spec.mode);
+    let to = kind(&spec.mode);
     if from == to {
         return Ok(());
     }

@@ -85,7 +85,8 @@ fn resolve_one(
     key: &Name,
     spec: &DataSpec,
 ) -> Result<Option<DataId>, ApiError> {
-    let (state, name) = (builder.state, spec.shared_name.as_ref().unwrap_or(key));
+    let state = builder.state;
+    let name = spec.shared_name.as_ref().unwrap_or(key);
     let key = ResourceKey::new(kind.into(), namespace.as_str(), name.as_str());
     let stored = state.resource(&key);
     if stored.is_some_and(|stored| stored.metadata.deleted_at.is_some()) {
@@ -167,7 +168,8 @@ pub(super) fn applied(
 
 /// Stores a config or secret. With new content, it also deletes the earlier versions that no service or retained revision refers to.
 pub fn store(builder: &mut TransactionBuilder<'_>, resource: Resource) {
-    let (state, key) = (builder.state, resource.key());
+    let state = builder.state;
+    let key = resource.key();
     if let (Some((kind, _)), Some(namespace)) = (resource.data(), &resource.metadata.namespace)
         && let Some(id) = version(&resource).filter(|id| state.data(*id).is_none())
     {

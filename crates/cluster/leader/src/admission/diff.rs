@@ -17,7 +17,8 @@ const DIGEST_LENGTH: usize = 12;
 
 /// Lines such as `container.image: web:v1 -> web:v2`, in order of field.
 pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
-    let (mut from, mut to) = (from.clone(), to.clone());
+    let mut from = from.clone();
+    let mut to = to.clone();
     // The pulls that these settings cause are listed instead.
     (from.image_pull, to.image_pull) = Default::default();
     let mut lines = Vec::new();
@@ -178,10 +179,8 @@ fn walk(path: &str, from: &Value, to: &Value, lines: &mut Vec<String>) {
                 } else {
                     format!("{path}.{key}")
                 };
-                let (left, right) = (
-                    left.get(key).unwrap_or(&Value::Null),
-                    right.get(key).unwrap_or(&Value::Null),
-                );
+                let left = left.get(key).unwrap_or(&Value::Null);
+                let right = right.get(key).unwrap_or(&Value::Null);
                 walk(&path, left, right, lines);
             }
         }

@@ -116,7 +116,8 @@ fn pin_one(
     let reference: ImageReference = image
         .parse()
         .map_err(|error| ApiError::new(ErrorCode::Invalid, object, format!("invalid image '{image}': {error}")))?;
-    let (name, is_tag) = (reference.to_string(), reference.digest().is_none());
+    let name = reference.to_string();
+    let is_tag = reference.digest().is_none();
     let requested = reference.digest().map(|digest| digest.to_string());
     let is_requested_held = requested.as_deref().is_some_and(|digest| is_held(state, digest));
     // Only the earlier revision records which image of an index was chosen.

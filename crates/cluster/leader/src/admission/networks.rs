@@ -46,7 +46,8 @@ pub fn with_status(state: &State, network: &Resource) -> Resource {
         status.attachable |= attached.attachable;
         status.ipv6 |= attached.ipv6;
     }
-    let (status, subnet) = (Some(status), subnet_of(network));
+    let status = Some(status);
+    let subnet = subnet_of(network);
     Resource {
         metadata: network.metadata.clone(),
         spec: Spec::Network(ClusterNetwork {
@@ -101,7 +102,8 @@ fn subnet_of(resource: &Resource) -> Option<Ipv4Net> {
 
 /// Returns the error for deleting a network that is not stored.
 pub(super) fn not_deletable(state: &State, name: &str) -> ApiError {
-    let (object, services) = (format!("network {name}"), services(state, name));
+    let object = format!("network {name}");
+    let services = services(state, name);
     if services.is_empty() {
         return ApiError::new(ErrorCode::NotFound, object, "not found")
             .hint("run `gantry network ls` to list networks");

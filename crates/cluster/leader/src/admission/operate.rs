@@ -54,7 +54,8 @@ fn set_count(
     cause: UpdateCause,
 ) -> Result<Decision, ApiError> {
     if let Some(autoscale) = &service.spec.autoscale {
-        let (min, max) = (autoscale.min, autoscale.max);
+        let min = autoscale.min;
+        let max = autoscale.max;
         let reason = format!("is autoscaled between {min} and {max} replicas");
         return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason)
             .hint("change x-gantry.autoscale in the manifest and apply it"));

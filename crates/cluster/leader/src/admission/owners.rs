@@ -212,7 +212,8 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
         .filter(|key| seen.insert(*key))
         .filter_map(|key| collect(state, env, key))
         .filter_map(|mut step| policy::check_write(state, &mut step, false).is_ok().then_some(step));
-    let (mut transaction, mut size) = (Transaction::new(env.now(), Vec::new()), BatchSize::default());
+    let mut transaction = Transaction::new(env.now(), Vec::new());
+    let mut size = BatchSize::default();
     for step in steps {
         if size.add(&step) {
             transaction.require.extend(step.require);

@@ -287,7 +287,8 @@ pub(super) fn succeeding(stored: Option<&Resource>, mut resource: Resource, env:
         object.version = same.and_then(|(_, old)| old.version).or_else(|| Some(env.data_id()));
     }
     let is_changed = stored.is_none_or(|stored| stored.spec != resource.spec);
-    let (old, new) = (stored.map(|stored| &stored.metadata), &mut resource.metadata);
+    let old = stored.map(|stored| &stored.metadata);
+    let new = &mut resource.metadata;
     new.uid = old.map_or_else(|| env.uid(), |old| old.uid);
     new.generation = old.map_or(0, |old| old.generation) + u64::from(is_changed);
     new.created_at = old.map_or_else(|| env.now(), |old| old.created_at);
@@ -414,7 +415,8 @@ fn remove_from_bindings(state: &State, user: &Name, transaction: &mut Transactio
         if let Spec::RoleBinding(binding) = &stored.spec
             && binding.subjects.contains(&subject)
         {
-            let (mut binding, mut metadata) = (binding.clone(), stored.metadata.clone());
+            let mut binding = binding.clone();
+            let mut metadata = stored.metadata.clone();
             binding.subjects.retain(|other| *other != subject);
             metadata.generation += 1;
             let key = Key::Resource(stored.key());
@@ -462,7 +464,8 @@ mod tests {
     }
 
     fn stored(resources: &[Resource]) -> (State, Seeded) {
-        let (mut state, env) = (State::default(), Seeded::new(1, Timestamp(1)));
+        let mut state = State::default();
+        let env = Seeded::new(1, Timestamp(1));
         for resource in resources {
             let admitted = create(&state, &env, resource).expect("valid resource");
             commit(&mut state, &admitted.transaction);

@@ -75,7 +75,8 @@ pub fn set_stop_timeout(
     seconds: Option<u32>,
 ) {
     let Some(seconds) = seconds else { return };
-    let (timeout, transaction) = (Some(DurationMs::secs(u64::from(seconds))), &mut decision.transaction);
+    let timeout = Some(DurationMs::secs(u64::from(seconds)));
+    let transaction = &mut decision.transaction;
     let mut done = BTreeSet::new();
     for service in written(transaction).filter(|one| state.service(one.id).is_some()) {
         service.metadata.stop_timeout = timeout;
@@ -210,7 +211,8 @@ fn write(
             }),
         }
     }
-    let (ids, now): (BTreeSet<ServiceId>, _) = (services.iter().map(|one| one.id).collect(), transaction.at);
+    let ids: BTreeSet<ServiceId> = services.iter().map(|one| one.id).collect();
+    let now: _ = transaction.at;
     for service in written(transaction).filter(|one| ids.contains(&one.id)) {
         edit(service, now);
     }

@@ -66,7 +66,8 @@ impl Controller {
             now: write.at,
             acks: &acks,
         };
-        let (mut created, mut unscheduled) = (Vec::new(), Vec::new());
+        let mut created = Vec::new();
+        let mut unscheduled = Vec::new();
         for service in write.ops.iter().filter_map(service_record).collect::<BTreeSet<_>>() {
             // Do not make the writer wait for a potentially large plan.
             if !ahead
@@ -151,7 +152,8 @@ mod tests {
 
     /// Builds a write that creates `shop/db` with this ID.
     fn create(id: u64) -> Transaction {
-        let (state, id) = (state(), ServiceId(id));
+        let state = state();
+        let id = ServiceId(id);
         let service = Service {
             id,
             name: "db".parse().expect("a name"),
@@ -175,7 +177,8 @@ mod tests {
 
     #[test]
     fn one_entry_is_equivalent_to_two() {
-        let (mut once, mut twice) = (idle(), idle());
+        let mut once = idle();
+        let mut twice = idle();
         let combined = schedule_inline(&mut once, &create(6), 0).expect("it is idle");
         assert_eq!(schedule_inline(&mut once, &create(7), 0), None, "one at a time");
         commit(&mut once, &combined);

@@ -60,7 +60,8 @@ impl StatusWriter {
         while let Some(expired) = self.expirations.take(now) {
             self.mark(&[expired], monotonic);
         }
-        let (mut changed, mut bytes) = (Vec::new(), 0);
+        let mut changed = Vec::new();
+        let mut bytes = 0;
         for _ in 0..SERVICES_MAX {
             let is_due =
                 |(_, since): &(ServiceId, DurationMs)| is_idle || monotonic.saturating_sub(*since) >= DELAY_MAX;

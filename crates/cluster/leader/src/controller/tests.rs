@@ -165,7 +165,8 @@ fn backlog_hint_improves_packing() {
         spec.mode = Mode::Replicated { replicas: 100 };
         spec.template.containers[0].resources.cpu_reservation = MilliCpu(cpu);
         spec.template.containers[0].resources.memory_reservation = ByteSize::mib(mib);
-        let (id, spec) = (ServiceId(100 + number), std::sync::Arc::new(spec));
+        let id = ServiceId(100 + number);
+        let spec = std::sync::Arc::new(spec);
         let name = format!("s{number}").parse().expect("a name");
         let revision = RevisionRecord {
             service: id,
@@ -205,7 +206,8 @@ fn backlog_hint_improves_packing() {
         assert_eq!(nodes.len(), 4_001);
         BTreeSet::from_iter(nodes).len()
     };
-    let (unhinted, hinted) = (nodes_used(false), nodes_used(true));
+    let unhinted = nodes_used(false);
+    let hinted = nodes_used(true);
     assert!(hinted + 20 < unhinted, "{hinted} nodes against {unhinted}");
 }
 

@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn unaffected_node_advances_with_fanout() {
         let mut acks = Acknowledgements::default();
-        let (affected, none) = (BTreeSet::from([NODE]), BTreeSet::new());
+        let affected = BTreeSet::from([NODE]);
+        let none = BTreeSet::new();
         acks.routed(10, &none);
         acks.begin(NODE, SESSION);
         acks.follows(NODE, SESSION, 1);

@@ -157,7 +157,8 @@ fn replicas_on(state: &State, node: NodeId) -> impl Iterator<Item = &Replica> {
 }
 
 fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
-    let (node, cluster) = (state.node(id)?, state.cluster()?);
+    let node = state.node(id)?;
+    let cluster = state.cluster()?;
     // Rejected networks are listed too: the agent waits for the name, and then finds no service that it may attach to.
     let requested = node.facts.attached.iter().map(|one| &one.network);
     let attached: BTreeSet<String> = requested.chain(&node.facts.refused_networks).cloned().collect();
@@ -239,7 +240,8 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     if replica.desired < Desired::Stop {
         return None;
     }
-    let (service, reason) = (state.service(replica.service)?, &replica.desired_reason);
+    let service = state.service(replica.service)?;
+    let reason = &replica.desired_reason;
     let is_ending = service.deleting || service.suspension == Some(Suspension::Stopped);
     let is_requested = is_ending || reason.is(StopCause::Replaced) || reason.is(StopCause::ScaledIn);
     let timeout = service.metadata.stop_timeout.filter(|_| is_requested)?;

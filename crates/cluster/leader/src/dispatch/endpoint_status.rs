@@ -70,7 +70,8 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
     if frontend.external_name.is_some() {
         return None;
     }
-    let (namespace, name) = (frontend.namespace, frontend.name);
+    let namespace = frontend.namespace;
+    let name = frontend.name;
     let mut revisions = state.selected_revisions(namespace, selector);
     // Revisions that are only retained for a rollback have no replicas.
     revisions.retain(|revision| {

@@ -110,7 +110,8 @@ impl Members {
         memberships.sort_unstable();
         let mut by_node: IdMap<NodeId, Vec<(NetworkId, ())>> = IdMap::default();
         for same_network in memberships.chunk_by(|one, other| one.0 == other.0) {
-            let (id, nodes) = (same_network[0].0, Counts::of(same_network));
+            let id = same_network[0].0;
+            let nodes = Counts::of(same_network);
             for node in nodes.0.keys() {
                 by_node.entry(*node).or_default().push((id, ()));
             }
@@ -124,7 +125,8 @@ impl Members {
 
     /// Sets a frontend's networks, or clears them if it was deleted. Returns the nodes that run the service that owns it.
     pub fn join(&mut self, id: ServiceId, record: Option<Frontend<'_>>) -> Vec<NodeId> {
-        let (presence, index) = (self.services.entry(id).or_default(), &mut self.index);
+        let presence = self.services.entry(id).or_default();
+        let index = &mut self.index;
         let nodes: Vec<NodeId> = presence.nodes.0.keys().copied().collect();
         // A pod on the host network uses the names and virtual IPs of the pod network through its node.
         let is_guest = |one: &Frontend<'_>| {
@@ -190,7 +192,8 @@ impl Members {
 
     /// Applies a replica's change. Returns whether a node's membership changed.
     pub fn replace(&mut self, before: Option<&Replica>, after: Option<&Replica>) -> bool {
-        let (before, after) = (before.and_then(place), after.and_then(place));
+        let before = before.and_then(place);
+        let after = after.and_then(place);
         if before == after {
             return false;
         }

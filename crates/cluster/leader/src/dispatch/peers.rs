@@ -74,7 +74,8 @@ impl Peers {
     /// Inserts, updates or removes a peer.
     pub fn set(&mut self, node: NodeId, hashed: Option<HashedAssignment>) {
         let position = self.positions.remove(&node).unwrap_or(self.end);
-        let (key, number) = (AssignmentKey::Peer(node), position / PAGE_SIZE);
+        let key = AssignmentKey::Peer(node);
+        let number = position / PAGE_SIZE;
         let page = self.pages.remove(&number).map(Arc::unwrap_or_clone);
         let mut entries = page.map(|page| page.entries).unwrap_or_default();
         if let Some(at) = entries.iter().position(|entry| entry.node == node) {
@@ -103,7 +104,8 @@ impl Peers {
     /// Returns the wanted peers from position `position` on: whole pages where possible, and the rest individually,
     /// including those of the last, incomplete page.
     pub fn since(&self, position: u64, is_wanted: impl Fn(NodeId) -> bool) -> (Vec<Arc<Page>>, Vec<HashedAssignment>) {
-        let (mut pages, mut rest) = (Vec::new(), Vec::new());
+        let mut pages = Vec::new();
+        let mut rest = Vec::new();
         let is_wanted = |entry: &Entry| entry.position >= position && is_wanted(entry.node);
         for (number, page) in self.pages.range(position / PAGE_SIZE..) {
             if *number < self.end / PAGE_SIZE && page.entries.iter().all(is_wanted) {

@@ -158,7 +158,9 @@ pub struct SentHashes {
 impl SentHashes {
     /// Records the hashes of a full set.
     pub fn of(hashes: &[(AssignmentKey, u64)]) -> Self {
-        let (mut replicas, mut services, mut others) = (Vec::new(), Vec::with_capacity(hashes.len()), Vec::new());
+        let mut replicas = Vec::new();
+        let mut services = Vec::with_capacity(hashes.len());
+        let mut others = Vec::new();
         for &(key, hash) in hashes {
             match key {
                 AssignmentKey::Peer(_) => {}

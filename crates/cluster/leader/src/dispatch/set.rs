@@ -140,7 +140,8 @@ impl NodeSet {
             .new_peers
             .map(|place| shared.peers.since(place, is_unsent))
             .unwrap_or_default();
-        let (mut change, mut remove) = (Vec::new(), Vec::new());
+        let mut change = Vec::new();
+        let mut remove = Vec::new();
         for key in keys {
             match assignment(state, shared, self.node, &self.networks, &key) {
                 Some(hashed) => match self.sent.put(&hashed) {
@@ -493,7 +494,8 @@ mod tests {
             Some(Assignment::Frontend(service)) => service,
             other => panic!("{other:?}"),
         };
-        let (mut held, mut deltas_sent) = (whole(&state), 0);
+        let mut held = whole(&state);
+        let mut deltas_sent = 0;
         for step in 0..60 {
             if step % 6 == 3 {
                 // A long idle period.
@@ -606,7 +608,9 @@ mod tests {
             apply(&mut state, 1, vec![node(1, "ready")]);
             let mut subscriptions = Subscriptions::of(state.clone());
             subscriptions.open(HERE);
-            let (mut set, mut held, mut pages) = (fresh(&state), BTreeMap::new(), 0);
+            let mut set = fresh(&state);
+            let mut held = BTreeMap::new();
+            let mut pages = 0;
             for index in 2..=1_000 {
                 let id = 2 + if index < 200 { index } else { mix(index) % 250 };
                 let op = match state.node(NodeId(id)).filter(|_| index > 300) {

@@ -274,7 +274,8 @@ mod tests {
 
     #[test]
     fn panicking_assignment_is_reported_once_and_retried_after_a_change() {
-        let (state, mut shared) = (State::default(), SharedAssignments::default());
+        let state = State::default();
+        let mut shared = SharedAssignments::default();
         let key = AssignmentKey::Frontend(ServiceId(1));
         for _ in 0..2 {
             assert_eq!(shared.build(&state, &key, |_, _, _| panic!("injected")), None);

@@ -329,7 +329,8 @@ impl Subscriptions {
         if !changes_set(change) {
             return;
         }
-        let (before, after) = (replica_in(&change.before), replica_in(&change.after));
+        let before = replica_in(&change.before);
+        let after = replica_in(&change.after);
         let membership_changed = self.shared.members.replace(before, after);
         let was_there = before.is_some_and(|before| before.node.is_some() && before.holds_resources());
         // A replica's service never changes, nor does its node once assigned. No node knows an unassigned replica.

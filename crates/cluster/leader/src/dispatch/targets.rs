@@ -69,7 +69,8 @@ pub(super) fn mappings(
     frontend: Frontend<'_>,
     endpoints: &[Endpoint],
 ) -> (Vec<PortMapping>, Vec<TargetOverride>) {
-    let (mut mappings, mut overrides) = (frontend.vip_ports.to_vec(), Vec::new());
+    let mut mappings = frontend.vip_ports.to_vec();
+    let mut overrides = Vec::new();
     let mut seen = BTreeSet::new();
     for mapping in &mut mappings {
         let Some(name) = mapping.target_name.clone() else {

@@ -111,7 +111,8 @@ impl Mover {
         if std::mem::replace(&mut self.is_checked, true) && !is_scan_due {
             return None;
         }
-        let (state, now) = (view.state, view.now);
+        let state = view.state;
+        let now = view.now;
         let nodes = || self.nodes.iter().filter_map(|id| state.node(*id));
         let mut step = nodes()
             .find_map(|node| recovery::adopt(state, now, node))

@@ -17,9 +17,11 @@ const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
 
 /// Returns the move's next step, if it is due.
 pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transaction> {
-    let (state, now) = (view.state, view.now);
+    let state = view.state;
+    let now = view.now;
     let enter = |phase| Some(writes::enter(state, now, record, phase));
-    let (source, target) = (record.transfer.source, record.transfer.target);
+    let source = record.transfer.source;
+    let target = record.transfer.target;
     match record.phase {
         MovePhase::Copying | MovePhase::Stopping | MovePhase::Finalizing => match before_switch(view, record) {
             Ok(None) => None,
@@ -59,7 +61,8 @@ fn before_switch(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhas
     }
     check_nodes(state, record)?;
     check_volumes(state, record)?;
-    let (source, target) = (record.transfer.source, record.transfer.target);
+    let source = record.transfer.source;
+    let target = record.transfer.target;
     let states = (reported(state, source, record), reported(state, target, record));
     let next = match record.phase {
         MovePhase::Copying => {
@@ -77,8 +80,10 @@ fn before_switch(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhas
 
 /// Like [`before_switch`], for a promotion or a restore.
 fn before_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<MovePhase>, String> {
-    let (state, now) = (view.state, view.now);
-    let (source, target) = (record.transfer.source, record.transfer.target);
+    let state = view.state;
+    let now = view.now;
+    let source = record.transfer.source;
+    let target = record.transfer.target;
     let target = state.node(target).ok_or("the target was removed")?;
     if !state.is_ready(target.id) {
         return Err(format!("node {} is down", target.name));
@@ -119,7 +124,8 @@ fn before_replacement(view: &View<'_>, record: &VolumeMove) -> Result<Option<Mov
 }
 
 fn have_users_stopped(view: &View<'_>, record: &VolumeMove) -> Result<bool, String> {
-    let (state, now) = (view.state, view.now);
+    let state = view.state;
+    let now = view.now;
     let source = record.transfer.source;
     if let Some(replica) = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced) {
         return Err(format!("{} may still be running", replica.object()));

@@ -103,7 +103,8 @@ fn is_settled(state: &State, transfer: &Transfer) -> bool {
 
 /// Completes or aborts a move once its nodes have reported how far they got. A target that has not begun to activate discards its copy.
 pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Option<Transaction> {
-    let (source, target) = (record.transfer.source, record.transfer.target);
+    let source = record.transfer.source;
+    let target = record.transfer.target;
     let state_of = |node| match state.node(node) {
         Some(_) => reported(state, node, record),
         None => Some(CopyState::Idle),

@@ -221,7 +221,8 @@ fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Tra
             }
             None if record.phase == MovePhase::Retiring => {
                 let name = |id| state.node(id).map_or("", |node| node.name.as_str());
-                let (source, target) = (name(record.transfer.source), name(record.transfer.target));
+                let source = name(record.transfer.source);
+                let target = name(record.transfer.target);
                 let other = match record.transfer.is_in_place() || source.is_empty() {
                     true => String::new(),
                     false => format!("; what node {source} has becomes an old copy"),

@@ -143,7 +143,8 @@ fn automatic_rollback_restores_claims() {
         never_left.apply(&application(&[("one", former.clone())]));
         let mut cluster = failing_after(&former);
         control(&mut cluster);
-        let (back, was) = (cluster.service("one"), never_left.service("one"));
+        let back = cluster.service("one");
+        let was = never_left.service("one");
         assert_eq!(
             (back.spec, back.networks, back.ports),
             (was.spec, was.networks, was.ports)
@@ -194,7 +195,9 @@ fn only_one_of_two_conflicting_rollbacks_succeeds_in_a_pass() {
         let mut cluster = failing_after(&former);
         fail_after(&mut cluster, "two", &former);
         let mut controller = Controller::begin(1, cluster.state.clone());
-        let (now, monotonic, mut ids) = (cluster.env.now(), DurationMs::ZERO, (10..).map(ReplicaId));
+        let now = cluster.env.now();
+        let monotonic = DurationMs::ZERO;
+        let mut ids = (10..).map(ReplicaId);
         let memory = VolatileState {
             applied: &|_| 0,
             lease_deadline: &|_| DurationMs::ZERO,

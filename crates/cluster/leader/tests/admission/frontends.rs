@@ -193,7 +193,9 @@ fn deleting_a_service_drains_its_replicas_from_every_frontend() {
     let deletion = admission::delete(&cluster.state, &cluster.env, &name("shop"), &blue).expect("it exists");
     cluster.commit(&deletion.transaction);
     let step = |cluster: &Cluster| {
-        let (state, now, acks) = (&cluster.state, Timestamp(2), &NoAcks);
+        let state = &cluster.state;
+        let now = Timestamp(2);
+        let acks = &NoAcks;
         let plan = reconcile(&View { state, now, acks }, cluster.service("blue").id, &mut || {
             ReplicaId(9)
         });
@@ -269,7 +271,8 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
 #[test]
 fn editor_cannot_capture_hosts_or_low_ports() {
     let mut cluster = Cluster::with_two_colors();
-    let (blue, green) = (("color", "blue"), ("color", "green"));
+    let blue = ("color", "blue");
+    let green = ("color", "green");
     let mut bank = route("bank/site", "bank.test", "teller");
     if let Spec::Route(spec) = &mut bank.spec {
         spec.rules[0].rule.path = "/login".parse().expect("a valid path");

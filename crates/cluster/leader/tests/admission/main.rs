@@ -618,7 +618,8 @@ fn unreferenced_secret_version_is_deleted() {
         let mut rotation = application(services);
         rotation.secrets.insert(name("token"), secret(text));
         cluster.apply(&rotation);
-        let (shop, token) = (name("shop"), name("token"));
+        let shop = name("shop");
+        let token = name("token");
         let versions = cluster.state.versions_of(DataKind::Secret, &shop, &token);
         versions.map(|one| one.version).collect::<Vec<_>>()
     };

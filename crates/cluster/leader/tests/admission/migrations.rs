@@ -14,7 +14,9 @@ use super::{Cluster, application, name, spec};
 
 /// The service `migrate`, which `app` waits for, with a paused rollout to revision 2.
 fn paused_migration() -> Cluster {
-    let (mut cluster, mut migrate, mut app) = (Cluster::new(), spec(), spec());
+    let mut cluster = Cluster::new();
+    let mut migrate = spec();
+    let mut app = spec();
     migrate.restart.condition = RestartCondition::None;
     let dependency = Dependency {
         condition: DependencyCondition::CompletedSuccessfully,
@@ -28,7 +30,9 @@ fn paused_migration() -> Cluster {
         .environment
         .insert("RC".to_string(), Some("3".to_string()));
     cluster.apply(&application(&[("migrate", migrate), ("app", app)]));
-    let (state, now, acks) = (&cluster.state, cluster.service("migrate").updated_at, &NoAcks);
+    let state = &cluster.state;
+    let now = cluster.service("migrate").updated_at;
+    let acks = &NoAcks;
     let plan = reconcile(&View { state, now, acks }, cluster.service("migrate").id, &mut || {
         ReplicaId(1)
     });
@@ -87,7 +91,9 @@ fn automatic_rollback_warns_that_the_previous_revision_runs_again() {
         service.rollout.as_mut().expect("it has a rollout").state = RolloutState::Running;
     });
     let migrate = cluster.service("migrate");
-    let (state, now, acks) = (&cluster.state, migrate.updated_at, &NoAcks);
+    let state = &cluster.state;
+    let now = migrate.updated_at;
+    let acks = &NoAcks;
     let plan = reconcile(&View { state, now, acks }, migrate.id, &mut || ReplicaId(2));
     let warning = plan.ops.iter().find_map(|op| match op {
         Op::Record(event) if event.kind == "warning" => Some(event.message.as_str()),

@@ -340,7 +340,8 @@ fn a_deleted_volume_waits_for_its_node_and_is_kept_if_it_is_mounted_again() {
         ("copy", with_volumes(&["lent"])),
     ];
     cluster.apply(&application(&services));
-    let (shop, scope) = (name("shop"), DeleteScope::Named(vec![name("db")]));
+    let shop = name("shop");
+    let scope = DeleteScope::Named(vec![name("db")]);
     let external = ["shop_gold".to_string()];
     let selection = Selection::new(&cluster.state, &shop, &scope, (&external[..0], &external[..]));
     let mut decision = admission::delete(&cluster.state, &cluster.env, &shop, &scope).expect("it exists");

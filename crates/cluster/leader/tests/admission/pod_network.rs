@@ -53,7 +53,8 @@ impl Cluster {
     /// Applies a spec, and runs a replica of it at 10.128.1.(10 + `number`).
     fn run_pod(&mut self, number: u8, service: &str, spec: ServiceSpec, ready: bool) {
         self.apply(&application(&[(service, spec)]));
-        let (id, stored) = (ReplicaId(number.into()), self.service(service));
+        let id = ReplicaId(number.into());
+        let stored = self.service(service);
         let replica = json!({
             "id": id, "service": stored.id, "namespace": "shop", "service_name": service,
             "slot": { "index": number }, "revision": stored.revision, "created_at": 0,
@@ -283,7 +284,8 @@ fn the_native_api_keeps_policies_within_the_budget_of_their_namespace() {
 #[test]
 fn projected_files_count_toward_the_memory_quota() {
     for (entries, mib) in [(0, 0), (3, 3), (100, 16)] {
-        let (mut cluster, mut spec) = (Cluster::new(), pod("db", 5432));
+        let mut cluster = Cluster::new();
+        let mut spec = pod("db", 5432);
         let source = json!({"all_keys": {"kind": "config", "name": "site", "optional": false}});
         let mut files = vec![json!({"mode": 0, "source": source}); entries];
         files.push(json!({"path": "token", "mode": 0, "source": {"token": {"lifetime": 600_000}}}));

@@ -432,7 +432,8 @@ fn volume_of_a_longer_namespace_is_rejected() {
 #[test]
 fn host_that_a_rollout_retains_belongs_to_its_namespace() {
     let routing = |path: &str| {
-        let (host, path) = ("bank.test".parse().expect("a host"), path.parse().expect("a path"));
+        let host = "bank.test".parse().expect("a host");
+        let path = path.parse().expect("a path");
         with(|spec| spec.ingress.push(IngressRule::new(host, path, Some(80))))
     };
     let mut cluster = Cluster::new();

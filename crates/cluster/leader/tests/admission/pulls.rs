@@ -59,7 +59,8 @@ impl Cluster {
     }
 
     fn requests_placement(&self) -> bool {
-        let (state, now) = (&self.state, self.env.now());
+        let state = &self.state;
+        let now = self.env.now();
         let view = View {
             state,
             now,
@@ -76,7 +77,8 @@ impl Cluster {
 
 #[test]
 fn revision_starts_only_once_its_image_is_pinned() {
-    let (mut cluster, application) = (Cluster::new(), web(REMOTE, PullPolicy::Missing));
+    let mut cluster = Cluster::new();
+    let application = web(REMOTE, PullPolicy::Missing);
     cluster.apply(&application);
     assert!(!cluster.requests_placement());
     assert!(cluster.is_no_op(&application));
@@ -102,7 +104,8 @@ fn mounted_image_is_pulled_and_pinned_before_the_revision_starts() {
             target: "/assets".to_string(),
             subpath: None,
         });
-    let (mut cluster, application) = (Cluster::new(), application(&[("web", web)]));
+    let mut cluster = Cluster::new();
+    let application = application(&[("web", web)]);
     cluster.apply(&application);
     assert!(!cluster.requests_placement());
     cluster.complete(&cluster.pull().expect("it is missing"), "2");
@@ -116,7 +119,8 @@ fn mounted_image_is_pulled_and_pinned_before_the_revision_starts() {
 
 #[test]
 fn transient_errors_back_off_and_a_permanent_one_waits_for_an_apply() {
-    let (mut cluster, application) = (Cluster::new(), web(REMOTE, PullPolicy::Missing));
+    let mut cluster = Cluster::new();
+    let application = web(REMOTE, PullPolicy::Missing);
     cluster.apply(&application);
     let failure = |cluster: &Cluster| {
         let status = assess(&cluster.state, &cluster.service("web"), cluster.env.now()).status;
@@ -209,7 +213,8 @@ fn credentials_are_sent_only_to_nodes_that_the_constraints_allow() {
     let mut cluster = Cluster::new();
     cluster.add_node(Default::default());
     cluster.apply(&web(REMOTE, PullPolicy::Missing));
-    let (mut service, mut pull) = (cluster.service("web"), cluster.pull().expect("it is missing"));
+    let mut service = cluster.service("web");
+    let mut pull = cluster.pull().expect("it is missing");
     pull.auth = Some(RegistryAuth::Bearer("token".to_string()));
     pull.node(&cluster.state, &service).expect("it has no constraints");
 

@@ -16,9 +16,11 @@ fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
         required: true,
     };
     web.depends_on.insert(name("db"), dependency);
-    let (mut cluster, shop) = (Cluster::new(), application(&[("db", spec()), ("web", web)]));
+    let mut cluster = Cluster::new();
+    let shop = application(&[("db", spec()), ("web", web)]);
     cluster.apply(&shop);
-    let (before, both) = (cluster.service("db"), [name("db"), name("web")]);
+    let before = cluster.service("db");
+    let both = [name("db"), name("web")];
     let stop = |cluster: &Cluster| suspend::stop(&cluster.state, &cluster.env, &shop.namespace, &both).expect("valid");
     let decision = stop(&cluster);
     cluster.commit(&decision.transaction);
@@ -52,7 +54,8 @@ fn stopped_service_keeps_its_spec_until_a_start_or_an_apply() {
 
 #[test]
 fn apply_of_the_next_restart_generation_replaces_replicas_once() {
-    let (mut cluster, mut web) = (Cluster::new(), spec());
+    let mut cluster = Cluster::new();
+    let mut web = spec();
     cluster.apply(&application(&[("web", web.clone())]));
     web.restart_generation = 1;
     let forced = application(&[("web", web)]);

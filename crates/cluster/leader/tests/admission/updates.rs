@@ -65,7 +65,9 @@ impl Site {
         let id = self.cluster.service(service).id;
         for _ in 0..100 {
             check(self);
-            let (state, now, acks) = (&self.cluster.state, self.now, &Acknowledged);
+            let state = &self.cluster.state;
+            let now = self.now;
+            let acks = &Acknowledged;
             let mut plan = reconcile(&View { state, now, acks }, id, &mut || {
                 self.ids += 1;
                 ReplicaId(self.ids)
@@ -305,7 +307,8 @@ fn no_spec_change_drops_a_request() {
 /// Checks that old addresses work while an old replica serves, new ones once a new replica does, and that only the new
 /// spec's remain at the end.
 fn assert_no_drop(site: &mut Site, case: &str, change: impl FnOnce(&mut Cluster)) {
-    let (before, old) = (site.addresses(), site.cluster.service("web").revision);
+    let before = site.addresses();
+    let old = site.cluster.service("web").revision;
     change(&mut site.cluster);
     let mut steps = Vec::new();
     site.settle(|site| {

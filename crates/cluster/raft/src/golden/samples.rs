@@ -430,7 +430,8 @@ fn operations() -> Vec<Op> {
             ..Observed::default()
         },
     };
-    let (replica, reason) = (ReplicaId(1), StopReason::new(StopCause::ScaledIn, "scaled in"));
+    let replica = ReplicaId(1);
+    let reason = StopReason::new(StopCause::ScaledIn, "scaled in");
     vec![
         Op::Explain {
             replica,

@@ -29,10 +29,8 @@ async fn concurrent_writes_share_an_fsync_and_sequential_writes_do_not() {
         writer.await.unwrap();
     }
     let concurrent = server.disk_stats();
-    let (entries, fsyncs) = (
-        concurrent.entries - sequential.entries,
-        concurrent.fsyncs - sequential.fsyncs,
-    );
+    let entries = concurrent.entries - sequential.entries;
+    let fsyncs = concurrent.fsyncs - sequential.fsyncs;
     println!("{entries} entries, {fsyncs} fsyncs");
     // The batch size depends on the disk's speed relative to the CPU, but some batching must occur on any machine.
     assert!(

@@ -55,7 +55,8 @@ async fn the_first_key_and_a_rotation_leave_no_earlier_form_in_any_file() {
     let server = cluster.start(id(1)).await;
     put_all(&server, 101..=105).await;
     // The name of a field, because a table file may compress a value that resembles its neighbors.
-    let (dir, plain) = (cluster.dir(id(1)).to_path_buf(), b"leader_id");
+    let dir = cluster.dir(id(1)).to_path_buf();
+    let plain = b"leader_id";
     assert!(contains(&dir.join("snapshots"), plain));
     let secret = tag(105);
     assert!(contains(&dir.join("log"), secret.as_bytes()));

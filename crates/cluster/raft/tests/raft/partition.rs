@@ -10,7 +10,8 @@ async fn a_minority_with_the_old_leader_neither_writes_nor_reads() {
     let cluster = Cluster::new(5, |options| options.deadline_ms = 3000).await;
     let old = cluster.leader().await;
     let others = cluster.others(old);
-    let (minority, majority) = ([old, others[0]], &others[1..]);
+    let minority = [old, others[0]];
+    let majority = &others[1..];
     put_all(&cluster.server(old), 1..=10).await;
     cluster.net.partition(&minority, majority);
     let new = cluster.leader_among(majority).await;
@@ -61,7 +62,8 @@ async fn a_linearizable_read_anywhere_sees_the_write_acknowledged_just_before() 
     let cluster = Cluster::new(3, |_| ()).await;
     let servers = cluster.servers();
     for number in 1..=60 {
-        let (writer, reader) = (&servers[number as usize % 3], &servers[(number as usize + 1) % 3]);
+        let writer = &servers[number as usize % 3];
+        let reader = &servers[(number as usize + 1) % 3];
         committed(writer.propose(put(number)).await);
         assert!(
             writer.state().tag(&tag(number)).is_some(),

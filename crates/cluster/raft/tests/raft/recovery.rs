@@ -43,7 +43,8 @@ async fn follower_from_an_old_copy_catches_up_with_the_same_leader() {
 async fn old_copy_does_not_elect_a_server_that_lacks_acknowledged_writes() {
     let mut cluster = Cluster::new(3, |_| ()).await;
     let leader = cluster.leader().await;
-    let (reverted, lagging) = (cluster.others(leader)[0], cluster.others(leader)[1]);
+    let reverted = cluster.others(leader)[0];
+    let lagging = cluster.others(leader)[1];
     cluster.stop(reverted).await;
     let copy = save(&cluster, reverted);
     cluster.start(reverted).await;

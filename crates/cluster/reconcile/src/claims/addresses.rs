@@ -165,7 +165,8 @@ impl<'a> AddressAllocator<'a> {
 
     /// Returns the lowest usable number of a range. Later searches skip the numbers that this one has passed.
     fn first_free(&mut self, port: &PortSpec, first: u16, last: u16) -> Option<u16> {
-        let (mut next, mut passed) = (u32::from(first), Vec::new());
+        let mut next = u32::from(first);
+        let mut passed = Vec::new();
         let found = loop {
             let Some(number) = u16::try_from(next).ok().filter(|number| *number <= last) else {
                 break None;
@@ -264,7 +265,8 @@ impl<'a> AddressAllocator<'a> {
     /// # Errors
     /// As those methods.
     pub fn frontend(&mut self, claimant: Claimant<'_>, spec: &FrontendSpec) -> Result<FrontendStatus, ApiError> {
-        let (object, existing) = (claimant.object(), self.state.frontend(claimant.id));
+        let object = claimant.object();
+        let existing = self.state.frontend(claimant.id);
         let attachments: Vec<NetworkAttachment> = spec.networks.iter().map(FrontendNetwork::attachment).collect();
         Ok(FrontendStatus {
             loopback_ports: existing.map(|stored| stored.loopback_ports.clone()).unwrap_or_default(),

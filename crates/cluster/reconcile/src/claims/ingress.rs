@@ -45,7 +45,8 @@ pub(super) fn check_ingress<'a>(
     let is_new = |one: &Claimant<'_>| !state.claimant(one.id).is_some_and(has_rules);
     let newly_routed: Vec<Claimant<'_>> = all_routed.iter().copied().filter(is_new).collect();
     for publisher in &relevant {
-        let (now, before) = (published(*publisher), state.claimant(publisher.id).map(published));
+        let now = published(*publisher);
+        let before = state.claimant(publisher.id).map(published);
         let Some(first) = now.first() else { continue };
         let new = now.difference(&before.unwrap_or_default()).next().copied();
         if let Some(port) = new

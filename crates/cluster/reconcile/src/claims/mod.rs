@@ -37,7 +37,8 @@ pub fn unclaimed<'a>(state: &State, claimant: Claimant<'a>) -> impl Iterator<Ite
         stored.frontend().map(|one| one.published) == claimant.frontend().map(|one| one.published)
             && Claim::of(stored).eq(Claim::of(claimant))
     };
-    let (is_new, since) = (!state.claimant(claimant.id).is_some_and(is_alike), state.revision());
+    let is_new = !state.claimant(claimant.id).is_some_and(is_alike);
+    let since = state.revision();
     let claims = Claim::of(claimant).filter(move |_| is_new);
     claims.map(move |claim| Precondition::Unclaimed { claim, since })
 }

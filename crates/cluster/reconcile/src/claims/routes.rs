@@ -80,7 +80,8 @@ mod tests {
     use super::*;
 
     fn rule(host: &str, path: &str) -> IngressRule {
-        let (host, path) = (host.parse().expect("a host"), path.parse().expect("a path"));
+        let host = host.parse().expect("a host");
+        let path = path.parse().expect("a path");
         IngressRule::new(host, path, Some(80))
     }
 
@@ -88,7 +89,8 @@ mod tests {
     fn a_host_and_path_belong_to_one_service() {
         let state = State::default();
         let mut taken = RouteAllocator::of(&state);
-        let (web, api) = ("service shop/web", "service shop/api");
+        let web = "service shop/web";
+        let api = "service shop/api";
         assert_eq!(
             taken.claim(web, ServiceId(1), &[rule("a", "/"), rule("b", "/")]),
             Ok(())

@@ -7,7 +7,8 @@ use super::Step;
 use crate::is_exclusive;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
-    let (state, id) = (step.after, step.service.id);
+    let state = step.after;
+    let id = step.service.id;
     let was_exclusive = step.before.service(id).is_some_and(|was| is_exclusive(&was.spec));
     if !was_exclusive || !is_exclusive(&step.service.spec) {
         return None;

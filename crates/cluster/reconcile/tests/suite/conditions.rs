@@ -26,7 +26,8 @@ fn reason(world: &World, id: ServiceId) -> ConditionReason {
 fn report(world: &mut World, id: ServiceId, edit: impl FnOnce(&mut Observed)) {
     let active = world.state.replicas_of(id).find(|one| one.is_active());
     let active = active.expect("one is active");
-    let (replica, mut observed) = (active.id, active.observed.clone());
+    let replica = active.id;
+    let mut observed = active.observed.clone();
     observed.sequence += 1;
     edit(&mut observed);
     world.write(vec![Op::Observe { replica, observed }]);
@@ -246,7 +247,8 @@ fn restart_of_a_sidecar_fails_a_rollout() {
 #[test]
 fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
     let probe = Probe::with_defaults(ProbeAction::Tcp { port: 80 });
-    let (mut liveness, mut partial) = (replicated(1), with_helper(true));
+    let mut liveness = replicated(1);
+    let mut partial = with_helper(true);
     liveness.template.containers[0].probes.liveness = Some(probe.clone());
     partial.template.init_containers[0].probes.readiness = Some(probe);
     for (spec, health) in [(liveness, Health::Healthy), (partial, Health::None)] {
@@ -266,7 +268,8 @@ fn hint_names_the_failed_init_container() {
     let (mut world, _) = World::with_nodes(1);
     let id = world.apply_spec("web", with_helper(false));
     world.reconcile_all();
-    let (replica, now) = (world.state.replicas_of(id).next().expect("it exists").id, world.now);
+    let replica = world.state.replicas_of(id).next().expect("it exists").id;
+    let now = world.now;
     report(&mut world, id, |observed| {
         (observed.phase, observed.containers) = (Phase::Rejected, vec![crashed_helper(0, now)].into());
     });

@@ -275,7 +275,8 @@ fn pinned_replica_keeps_serving_on_drained_node_and_update_waits() {
     let mut spec = mounting(1, &["data"]);
     let id = world.apply_spec("db", spec.clone());
     world.rounds(6);
-    let (first, home) = (world.endpoints(id)[0].id, homes(&world, id)[&Slot::Index(1)]);
+    let first = world.endpoints(id)[0].id;
+    let home = homes(&world, id)[&Slot::Index(1)];
     world.edit_node(home, |node| {
         node.availability = Availability::Drain;
         node.keeps_volumes = true;
@@ -716,7 +717,8 @@ fn an_exclusive_service_that_may_move_cannot_share_a_volume_with_a_pinned_one() 
 fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
     for mode in [Mode::Replicated { replicas: 1 }, Mode::Global] {
         let (mut world, nodes) = World::with_nodes(2);
-        let (node, path) = (nodes[0], "/srv/shop/data".to_string());
+        let node = nodes[0];
+        let path = "/srv/shop/data".to_string();
         let mut spec = replicated(1);
         spec.mode = mode;
         spec.placement

@@ -183,7 +183,8 @@ fn converged_cluster_changes_minimally() {
 }
 
 fn change_one_thing(world: &mut World) {
-    let (services, nodes) = (world.service_ids(), world.node_ids());
+    let services = world.service_ids();
+    let nodes = world.node_ids();
     let node = world.rng.pick(&nodes).expect("removed nodes are replaced");
     let replicated = |world: &World, service| match world.state.service(service)?.spec.mode {
         Mode::Replicated { replicas } => Some(replicas),

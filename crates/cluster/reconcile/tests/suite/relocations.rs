@@ -85,7 +85,8 @@ fn failed_successor_does_not_stop_its_predecessor() {
         .replicas_of(id)
         .find(|one| one.id != old.id)
         .expect("a successor");
-    let (successor, mut observed) = (successor.id, successor.observed.clone());
+    let mut observed = successor.observed.clone();
+    let successor = successor.id;
     observed.phase = Phase::Rejected;
     observed.sequence += 1;
     world.write(vec![Op::Observe {

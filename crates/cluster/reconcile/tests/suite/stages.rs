@@ -41,7 +41,8 @@ fn edit_rollout(world: &mut World, id: ServiceId, edit: impl FnOnce(&mut Rollout
 }
 
 fn resume(world: &mut World, id: ServiceId) {
-    let (now, state) = (world.now, world.state.clone());
+    let now = world.now;
+    let state = world.state.clone();
     let last_known = |id| Some(state.replica(id)?.observed.at);
     edit_rollout(world, id, |rollout| rollout.resume(now, last_known));
 }
@@ -100,7 +101,8 @@ fn a_canary_keeps_its_share_when_the_service_is_scaled() {
 /// Stops an old replica, as preemption would.
 fn preempt_old_replica(world: &mut World, id: ServiceId) {
     let old = world.endpoints(id).into_iter().find(|one| one.revision == 1);
-    let (replica, desired) = (old.expect("one serves").id, Desired::Stop);
+    let replica = old.expect("one serves").id;
+    let desired = Desired::Stop;
     let reason = StopReason::new(StopCause::Preempted, "preempted by shop/db");
     world.write(vec![Op::SetDesiredState {
         replica,

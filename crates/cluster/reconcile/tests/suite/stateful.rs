@@ -147,7 +147,8 @@ fn previously_filled_slot_does_not_wait_for_lower_slots() {
         let slot = |one: &&gantry_model::object::Replica| one.slot == Slot::Index(index) && one.is_active();
         world.state.replicas_of(id).find(slot).and_then(|one| one.node)
     };
-    let (first, last) = (on(&world, 1), on(&world, 3));
+    let first = on(&world, 1);
+    let last = on(&world, 3);
     for node in nodes.into_iter().filter(|node| [first, last].contains(&Some(*node))) {
         world.edit_node(node, |node| node.status = NodeStatus::Down);
     }

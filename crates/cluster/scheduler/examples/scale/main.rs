@@ -41,8 +41,12 @@ fn speed(nodes: u64, services: u64, replicas: u64) -> (SchedulerCache, Vec<Reque
     let specs: Vec<_> = (0..services)
         .map(|index| mixes::service(index, nodes, replicas, services, &mut rng))
         .collect();
-    let (mut placed, mut refused, mut spent_ms) = (0u64, 0u64, 0u64);
-    let (mut part_placed, mut part_ms, mut parts) = (0u64, 0u64, Vec::new());
+    let mut placed = 0u64;
+    let mut refused = 0u64;
+    let mut spent_ms = 0u64;
+    let mut part_placed = 0u64;
+    let mut part_ms = 0u64;
+    let mut parts = Vec::new();
     for (index, spec) in (0..).zip(&specs) {
         let requests: Vec<Request> = cluster::requests(index, spec, replicas / services);
         let started = clock.monotonic();

@@ -44,7 +44,8 @@ pub fn run() {
         "| mix | first-fit-decreasing | one batch | in passes, all waiting | in passes, none waiting | service by service |\n|---|---|---|---|---|---|"
     );
     for (name, mix, cores, gib) in cases {
-        let (cpu, memory) = (MilliCpu::cores(cores), ByteSize::mib(gib << 10));
+        let cpu = MilliCpu::cores(cores);
+        let memory = ByteSize::mib(gib << 10);
         let draws = SEEDS.map(|seed| above_bound(mix, cpu, memory, Rng(seed)));
         let [first_fit, batch, passes, blind, one_by_one] = std::array::from_fn(|method| {
             let mut samples = draws.map(|draw| draw[method]);

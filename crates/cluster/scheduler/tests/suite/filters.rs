@@ -332,7 +332,8 @@ fn untolerated_taints_reject_replicas() {
 #[test]
 fn system_reservations_and_overcommit_change_capacity() {
     let labelled = |key: &str, value: &str| {
-        let (key, value) = (key.to_string(), value.to_string());
+        let key = key.to_string();
+        let value = value.to_string();
         with_node(move |one| {
             one.labels.insert(key, value);
         })

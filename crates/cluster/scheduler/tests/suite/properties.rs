@@ -249,7 +249,8 @@ fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> R
             *zones.entry(&node.labels["zone"]).or_default() +=
                 requests.iter().zip(decisions).filter(is_here).count() as u32;
         }
-        let (least, greatest) = (zones.values().min().unwrap_or(&0), zones.values().max().unwrap_or(&0));
+        let least = zones.values().min().unwrap_or(&0);
+        let greatest = zones.values().max().unwrap_or(&0);
         prop_assert!(greatest - least <= most, "{zones:?}");
     }
     Ok(())

@@ -10,7 +10,8 @@ use crate::State;
 
 pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     let Some(node) = state.node(id) else { return };
-    let (mut cpu, mut memory) = (MilliCpu::ZERO, ByteSize::ZERO);
+    let mut cpu = MilliCpu::ZERO;
+    let mut memory = ByteSize::ZERO;
     let mut generic: BTreeMap<&str, u64> = BTreeMap::new();
     for spec in allocated_specs(state, id) {
         let reserved = spec.reserved();
@@ -21,7 +22,8 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
         }
     }
     // Accounts for system reservations and overcommit, as the scheduler does.
-    let (cores, bytes) = (node.allocatable_cpu(), node.allocatable_memory());
+    let cores = node.allocatable_cpu();
+    let bytes = node.allocatable_memory();
     if cpu > cores {
         findings.add(format!(
             "node {} has {cores} allocatable cores but {cpu} allocated",

@@ -65,7 +65,8 @@ impl Service {
     /// Describes the pull that the service waits for, if any.
     #[must_use]
     pub fn describe_pull(&self) -> Option<String> {
-        let (image, error) = (self.next_pull()?, &self.pull.error);
+        let image = self.next_pull()?;
+        let error = &self.pull.error;
         Some(match self.pull.attempts {
             _ if self.pull.failed => format!("failed to pull image {image}: {error}"),
             0 => format!("pulling image {image}"),

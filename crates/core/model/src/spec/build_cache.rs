@@ -51,7 +51,10 @@ impl FromStr for BuildCache {
                 name => Ok(Self::registry(name, false)),
             };
         }
-        let (mut kind, mut reference, mut dir, mut all_stages) = ("registry", "", "", false);
+        let mut kind = "registry";
+        let mut reference = "";
+        let mut dir = "";
+        let mut all_stages = false;
         for field in text.split(',') {
             match field.split_once('=') {
                 Some(("type", value)) => kind = value,

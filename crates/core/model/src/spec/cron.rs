@@ -167,7 +167,8 @@ impl CronSchedule {
     /// Whether there are runs on a day of the month, which is the given day of the week (0 is Sunday).
     #[must_use]
     pub const fn matches_day(&self, day: u32, weekday: u32) -> bool {
-        let (by_day, by_weekday) = (has(self.days, day), has(self.weekdays, weekday));
+        let by_day = has(self.days, day);
+        let by_weekday = has(self.weekdays, weekday);
         if self.any_day || self.any_weekday {
             by_day && by_weekday
         } else {

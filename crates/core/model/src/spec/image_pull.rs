@@ -102,7 +102,8 @@ impl Login {
             return Some(RegistryAuth::Identity(self.identitytoken));
         }
         if !self.username.is_empty() {
-            let (user, password) = (self.username, self.password);
+            let user = self.username;
+            let password = self.password;
             return Some(RegistryAuth::Basic { user, password });
         }
         let decoded = String::from_utf8(STANDARD.decode(self.auth).ok()?).ok()?;

@@ -180,7 +180,10 @@ impl MountKind {
     /// # Errors
     /// Returns a message for an invalid option; [`TMPFS_HINT`] is the matching hint.
     pub fn tmpfs(text: &str) -> Result<(Self, bool), String> {
-        let (mut size, mut mode, mut read_only, mut options) = (None, None, false, Vec::new());
+        let mut size = None;
+        let mut mode = None;
+        let mut read_only = false;
+        let mut options = Vec::new();
         for option in text.split(',').filter(|option| !option.is_empty()) {
             match option.split_once('=').unwrap_or((option, "")) {
                 // A percentage of the machine's memory, which only the node can resolve.

@@ -412,14 +412,16 @@ impl ServiceSpec {
 /// Returns the `metadata.uid` of a replica's pod: its id in the form of a UUID.
 #[must_use]
 pub fn pod_uid(replica: ReplicaId) -> String {
-    let (high, low) = (replica.0 >> 32, replica.0 & 0xffff_ffff);
+    let high = replica.0 >> 32;
+    let low = replica.0 & 0xffff_ffff;
     format!("{high:08x}-0000-8000-8000-0000{low:08x}")
 }
 
 /// Replaces each `$(NAME)` for which `lookup` has a value, and `$$` by `$`. Everything else remains, as in Kubernetes. Returns `None`
 /// if the result exceeds `bytes_max`.
 pub fn expand_variables<'a>(text: &str, lookup: impl Fn(&str) -> Option<&'a str>, bytes_max: usize) -> Option<String> {
-    let (mut expanded, mut rest) = (String::new(), text);
+    let mut expanded = String::new();
+    let mut rest = text;
     // Searching for a parenthesis that does not exist would take quadratic time.
     let mut may_close = true;
     while let Some((before, after)) = rest.split_once('$') {
@@ -467,7 +469,8 @@ mod tests {
             naming,
             ..PodSettings::default()
         };
-        let (prefix, start) = ("db".to_string(), 5);
+        let prefix = "db".to_string();
+        let start = 5;
         let host_name = |naming| pod(naming).host_name(ReplicaId(1), Slot::Index(2));
         assert_eq!(host_name(PodNaming::Ordinal { prefix, start }), "db-6");
         let prefix = "a".repeat(62);

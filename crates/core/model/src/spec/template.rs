@@ -221,7 +221,8 @@ impl ReplicaTemplate {
     /// together with the sidecars before it.
     #[must_use]
     pub fn peak(&self, amount: impl Fn(&Resources) -> u64) -> u64 {
-        let (mut running, mut peak) = (0_u64, 0);
+        let mut running = 0_u64;
+        let mut peak = 0;
         for one in &self.init_containers {
             let total = running.saturating_add(amount(&one.resources));
             peak = total.max(peak);
@@ -293,7 +294,8 @@ mod tests {
         template.containers.push(container("logs", 0, false));
         template.init_containers.push(container("proxy", 0, true));
         let ids = |replica| template.container_ids(ReplicaId(replica)).collect::<Vec<_>>();
-        let (ids, other) = (ids(7), ids(8));
+        let other = ids(8);
+        let ids = ids(7);
         assert_eq!(ids[0], ReplicaId(7));
         assert!(ids[1] != ids[0] && ids[1] != ids[2] && ids[1] != other[1]);
     }

@@ -39,7 +39,8 @@ impl Application {
 }
 
 fn declarations(root: Field<'_>, application: &Application) {
-    let (networks, volumes) = (root.key("networks"), root.key("volumes"));
+    let networks = root.key("networks");
+    let volumes = root.key("volumes");
     networks.count(application.networks.len(), DECLARATIONS_MAX);
     for (name, network) in &application.networks {
         check_labels(networks.key(name.as_str()).key("labels"), &network.labels);
@@ -196,7 +197,8 @@ pub fn dependency_cycle<'a>(
     spec_of: impl Fn(&Name) -> Option<&'a ServiceSpec>,
 ) -> Option<Vec<&'a Name>> {
     let dependencies = |name: &Name| spec_of(name).into_iter().flat_map(|spec| spec.depends_on.keys());
-    let (mut visited, mut on_path) = (BTreeSet::new(), BTreeSet::new());
+    let mut visited = BTreeSet::new();
+    let mut on_path = BTreeSet::new();
     for root in roots {
         if !visited.insert(root) {
             continue;

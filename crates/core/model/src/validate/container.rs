@@ -201,7 +201,8 @@ pub fn ulimit(limit: &Ulimit) -> Result<(), Violations> {
 }
 
 fn check_ulimit(at: Field<'_>, limit: &Ulimit) {
-    let (soft, hard) = (limit.soft, limit.hard);
+    let soft = limit.soft;
+    let hard = limit.hard;
     at.within(soft.min(hard), -1..=i64::MAX);
     if hard >= 0 && (soft > hard || soft < 0) {
         at.reject(format_args!("the soft limit {soft} is above the hard limit {hard}"));

@@ -128,7 +128,8 @@ impl Field<'_> {
     /// Checks both bounds; an absent value passes.
     pub(super) fn within<T: PartialOrd + Display>(&self, value: impl Into<Option<T>>, range: RangeInclusive<T>) {
         if let Some(value) = value.into().filter(|value| !range.contains(value)) {
-            let (min, max) = (range.start(), range.end());
+            let min = range.start();
+            let max = range.end();
             self.reject(format_args!("invalid value {value}: expected {min} to {max}"));
         }
     }

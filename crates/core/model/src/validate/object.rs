@@ -43,7 +43,8 @@ impl ClusterRecord {
     pub fn validate(&self) -> Result<(), Violations> {
         collect(|root| {
             root.key("name").identifier(&self.name);
-            let (at, config) = (root.key("config"), &self.config);
+            let at = root.key("config");
+            let config = &self.config;
             for (key, duration) in [
                 ("heartbeat", config.heartbeat),
                 ("lease", config.lease),
@@ -118,7 +119,8 @@ fn is_invalid_volume_name(name: &str) -> bool {
 
 /// The leader may pass the transfer on to another node, where the names are those of directories.
 fn check_move_report(at: Field<'_>, report: &MoveReport) {
-    let (names, prefixes) = (&report.transfer.names, &report.transfer.prefixes);
+    let names = &report.transfer.names;
+    let prefixes = &report.transfer.prefixes;
     at.key("names").count(names.len() + prefixes.len(), MOVE_VOLUMES_MAX);
     if names.iter().chain(prefixes).any(|name| is_invalid_volume_name(name)) {
         at.key("names").reject("invalid volume name");
@@ -141,7 +143,8 @@ impl ImageRecord {
                 .length(self.config_digest.len(), IDENTIFIER_BYTES_MAX);
             root.key("platform").length(self.platform.len(), IDENTIFIER_BYTES_MAX);
             root.key("size").size(self.size);
-            let (at, manifest) = (root.key("manifest"), &self.manifest);
+            let at = root.key("manifest");
+            let manifest = &self.manifest;
             at.key("size")
                 .at_most::<u64>(manifest.size.0, MANIFEST_BYTES_MAX as u64);
             at.key("media_type")

@@ -65,12 +65,14 @@ impl Resource {
     }
 
     fn check(&self, root: Field<'_>) {
-        let (at, metadata) = (root.key("metadata"), &self.metadata);
+        let at = root.key("metadata");
+        let metadata = &self.metadata;
         check_metadata(at, metadata);
         check_for_kind(at, metadata, self.kind());
         match &self.spec {
             Spec::Namespace(namespace) => {
-                let (at, quota) = (root.key("namespace"), &namespace.quota);
+                let at = root.key("namespace");
+                let quota = &namespace.quota;
                 at.key("quota").key("cpu").at_most(quota.cpu, CPU_MAX);
                 at.key("quota").key("memory").size(quota.memory);
             }

@@ -74,7 +74,8 @@ fn image_pull(at: Field<'_>, spec: &ServiceSpec) {
         if !spec.uses_image(image) {
             return at.reject("has an image that no container uses");
         }
-        let (at, platform) = (at.key(image), &options.platform);
+        let at = at.key(image);
+        let platform = &options.platform;
         let is_plain = |one: char| one.is_ascii_alphanumeric() || "/_-.".contains(one);
         at.key("platform").length(platform.len(), IDENTIFIER_BYTES_MAX);
         if !platform.chars().all(is_plain) {

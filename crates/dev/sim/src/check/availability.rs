@@ -58,7 +58,8 @@ impl Checker {
             Slot::Index(_) => false,
         };
         retired.retain(|slot| !settled(slot) && !lost(slot) && !withdrawn(slot));
-        let (missing, batch) = (retired.len(), *batch);
+        let missing = retired.len();
+        let batch = *batch;
         if missing > batch && !service.deleting {
             let message = format!(
                 "{missing} slots of {} are being replaced at once, the limit is {batch}",

@@ -77,7 +77,9 @@ impl Checker {
             }
             let previous = self.writes.last.insert(volume.clone(), (item.id, node.id));
             if let Some((writer, home)) = previous.filter(|(writer, _)| !contents.contains(writer)) {
-                let (name, id, node) = (item.name(), item.id, node.id);
+                let name = item.name();
+                let id = item.id;
+                let node = node.id;
                 let message = format!(
                     "{name} ({id}) started on {node} without the data that {writer} wrote to volume {volume} on {home}"
                 );

@@ -29,7 +29,8 @@ impl World {
                 self.complete_after(node, key, delay, event);
             }
             ContainerAction::Start(attempt) => {
-                let (delay, boot) = (self.rng.between(5, 200), self.nodes[node].boot);
+                let delay = self.rng.between(5, 200);
+                let boot = self.nodes[node].boot;
                 self.wait_background(node, key.0, delay, WorkerEvent::Launched(key.1, attempt, boot));
             }
             ContainerAction::Process(attempt, operation) => {
@@ -70,7 +71,8 @@ impl World {
                 self.wait_current(node, key.0, 2, WorkerEvent::Done);
             }
             Operation::Check(check) => {
-                let (kind, now) = (check.kind(), self.node_wall(node));
+                let kind = check.kind();
+                let now = self.node_wall(node);
                 let fails = match kind {
                     CheckKind::Startup => self.rng.one_in(2),
                     CheckKind::Health | CheckKind::Readiness | CheckKind::Liveness => {
@@ -166,7 +168,8 @@ impl World {
         let Some(spec) = members(&item.spec).nth(index) else {
             return;
         };
-        let (key, position) = ((item.id, index), (item.service, item.slot));
+        let key = (item.id, index);
+        let position = (item.service, item.slot);
         let previous = self.nodes[node].containers.get(&key);
         let already = previous.is_some_and(|one| one.exit.is_none());
         let had_started = previous.is_some_and(|one| one.has_started);

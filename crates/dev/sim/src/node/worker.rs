@@ -29,7 +29,8 @@ impl World {
 
     pub(super) fn recover(&mut self, node: usize, item: ReplicaAssignment, mut machine: Machine) {
         machine.resume(self.node_wall(node));
-        let (id, observed) = (item.id, machine.observed().clone());
+        let id = item.id;
+        let observed = machine.observed().clone();
         if let Some(agent) = self.agent(node) {
             agent.workers.insert(id, Worker::new(item, machine));
             agent.observed.insert(id, observed);
@@ -80,7 +81,8 @@ impl World {
     }
 
     pub(super) fn wait_current(&mut self, node: usize, id: ReplicaId, delay: u64, result: WorkerEvent) {
-        let (token, incarnation) = (self.sequential_id(), self.nodes[node].incarnation);
+        let token = self.sequential_id();
+        let incarnation = self.nodes[node].incarnation;
         if let Some(worker) = self.worker(node, id) {
             worker.current = Some(token);
             self.schedule(delay, Event::Worker(node, incarnation, id, token, result));
@@ -88,7 +90,8 @@ impl World {
     }
 
     pub(super) fn wait_background(&mut self, node: usize, id: ReplicaId, delay: u64, result: WorkerEvent) {
-        let (token, incarnation) = (self.sequential_id(), self.nodes[node].incarnation);
+        let token = self.sequential_id();
+        let incarnation = self.nodes[node].incarnation;
         if let Some(worker) = self.worker(node, id) {
             worker.background.insert(token);
             self.schedule(delay, Event::Worker(node, incarnation, id, token, result));

@@ -148,7 +148,8 @@ pub(crate) fn platform(at: &Cursor<'_>) -> Option<String> {
 /// Converts a platform to constraints. The variant selects an image, not a node.
 fn platform_constraints(platform: &str) -> Vec<Constraint> {
     let mut parts = platform.split('/');
-    let (system, architecture) = (parts.next().unwrap_or_default(), parts.next());
+    let system = parts.next().unwrap_or_default();
+    let architecture = parts.next();
     let equal = |key: ConstraintKey, value: &str| Constraint {
         key,
         op: ConstraintOp::Equal,

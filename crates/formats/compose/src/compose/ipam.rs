@@ -35,7 +35,8 @@ impl Subnet {
             return (net.base().is_private() && last.is_private()).then_some(Self::Ipv4(net));
         }
         let (base, prefix) = text.split_once('/')?;
-        let (base, prefix): (Ipv6Addr, u8) = (base.parse().ok()?, prefix.parse().ok()?);
+        let base: Ipv6Addr = base.parse().ok()?;
+        let prefix: u8 = prefix.parse().ok()?;
         let is_net = prefix <= 128 && u128::from(base) & host_mask(prefix) == 0;
         // Unique local addresses (RFC 4193) and documentation addresses (RFC 3849).
         let is_private = prefix >= 8 && base.segments()[0] >> 9 == 0x7e;

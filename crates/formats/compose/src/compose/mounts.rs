@@ -393,7 +393,8 @@ pub(super) fn long(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
 
 fn bind(at: &Cursor<'_>, source: &Cursor<'_>, context: &Context<'_>) -> Option<MountKind> {
     let path = node_path(source, &non_empty_text(source)?, context)?;
-    let (mut create_host_path, mut propagation) = (false, Propagation::default());
+    let mut create_host_path = false;
+    let mut propagation = Propagation::default();
     if let Some(options) = at.get("bind") {
         options.check_keys(keys::MOUNT_BIND);
         create_host_path = options.read("create_host_path", boolean).unwrap_or_else(|| {
@@ -450,7 +451,8 @@ fn with_volume_options(at: &Cursor<'_>, mut kind: MountKind) -> MountKind {
 }
 
 fn tmpfs_options(at: &Cursor<'_>) -> MountKind {
-    let (mut limit, mut mode) = (None, None);
+    let mut limit = None;
+    let mut mode = None;
     if let Some(options) = at.get("tmpfs") {
         options.check_keys(keys::MOUNT_TMPFS);
         limit = options.read("size", size);

@@ -44,7 +44,8 @@ pub(crate) fn ports(service: &Cursor<'_>) -> Vec<(PortSpec, Site)> {
 
 /// Merges published ports that differ at most in their wildcard address, as `0.0.0.0:80:80` and `[::]:80:80` do.
 fn merge_equal(ports: Vec<(PortSpec, Site)>) -> Vec<(PortSpec, Site)> {
-    let (mut merged, mut indexes) = (Vec::new(), BTreeMap::new());
+    let mut merged = Vec::new();
+    let mut indexes = BTreeMap::new();
     for (port, site) in ports {
         let address = port.host_ip.filter(|address| !address.is_unspecified());
         let numbers = (port.target, port.published, port.published_last);
@@ -250,7 +251,8 @@ fn range(text: &str) -> Option<PortRange> {
         text.parse::<u16>().ok().filter(|port| digits && *port > 0)
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (port(first)?, port(last)?);
+    let first = port(first)?;
+    let last = port(last)?;
     (first <= last).then_some(first..=last)
 }
 

@@ -130,7 +130,8 @@ fn every_key_table_has_a_path() {
 }
 
 fn compose_tables() -> String {
-    let (mut supported, mut ignored) = (String::new(), String::new());
+    let mut supported = String::new();
+    let mut ignored = String::new();
     for &(_, path, table) in COMPOSE {
         let mut names = BTreeSet::new();
         for &(key, support) in table {

@@ -60,7 +60,8 @@ fn host_entries(at: &Cursor<'_>) -> Vec<(String, String)> {
 }
 
 fn host(at: &Cursor<'_>, name: &str, address: &str) -> Option<(String, String)> {
-    let (name, address) = (name.trim(), address.trim());
+    let name = name.trim();
+    let address = address.trim();
     let bare = address
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'))

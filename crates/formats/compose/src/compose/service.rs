@@ -25,7 +25,9 @@ const CONDITIONS: &[(&str, DependencyCondition)] = &[
 
 /// Returns all active services, and the names of those whose profiles are inactive.
 pub(crate) fn services(root: &Cursor<'_>, context: &Context<'_>) -> (Vec<ParsedService>, BTreeSet<Name>) {
-    let (mut active, mut inactive, mut ports) = (Vec::new(), BTreeSet::new(), 0);
+    let mut active = Vec::new();
+    let mut inactive = BTreeSet::new();
+    let mut ports = 0;
     let Some(services) = root.get("services") else {
         root.warn_with("no services defined", "define at least one service under 'services:'");
         return (active, inactive);
@@ -180,7 +182,8 @@ fn check_order(at: &Cursor<'_>, spec: &ServiceSpec) {
 
 /// Reads `depends_on` and the dependencies implied by `links`.
 fn dependencies(service: &Cursor<'_>) -> (BTreeMap<Name, Dependency>, BTreeMap<Name, Site>) {
-    let (mut dependencies, mut sites) = (BTreeMap::new(), BTreeMap::new());
+    let mut dependencies = BTreeMap::new();
+    let mut sites = BTreeMap::new();
     let mut add = |name: Name, dependency: Dependency, site: Site| {
         sites.entry(name.clone()).or_insert(site);
         dependencies.entry(name).or_insert(dependency);

@@ -69,7 +69,8 @@ pub(crate) fn rules(service: &Cursor<'_>, service_name: &Name, spec: &ServiceSpe
     if labels.iter().any(disables) {
         return Vec::new();
     }
-    let (mut routers, mut backends) = (BTreeMap::new(), BTreeMap::<&str, Backend>::new());
+    let mut routers = BTreeMap::new();
+    let mut backends = BTreeMap::<&str, Backend>::new();
     for label in &labels {
         match label.key.splitn(5, '.').collect::<Vec<_>>()[..] {
             ["traefik", "http", "routers", name, option] => {
@@ -218,7 +219,8 @@ impl Backend {
 
 /// Returns the host and path pairs that a rule matches, or `None` if it cannot be expressed as pairs.
 fn parse(rule: &str) -> Option<Vec<(HostPattern, PathPattern)>> {
-    let (mut hosts, mut paths) = (None, None);
+    let mut hosts = None;
+    let mut paths = None;
     for term in rule.split("&&") {
         // && binds tighter than ||, so alternatives next to it must be in parentheses.
         if rule.contains("&&") && term.contains("||") && !term.trim().starts_with('(') {
@@ -251,7 +253,8 @@ fn all<T: std::str::FromStr>(values: &[&str], prefix: &str) -> Option<Vec<T>> {
 fn alternatives(term: &str) -> Option<(&str, Vec<&str>)> {
     let is_group = term.starts_with('(') && term.ends_with(')');
     let term = if is_group { term.get(1..term.len() - 1)? } else { term };
-    let (mut kind, mut values) = (None, Vec::new());
+    let mut kind = None;
+    let mut values = Vec::new();
     for matcher in term.split("||") {
         let (name, rest) = matcher.trim().split_once('(')?;
         if kind.is_some_and(|kind| kind != name) {

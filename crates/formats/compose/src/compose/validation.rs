@@ -74,7 +74,8 @@ pub(super) struct Sites {
 impl Sites {
     /// Moves the positions out of the parsed services.
     pub(super) fn take(services: &mut [ParsedService]) -> Self {
-        let (mut ports, mut depends_on) = (BTreeMap::new(), BTreeMap::new());
+        let mut ports = BTreeMap::new();
+        let mut depends_on = BTreeMap::new();
         for service in services {
             ports.insert(service.name.clone(), std::mem::take(&mut service.ports));
             depends_on.insert(service.name.clone(), std::mem::take(&mut service.depends_on));

@@ -72,8 +72,10 @@ fn backup(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<B
     }
     let to = required(at, "to", non_empty_text);
     let secret = required(at, "secret", |at| secret(at, root, context));
-    let (schedule, keep) = (at.read("schedule", parsed), at.read("keep", retention));
-    let (before, after) = (at.read("before", command), at.read("after", command));
+    let schedule = at.read("schedule", parsed);
+    let keep = at.read("keep", retention);
+    let before = at.read("before", command);
+    let after = at.read("after", command);
     Some(BackupPolicy {
         to: to?,
         secret: secret?,
@@ -86,7 +88,8 @@ fn backup(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<B
 
 /// Reads a key of the top-level `secrets`, and returns the secret's name in the namespace.
 fn secret(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<Name> {
-    let (key, known) = (name(at)?, &context.secrets);
+    let key = name(at)?;
+    let known = &context.secrets;
     if !Context::check_declared(at, "secret", &key, known.contains(&key), known.iter()) {
         return None;
     }

@@ -258,7 +258,8 @@ impl Expander<'_> {
 
     /// Warns if Compose, which skips the character after each `{`, ends the reference elsewhere with another result.
     fn check_braces(&mut self, reference: &str, end: usize, value: &str) {
-        let (mut open, mut skip) = (0usize, false);
+        let mut open = 0usize;
+        let mut skip = false;
         let miscounted = reference[..=end].bytes().position(|byte| {
             match byte {
                 _ if std::mem::take(&mut skip) => {}
@@ -301,7 +302,8 @@ fn operation(tail: &str) -> Option<(Operator, bool, &str)> {
 
 /// Returns the name, and the operator and its argument, of each reference in a string, including nested ones.
 pub(crate) fn references(text: &str) -> Vec<(&str, Option<(Operator, &str)>)> {
-    let (mut found, mut pending) = (Vec::new(), vec![(text, 0)]);
+    let mut found = Vec::new();
+    let mut pending = vec![(text, 0)];
     while let Some((mut rest, depth)) = pending.pop() {
         while let Some((_, reference)) = rest.split_once('$') {
             let (inside, consumed) = match reference.bytes().next() {
@@ -338,7 +340,8 @@ fn name_length(text: &str) -> usize {
 
 /// Returns the position of the `}` that matches the leading `{`, or else of the last `}` on the line.
 fn closing_brace(text: &str) -> Option<usize> {
-    let (mut open, mut last) = (0usize, None);
+    let mut open = 0usize;
+    let mut last = None;
     for (position, byte) in text.bytes().enumerate() {
         match byte {
             b'{' => open += 1,

@@ -273,7 +273,8 @@ impl Builder<'_> {
                 help: None,
             });
         };
-        let (size, depth) = (anchored.size, anchored.depth);
+        let size = anchored.size;
+        let depth = anchored.depth;
         if self.stack.len() + depth > DEPTH_MAX {
             return Err(too_deep(place));
         }

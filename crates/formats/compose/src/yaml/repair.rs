@@ -38,7 +38,8 @@ fn without_escaped_apostrophe(text: &str) -> Option<String> {
 
 /// Replaces the tabs around the error with spaces, inside a flow collection.
 fn without_tabs(before: &str, after: &str, in_flow: bool) -> Option<String> {
-    let (head, tail) = (before.trim_end_matches(BLANKS), after.trim_start_matches(BLANKS));
+    let head = before.trim_end_matches(BLANKS);
+    let tail = after.trim_start_matches(BLANKS);
     let blanks = [&before[head.len()..], &after[..after.len() - tail.len()]].concat();
     // The parser holds back a collection for as long as it could be a key.
     let is_unreported = head.trim_end().ends_with(['[', '{', ',']) && head.rfind(['[', '{']) > head.rfind([']', '}']);

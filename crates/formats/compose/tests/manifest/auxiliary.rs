@@ -130,7 +130,8 @@ services:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let template = serde_json::to_value(&application.services["web"].template).expect("JSON");
-    let (web, ship) = (&template["containers"][0], &template["init_containers"][0]);
+    let web = &template["containers"][0];
+    let ship = &template["init_containers"][0];
     assert_eq!(
         web["hooks"],
         json!({

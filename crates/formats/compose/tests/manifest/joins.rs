@@ -141,7 +141,8 @@ fn invalid_references_are_located() {
 fn inherited_mounts_are_bounded() {
     let mounts: Vec<String> = (0..300).map(|index| format!("/srv/{index}:/m{index}")).collect();
     let heirs = (0..300).map(|index| format!("h{index}: {{image: i, volumes_from: [a]}}"));
-    let (mounts, heirs) = (mounts.join(","), heirs.collect::<Vec<_>>().join(","));
+    let mounts = mounts.join(",");
+    let heirs = heirs.collect::<Vec<_>>().join(",");
     let (services, diagnostics) = load(&format!("services: {{a: {{image: i, volumes: [{mounts}]}}, {heirs}}}"));
     let is_reported = diagnostics
         .iter()

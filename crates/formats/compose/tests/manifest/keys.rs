@@ -123,10 +123,8 @@ services:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let service = application.services.values().next().expect("one");
-    let (resources, container) = (
-        &service.template.containers[0].resources,
-        &service.template.containers[0].spec,
-    );
+    let resources = &service.template.containers[0].resources;
+    let container = &service.template.containers[0].spec;
     assert_eq!(resources.cpuset_cpus.as_deref(), Some("0-3,7"));
     assert_eq!(resources.cpu_shares, Some(512));
     assert_eq!(resources.cpu_limit.map(|limit| limit.0), Some(500));

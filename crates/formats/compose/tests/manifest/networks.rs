@@ -190,7 +190,8 @@ fn container_name_is_an_alias_and_a_link_alias_stays_with_its_client() {
     let shop = application(
         "services:\n  db: {image: i, container_name: my-db}\n  web: {image: i, container_name: web, links: [db, 'db:sql']}\n",
     );
-    let (db, web) = (attachment(&shop, "db", "default"), attachment(&shop, "web", "default"));
+    let db = attachment(&shop, "db", "default");
+    let web = attachment(&shop, "web", "default");
     assert_eq!(db.aliases, ["my-db"]);
     assert!(db.links.is_empty() && web.aliases.is_empty());
     let links: Vec<_> = web

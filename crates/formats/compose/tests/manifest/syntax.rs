@@ -21,7 +21,8 @@ fn loaded(text: &str, files: &[(&str, &str)]) -> LoadResult {
 /// Checks that two manifests yield the same application, and that only the first has the warning.
 #[track_caller]
 fn check(text: &str, files: &[(&str, &str)], plain: &str, warning: Option<&str>) {
-    let (found, expected) = (loaded(text, files), loaded(plain, files));
+    let found = loaded(text, files);
+    let expected = loaded(plain, files);
     assert!(expected.application.is_some(), "{plain}: {:?}", expected.diagnostics);
     let is_expected = |message: &&str| expected.diagnostics.iter().any(|other| other.message == *message);
     let messages = found.diagnostics.iter().map(|found| found.message.as_str());

@@ -255,7 +255,8 @@ fn pairs(body: &Body<'_>) -> Result<Vec<Pair>, Diagnostic> {
 fn legacy_pair(body: &Body<'_>) -> Result<Vec<Pair>, Diagnostic> {
     let parts = split_whitespace(&body.line.text, body.range.clone());
     let (Some(key), Some(second)) = (parts.first(), parts.get(1)) else {
-        let (keyword, name) = (body.keyword, body.text());
+        let keyword = body.keyword;
+        let name = body.text();
         return Err(body.error(
             format!("{keyword} {name} has no value"),
             &format!("use {keyword} {name}=VALUE"),

@@ -12,7 +12,8 @@ pub(crate) fn read(body: &Body<'_>) -> Result<CopyArgs, Diagnostic> {
     } else {
         split_with_heredocs(body)
     };
-    let (keyword, example) = (body.keyword, format!("use {} SOURCE DESTINATION", body.keyword));
+    let keyword = body.keyword;
+    let example = format!("use {keyword} SOURCE DESTINATION");
     let destination = match words.pop() {
         Some(destination) if !words.is_empty() => destination,
         Some(only) => {

@@ -68,7 +68,8 @@ fn stage_names(dockerfile: &Dockerfile, lints: &mut Lints) {
             lints.add(&options, Rule::DuplicateStageName, name.span, message);
         }
         seen.push(lower);
-        let (from, word) = (&stage.from.keyword.text, stage.base.as_keyword.as_ref());
+        let from = &stage.from.keyword.text;
+        let word = stage.base.as_keyword.as_ref();
         let Some(word) = word else { continue };
         let matches = if *from == from.to_lowercase() {
             word.text == word.text.to_lowercase()

@@ -87,7 +87,8 @@ impl Outline {
         };
         for argument in arguments {
             let name = argument.name.text.clone();
-            let (description, value) = (description(instruction, &name), value(&name));
+            let description = description(instruction, &name);
+            let value = value(&name);
             match self.arguments.iter_mut().find(|known| known.name == name) {
                 // `ARG NAME` in a stage imports the global argument.
                 Some(known) if known.description.is_empty() => known.description = description,

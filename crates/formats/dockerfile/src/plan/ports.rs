@@ -28,7 +28,8 @@ pub(crate) fn parse(text: &str) -> Result<Ports, String> {
         let number = if digits { text.parse().ok() } else { None };
         number.ok_or_else(|| format!("invalid port '{text}': expected a number up to 65535"))
     };
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     if last < first {
         return Err(format!("invalid port range {range}: end is less than start"));
     }

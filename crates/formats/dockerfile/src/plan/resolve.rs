@@ -256,7 +256,8 @@ impl<'g> Resolver<'g> {
                 .filter(|mount| matches!(mount, crate::Mount::Ssh { .. }))
                 .count();
             let working_dir = self.working_dir().to_string();
-            let (graph, index) = (self.graph, self.stage.id.0 as usize);
+            let graph = self.graph;
+            let index = self.stage.id.0 as usize;
             let source = |name: &str| graph.shared.source(name, index, &graph.stages);
             let cache_namespace = self.builder_argument("BUILDKIT_CACHE_MOUNT_NS").map(str::to_string);
             let mut expand = |text: &str| {

@@ -122,7 +122,8 @@ impl Resolver<'_> {
                 self.lints
                     .add(&check, Rule::LegacyKeyValueFormat, instruction.span, message);
             }
-            let (key, value) = (self.expand(&pair.key)?, self.expand(&pair.value)?);
+            let key = self.expand(&pair.key)?;
+            let value = self.expand(&pair.value)?;
             if key.is_empty() {
                 return Err(Diagnostic::error(
                     pair.key.span,

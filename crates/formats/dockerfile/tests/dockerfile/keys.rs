@@ -82,7 +82,8 @@ fn relevant_change_invalidates_its_step_and_later_ones() {
 fn copy_content_and_destination_affect_the_key() {
     let text = "FROM a\nCOPY x /x\nRUN make";
     let stage = last(text, options());
-    let (one, two) = (keys(&stage, 1), keys(&stage, 2));
+    let one = keys(&stage, 1);
+    let two = keys(&stage, 2);
     assert!(one.iter().zip(&two).all(|(one, two)| one != two));
     for changed in [
         "FROM a\nCOPY x /y\nRUN make",
@@ -97,10 +98,8 @@ fn copy_content_and_destination_affect_the_key() {
 #[test]
 fn argument_affects_keys_only_after_its_declaration() {
     let text = "FROM a\nRUN one\nARG V=1\nRUN two";
-    let (old, new) = (
-        keys(&last(text, options()), 1),
-        keys(&last(text, with_arg("V", "2")), 1),
-    );
+    let old = keys(&last(text, options()), 1);
+    let new = keys(&last(text, with_arg("V", "2")), 1);
     assert_eq!(old[0], new[0]);
     assert_ne!(old[1], new[1]);
     assert_eq!(old, keys(&last(text, with_arg("V", "1")), 1));

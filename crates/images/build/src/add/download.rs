@@ -188,7 +188,8 @@ async fn receive(
     cancel: &Cancel,
 ) -> Result<(Digest, u64)> {
     let mut incoming = builder.contents.receive_unknown(&*builder.config.env)?;
-    let (mut hasher, mut size) = (Sha256::new(), 0);
+    let mut hasher = Sha256::new();
+    let mut size = 0;
     loop {
         cancel.check()?;
         let Some(data) = next(url, response).await? else { break };

@@ -77,7 +77,8 @@ impl Owner {
             return Ok(Self { uid, gid });
         }
         let read = |path: &str| accounts.map_or(Ok(String::new()), |view| read_accounts(view, path));
-        let (passwd, groups) = (read("etc/passwd")?, read("etc/group")?);
+        let passwd = read("etc/passwd")?;
+        let groups = read("etc/group")?;
         let user = if user.is_empty() { "0" } else { user };
         let found = users::resolve((user, group), &[], &passwd, &groups);
         let found = found.map_err(|unknown| BuildError::Account(unknown.to_string()))?;

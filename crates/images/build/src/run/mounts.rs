@@ -354,7 +354,8 @@ impl<'a> PreparedMounts<'a> {
             .and_then(|()| chown(&path, Some(*uid), Some(*gid)))
             .map_err(BuildError::io("set owner of", &path))?;
         let accepting = socket.try_clone().map_err(BuildError::io("listen on", &path))?;
-        let (client, agent) = (Arc::clone(&work.client), id.clone());
+        let client = Arc::clone(&work.client);
+        let agent = id.clone();
         std::thread::spawn(move || {
             // Exits when the listener is shut down after the command.
             while let Ok((connection, _)) = accepting.accept() {

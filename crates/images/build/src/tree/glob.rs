@@ -164,7 +164,8 @@ fn match_class(pattern: &[u8], name: &[u8]) -> Option<usize> {
     let byte = name.first()?;
     let is_negated = pattern.get(1) == Some(&b'^');
     let mut at = if is_negated { 2 } else { 1 };
-    let (mut is_in, mut count) = (false, 0);
+    let mut is_in = false;
+    let mut count = 0;
     loop {
         match pattern.get(at) {
             None => return None,

@@ -304,7 +304,8 @@ impl WebServer {
             file: Arc::default(),
             statuses: Arc::default(),
         };
-        let (file, statuses) = (Arc::clone(&web.file), Arc::clone(&web.statuses));
+        let file = Arc::clone(&web.file);
+        let statuses = Arc::clone(&web.statuses);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.expect("a connection");
@@ -355,7 +356,8 @@ fn unchanged_download_is_revalidated() {
     if !can_run() {
         return;
     }
-    let (mut lab, web) = (Lab::with_busybox(), WebServer::start());
+    let mut lab = Lab::with_busybox();
+    let web = WebServer::start();
     let dockerfile = format!("FROM busybox\nADD {} /\n", web.address);
     lab.request.spec.host_network = true;
     web.serve("\"one\"", "one");

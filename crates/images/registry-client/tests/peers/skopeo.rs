@@ -223,7 +223,8 @@ async fn real_registry_errors_are_reported() {
 async fn index_resolves_to_the_host_platform() {
     let Some(registry) = Registry::start() else { return };
     let side = TestClient::new(&registry);
-    let (amd, arm) = (Image::on("amd64", 5, &[10]), Image::on("arm64", 6, &[10]));
+    let amd = Image::on("amd64", 5, &[10]);
+    let arm = Image::on("arm64", 6, &[10]);
     for image in [&amd, &arm] {
         let name = registry.reference(&format!("multi:{}", &image.digest().hex()[..8]));
         side.push(image, &name).await.expect("pushed");

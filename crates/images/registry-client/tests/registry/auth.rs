@@ -25,7 +25,8 @@ fn user(registry: &FakeRegistry) -> Keychain {
 /// Makes the registry require tokens from `service`, which issues `token-1`, `token-2`, … with the given lifetime.
 fn require_tokens(registry: &FakeRegistry, service: &FakeRegistry, lifetime_seconds: u64) -> Arc<AtomicUsize> {
     let count = Arc::new(AtomicUsize::new(0));
-    let (given, valid) = (count.clone(), count.clone());
+    let given = count.clone();
+    let valid = count.clone();
     service.set_handler(move |request| {
         if !request.target.starts_with("/token") {
             return None;
@@ -57,11 +58,13 @@ fn require_tokens(registry: &FakeRegistry, service: &FakeRegistry, lifetime_seco
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_is_cached_until_it_expires() {
-    let (registry, service) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let service = FakeRegistry::start().await;
     registry.add_image("app", "v1", &Image::new(1, &[10, 20, 30]));
     let tokens = require_tokens(&registry, &service, 300);
     let (_dir, store) = store();
-    let (name, keychain) = (reference(&registry, "app:v1"), user(&registry));
+    let name = reference(&registry, "app:v1");
+    let keychain = user(&registry);
     let request = PullRequest {
         reference: &name,
         platforms: Platforms::Host,
@@ -86,7 +89,8 @@ async fn token_is_cached_until_it_expires() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_are_not_shared_between_callers() {
-    let (registry, service) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let service = FakeRegistry::start().await;
     registry.add_image("app", "v1", &Image::new(1, &[10]));
     require_tokens(&registry, &service, 300);
     let client = client(plain(&[&registry, &service]));
@@ -107,11 +111,13 @@ async fn tokens_are_not_shared_between_callers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_token_is_refreshed() {
-    let (registry, service) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let service = FakeRegistry::start().await;
     registry.add_image("app", "v1", &Image::new(1, &[10]));
     let tokens = require_tokens(&registry, &service, 300);
     let client = client(plain(&[&registry, &service]));
-    let (name, keychain) = (reference(&registry, "app:v1"), user(&registry));
+    let name = reference(&registry, "app:v1");
+    let keychain = user(&registry);
     client.resolve(&name, &keychain).await.expect("a token");
     // Revoke the token: from now on the registry accepts only the next one.
     tokens.fetch_add(1, Ordering::SeqCst);
@@ -121,7 +127,8 @@ async fn rejected_token_is_refreshed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_identity_token_is_exchanged_by_post() {
-    let (registry, service) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let service = FakeRegistry::start().await;
     registry.add_image("app", "v1", &Image::new(1, &[10]));
     require_tokens(&registry, &service, 300);
     let client = client(plain(&[&registry, &service]));
@@ -135,7 +142,8 @@ async fn an_identity_token_is_exchanged_by_post() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_are_not_forwarded_on_redirect() {
-    let (registry, storage) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let storage = FakeRegistry::start().await;
     let image = Image::new(2, &[5_000]);
     registry.add_image("app", "v1", &image);
     storage.add_image("app", "v1", &image);
@@ -148,7 +156,8 @@ async fn credentials_are_not_forwarded_on_redirect() {
         is_blob.then(|| Response::new(307).header("Location", target.url(&seen.target)))
     });
     let (_dir, store) = store();
-    let (name, keychain) = (reference(&registry, "app:v1"), user(&registry));
+    let name = reference(&registry, "app:v1");
+    let keychain = user(&registry);
     let request = PullRequest {
         reference: &name,
         platforms: Platforms::Host,

@@ -22,7 +22,8 @@ async fn pull_with_progress(
     registry: &FakeRegistry,
     on_step: impl Fn(Step) + Send + Sync,
 ) -> Result<Pulled> {
-    let (keychain, name) = (anonymous(), reference(registry, "app:v1"));
+    let keychain = anonymous();
+    let name = reference(registry, "app:v1");
     let request = PullRequest {
         reference: &name,
         platforms: Platforms::Host,
@@ -308,7 +309,8 @@ async fn manifest_size_is_limited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn redirects_are_followed_and_loops_detected() {
-    let (registry, storage) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let registry = FakeRegistry::start().await;
+    let storage = FakeRegistry::start().await;
     let image = Image::new(10, &[5_000]);
     registry.add_image("app", "v1", &image);
     storage.add_image("app", "v1", &image);
@@ -361,7 +363,8 @@ async fn closed_port_fails_quickly() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_upload_resumes_at_the_registry_offset() {
-    let (from, to) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let from = FakeRegistry::start().await;
+    let to = FakeRegistry::start().await;
     let image = Image::new(11, &[3_000_000]);
     from.add_image("app", "v1", &image);
     let (_dir, store) = store();
@@ -373,7 +376,8 @@ async fn interrupted_upload_resumes_at_the_registry_offset() {
     to.fault("PATCH", Fault::Respond(502, vec![], "bad gateway"));
     to.fault("PUT /v2/new/blobs", Fault::Hangup);
     to.fault("PUT /v2/new/manifests", Fault::Respond(500, vec![], "{}"));
-    let (keychain, target) = (anonymous(), reference(&to, "new:v1"));
+    let keychain = anonymous();
+    let target = reference(&to, "new:v1");
     let request = PushRequest {
         reference: &target,
         image: Some(image.digest()),
@@ -404,7 +408,8 @@ async fn interrupted_upload_resumes_at_the_registry_offset() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rejected_upload_reports_the_reason() {
-    let (from, to) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let from = FakeRegistry::start().await;
+    let to = FakeRegistry::start().await;
     let image = Image::new(12, &[10]);
     from.add_image("app", "v1", &image);
     let (_dir, store) = store();
@@ -414,7 +419,8 @@ async fn rejected_upload_reports_the_reason() {
         let body = r#"{"errors":[{"code":"DENIED","message":"quota exceeded"}]}"#;
         (seen.method == "POST").then(|| Response::new(403).body(body))
     });
-    let (keychain, target) = (anonymous(), reference(&to, "new:v1"));
+    let keychain = anonymous();
+    let target = reference(&to, "new:v1");
     let request = PushRequest {
         reference: &target,
         image: Some(image.digest()),
@@ -447,7 +453,8 @@ async fn downloads_run_at_the_concurrency_limit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn local_corruption_is_not_blamed_on_the_registry() {
-    let (from, to) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let from = FakeRegistry::start().await;
+    let to = FakeRegistry::start().await;
     let image = Image::new(13, &[2_000_000]);
     from.add_image("app", "v1", &image);
     let (dir, store) = store();
@@ -455,7 +462,8 @@ async fn local_corruption_is_not_blamed_on_the_registry() {
     pull(&client, &store, &from).await.expect("registry request succeeds");
     let path = dir.path().join("images/blobs/sha256").join(image.layer(0).hex());
     std::fs::write(&path, vec![7; image.layer_bytes(0).len()]).expect("corrupt the blob");
-    let (keychain, target) = (anonymous(), reference(&to, "new:v1"));
+    let keychain = anonymous();
+    let target = reference(&to, "new:v1");
     let request = PushRequest {
         reference: &target,
         image: Some(image.digest()),
@@ -527,7 +535,8 @@ async fn full_disk_is_reported_and_store_stays_consistent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unavailable_mirror_is_tried_only_once() {
-    let (origin, mirror) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let origin = FakeRegistry::start().await;
+    let mirror = FakeRegistry::start().await;
     let image = Image::new(14, &[10, 20, 30]);
     origin.add_image("app", "v1", &image);
     for _ in 0..10 {

@@ -62,14 +62,16 @@ async fn image_is_pulled_and_not_fetched_twice() {
 #[tokio::test(flavor = "multi_thread")]
 async fn platform_is_selected_from_an_index() {
     let registry = FakeRegistry::start().await;
-    let (amd, arm) = (Image::on("amd64", 1, &[10]), Image::on("arm64", 2, &[10]));
+    let amd = Image::on("amd64", 1, &[10]);
+    let arm = Image::on("arm64", 2, &[10]);
     registry.add_image("app", "amd", &amd);
     registry.add_image("app", "arm", &arm);
     let index = index_of(&[("amd64", &amd), ("arm64", &arm)]);
     registry.add_manifest("app", "all", INDEX_OCI, &index);
     let (_dir, store) = store();
     let client = client(plain(&[&registry]));
-    let (keychain, name) = (anonymous(), reference(&registry, "app:all"));
+    let keychain = anonymous();
+    let name = reference(&registry, "app:all");
     for (platform, image) in [("linux/arm64", &arm), ("linux/amd64", &amd)] {
         let platform = Platform::parse(platform);
         let request = PullRequest {
@@ -110,7 +112,8 @@ async fn platform_is_selected_from_an_index() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pulled_image_can_be_pushed_to_another_registry() {
-    let (from, to) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let from = FakeRegistry::start().await;
+    let to = FakeRegistry::start().await;
     let image = Image::new(3, &[2_900_000, 1_900_000, 10]);
     from.add_image("app", "v1", &image);
     let (_dir, store) = store();
@@ -236,7 +239,8 @@ fn write_ca(dir: &std::path::Path) -> std::path::PathBuf {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_are_tried_first_with_fallback_to_the_origin() {
-    let (origin, mirror) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let origin = FakeRegistry::start().await;
+    let mirror = FakeRegistry::start().await;
     let image = Image::new(6, &[50_000, 60_000]);
     origin.add_image("app", "v1", &image);
     mirror.add_image("app", "v1", &image);
@@ -245,7 +249,8 @@ async fn mirrors_are_tried_first_with_fallback_to_the_origin() {
         .mirrors
         .insert(origin.name(), vec!["http://127.0.0.1:1".into(), mirror.url("")]);
     let client = client(options);
-    let (keychain, name) = (anonymous(), reference(&origin, "app:v1"));
+    let keychain = anonymous();
+    let name = reference(&origin, "app:v1");
     // The mirror fails for one layer and corrupts the other.
     let broken = format!("GET /v2/app/blobs/{}", image.layer(0));
     for _ in 0..2 {
@@ -352,7 +357,8 @@ async fn a_tag_can_be_deleted() {
     let registry = FakeRegistry::start().await;
     registry.add_image("app", "v1", &Image::new(8, &[10]));
     let client = client(plain(&[&registry]));
-    let (keychain, name) = (anonymous(), reference(&registry, "app:v1"));
+    let keychain = anonymous();
+    let name = reference(&registry, "app:v1");
     client.delete_manifest(&name, &keychain).await.expect("exists");
     assert_eq!(registry.manifest("app", "v1"), None);
     let error = client.delete_manifest(&name, &keychain).await.expect_err("not found");
@@ -361,15 +367,18 @@ async fn a_tag_can_be_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn index_is_pushed_only_when_complete() {
-    let (from, to) = (FakeRegistry::start().await, FakeRegistry::start().await);
-    let (amd, arm) = (Image::on("amd64", 11, &[10]), Image::on("arm64", 12, &[10]));
+    let from = FakeRegistry::start().await;
+    let to = FakeRegistry::start().await;
+    let amd = Image::on("amd64", 11, &[10]);
+    let arm = Image::on("arm64", 12, &[10]);
     from.add_image("app", "amd", &amd);
     from.add_image("app", "arm", &arm);
     let index = index_of(&[("arm64", &arm), ("amd64", &amd)]);
     from.add_manifest("app", "all", INDEX_OCI, &index);
     let host = if cfg!(target_arch = "aarch64") { &arm } else { &amd };
     let client = client(plain(&[&from, &to]));
-    let (keychain, name) = (anonymous(), reference(&from, "app:all"));
+    let keychain = anonymous();
+    let name = reference(&from, "app:all");
     let (_dir, store) = store();
     let pull = |platforms| PullRequest {
         reference: &name,

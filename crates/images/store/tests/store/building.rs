@@ -167,7 +167,8 @@ fn blob(world: &TestStore, digest: Digest) -> Vec<u8> {
 
 #[test]
 fn layer_round_trips_through_save_and_load() {
-    let (from, to) = (TestStore::new(), TestStore::new());
+    let from = TestStore::new();
+    let to = TestStore::new();
     let lease_from = lease(&from);
     let base = layer(&from, &lease_from, None, None, |upper| {
         fs::write(upper.join("gone"), "").expect("a file");
@@ -215,7 +216,8 @@ fn layer_round_trips_through_save_and_load() {
 
 #[test]
 fn image_is_compressed_for_push() {
-    let (from, to) = (TestStore::new(), TestStore::new());
+    let from = TestStore::new();
+    let to = TestStore::new();
     let lease = lease(&from);
     let built = layer(&from, &lease, None, None, |upper| {
         fs::write(upper.join("words"), "the same words again and again ".repeat(10_000)).expect("a file");
@@ -272,14 +274,16 @@ fn rebasing_a_layer_does_not_copy_files() {
             fs::write(upper.join(name), name).expect("a file");
         })
     };
-    let (old, new) = (base("old"), base("new"));
+    let old = base("old");
+    let new = base("new");
     let built = layer(&world, &lease, Some(old.chain), None, fill_with_everything);
     let rebased = world
         .store
         .rebase_layer(&lease, built.chain, Some(new.chain))
         .expect("rebased");
     let dirs = |chain| world.store.chain_dirs(chain).expect("unpacked");
-    let (before, after) = (dirs(built.chain), dirs(rebased));
+    let before = dirs(built.chain);
+    let after = dirs(rebased);
     assert!(after[1].join("new").exists() && after.len() == 2);
     assert_eq!(details(&after[0]), details(&before[0]));
     let inode = |directory: &Path| fs::metadata(directory.join("bin/ping")).expect("a file").ino();
@@ -303,7 +307,8 @@ fn rebasing_a_layer_does_not_copy_files() {
 
 #[test]
 fn rebasing_an_image_layer_does_not_unpack_its_parents() {
-    let (from, to) = (TestStore::new(), TestStore::new());
+    let from = TestStore::new();
+    let to = TestStore::new();
     let lease_from = lease(&from);
     let write = |name: &'static str| move |upper: &Path| fs::write(upper.join(name), name).expect("a file");
     let below = layer(&from, &lease_from, None, None, write("below"));

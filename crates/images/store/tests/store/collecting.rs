@@ -170,7 +170,8 @@ fn root_sets_retain_their_content() {
 #[test]
 fn recent_and_pinned_content_is_retained() {
     let fixture = Fixture::new();
-    let (kept, gone) = (fixture.image("kept"), fixture.image("gone"));
+    let kept = fixture.image("kept");
+    let gone = fixture.image("gone");
     fixture.store.pin(kept).expect("pinned");
     for image in [kept, gone] {
         let name = fixture.store.info(image).expect("exists").references[0].clone();
@@ -242,7 +243,8 @@ fn evicts_least_recently_used_until_low_watermark() {
 #[test]
 fn prune_dry_run_reports_without_deleting() {
     let fixture = Fixture::new();
-    let (used, unused) = (fixture.image("used"), fixture.image("unused"));
+    let used = fixture.image("used");
+    let unused = fixture.image("unused");
     let in_use = BTreeSet::from([used]);
     let dry = PruneOptions {
         all: true,

@@ -46,7 +46,8 @@ fn tar_of(world: &TestStore, parts: &[Part]) -> TarBuilder {
         text[..text.len().min(99)].to_string()
     };
     parts.iter().fold(TarBuilder::default(), |tar, part| {
-        let (path, link) = (text(&part.path), text(&part.link));
+        let path = text(&part.path);
+        let link = text(&part.link);
         match part.kind {
             0 | 1 => tar.member(
                 EntryType::Regular,

@@ -46,11 +46,10 @@ fn inspect_uses_docker_field_names() {
 #[test]
 fn usage_distinguishes_shared_from_unique() {
     let world = TestStore::new();
-    let (shared, own) = (
-        TarBuilder::default().file("a", &"a".repeat(5000)),
-        TarBuilder::default().file("b", &"b".repeat(3000)),
-    );
-    let (shared, own) = (shared.end(), own.end());
+    let shared = TarBuilder::default().file("a", &"a".repeat(5000));
+    let own = TarBuilder::default().file("b", &"b".repeat(3000));
+    let shared = shared.end();
+    let own = own.end();
     let load = |name: &str, layers: &[Vec<u8>]| {
         world
             .store

@@ -88,7 +88,8 @@ fn artifacts_are_stored_and_found_by_their_subject() {
     let image = world
         .import(&TarBuilder::default().file("a", "1").end(), "a")
         .expect("imported");
-    let (empty, sbom) = (put(&world, b"{}"), put(&world, b"parts"));
+    let empty = put(&world, b"{}");
+    let sbom = put(&world, b"parts");
     let artifact = format!(
         r#"{{"schemaVersion":2,"mediaType":"application/vnd.oci.image.manifest.v1+json","artifactType":"application/sbom",
         "config":{{"mediaType":"application/vnd.oci.empty.v1+json","digest":"{empty}","size":2}},

@@ -16,7 +16,8 @@ fn options() -> ImportOptions {
 
 #[test]
 fn imported_image_keeps_its_digest_in_both_formats() {
-    let (from, tar) = (TestStore::new(), TarBuilder::default().file("app", "binary").end());
+    let from = TestStore::new();
+    let tar = TarBuilder::default().file("app", "binary").end();
     let image = from
         .store
         .import_rootfs(tar.as_slice(), &reference("web:v1"), &options())
@@ -44,7 +45,8 @@ fn imported_image_keeps_its_digest_in_both_formats() {
 
 #[test]
 fn all_tags_survive_save_and_load() {
-    let (from, tar) = (TestStore::new(), TarBuilder::default().file("app", "binary").end());
+    let from = TestStore::new();
+    let tar = TarBuilder::default().file("app", "binary").end();
     let names = ["web:v1", "web:latest", "shop/web:v1"].map(reference);
     for name in &names {
         let import = from.store.import_rootfs(tar.as_slice(), name, &options());
@@ -188,7 +190,8 @@ fn duplicate_layers_linked_in_the_archive_are_found() {
 
 #[test]
 fn load_selects_the_host_platform() {
-    let (ours, from) = (TestStore::new(), TestStore::new());
+    let ours = TestStore::new();
+    let from = TestStore::new();
     let image = from
         .import(&TarBuilder::default().file("a", "1").end(), "multi:1")
         .expect("imported");

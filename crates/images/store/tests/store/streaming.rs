@@ -45,7 +45,8 @@ fn noise(size: usize, seed: u32) -> String {
 
 /// Returns a store with a two-layer image, and a store that has only its manifest and config.
 fn stores(compress: fn(&[u8]) -> Vec<u8>) -> (TestStore, TestStore, ImageInfo, Vec<Descriptor>) {
-    let (from, to) = (TestStore::new(), TestStore::new());
+    let from = TestStore::new();
+    let to = TestStore::new();
     let layers = [1, 2].map(|number| {
         let tar = TarBuilder::default()
             .dir("d")
@@ -87,7 +88,9 @@ fn layers_are_unpacked_on_arrival_in_any_order() {
         let lease = lease(&to.store);
         std::thread::scope(|scope| {
             for blob in missing.iter().rev() {
-                let (to, lease, from) = (&to, &lease, &from);
+                let to = &to;
+                let lease = &lease;
+                let from = &from;
                 scope.spawn(move || {
                     let received = to
                         .store
@@ -99,7 +102,8 @@ fn layers_are_unpacked_on_arrival_in_any_order() {
         assert_eq!(names(&to.dir().join("layers")).len(), 2);
         to.store.commit_image(image.digest).expect("complete");
         drop(lease);
-        let (ours, theirs) = (to.store.unpack(image.digest), from.store.unpack(image.digest));
+        let ours = to.store.unpack(image.digest);
+        let theirs = from.store.unpack(image.digest);
         for (ours, theirs) in ours.expect("unpacked").iter().zip(&theirs.expect("unpacked")) {
             assert_eq!(tree(ours), tree(theirs));
         }

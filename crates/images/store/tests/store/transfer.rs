@@ -19,7 +19,8 @@ impl<R: Read> Read for FailingReader<R> {
 }
 
 fn stores() -> (TestStore, TestStore, gantry_image_store::ImageInfo) {
-    let (from, to) = (TestStore::new(), TestStore::new());
+    let from = TestStore::new();
+    let to = TestStore::new();
     let image = from
         .import(&TarBuilder::default().file("a", &"x".repeat(300_000)).end(), "web")
         .expect("imported");

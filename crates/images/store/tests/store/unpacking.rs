@@ -123,7 +123,8 @@ fn whiteouts_are_converted_for_overlayfs() {
         .load(docker_archive("two", &[lower, upper]).as_slice())
         .expect("valid archive");
     let layers = world.store.unpack(images[0].digest).expect("valid layers");
-    let (top, bottom) = (&layers[0], &layers[1]);
+    let top = &layers[0];
+    let bottom = &layers[1];
     assert_eq!(names(bottom), ["d", "e", "gone"]);
     assert_eq!(names(top), ["d", "e", "gone", "kept"]);
     let gone = fs::symlink_metadata(top.join("gone")).expect("the whiteout");
@@ -198,10 +199,8 @@ fn compression_does_not_affect_the_unpacked_tree() {
 #[test]
 fn layer_with_wrong_diff_id_is_rejected() {
     let world = TestStore::new();
-    let (good, evil) = (
-        TarBuilder::default().file("a", "good"),
-        TarBuilder::default().file("a", "evil"),
-    );
+    let good = TarBuilder::default().file("a", "good");
+    let evil = TarBuilder::default().file("a", "evil");
     let diff_id = sha256(&good.end());
     let config = format!(r#"{{"os":"linux","rootfs":{{"diff_ids":["{diff_id}"]}}}}"#);
     let forged = TarBuilder::default()

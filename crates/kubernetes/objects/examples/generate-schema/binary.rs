@@ -59,7 +59,8 @@ impl<'a> Types<'a> {
         let (package, _) = self.text(integer(self.data, at + 80, 4) + 1)?;
         let (name, _) = self.text(integer(self.data, at + 40, 4) + 1)?;
         let mut components = package.strip_prefix("k8s.io/")?.rsplit('/');
-        let (version, group) = (components.next()?, components.next()?);
+        let version = components.next()?;
+        let group = components.next()?;
         Some(format!("{group}.{version}.{}", name.rsplit('.').next()?))
     }
 
@@ -68,7 +69,8 @@ impl<'a> Types<'a> {
             let entry = self.pointer(at + 56) + index * 24;
             let name = self.pointer(entry);
             let (_, end) = self.text(name + 1).filter(|_| self.data[name] & 2 != 0)?;
-            let (tags, target) = (self.text(end)?.0, self.pointer(entry + 8));
+            let tags = self.text(end)?.0;
+            let target = self.pointer(entry + 8);
             Some(Field { tags, target })
         };
         (0..integer(self.data, at + 64, 8)).filter_map(field).collect()

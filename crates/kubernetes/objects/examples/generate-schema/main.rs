@@ -46,13 +46,15 @@ const METRICS: [&str; 3] = [
 fn main() -> Result<(), Box<dyn Error>> {
     let executable = std::fs::read(std::env::args().nth(1).ok_or("expected the path of kube-apiserver")?)?;
     let types = Types::of(&executable).ok_or("not a Go executable")?;
-    let (structs, versions) = (types.structs(), kinds());
+    let structs = types.structs();
+    let versions = kinds();
     let schemas = fetch_schemas(versions.values().collect())?;
     let shared = ["meta.v1.DeleteOptions", "meta.v1.ListMeta", "meta.v1.Status"];
     let roots = versions.keys().map(String::as_str).chain(shared);
     let roots = roots.map(|name| structs.get(name).copied().ok_or(format!("no type {name}")));
     let mut pending = roots.collect::<Result<Vec<_>, _>>()?;
-    let (mut seen, mut blocks) = (BTreeSet::new(), METRICS.map(String::from).to_vec());
+    let mut seen = BTreeSet::new();
+    let mut blocks = METRICS.map(String::from).to_vec();
     while let Some(at) = pending.pop() {
         let name = types.name(at).ok_or("a struct has no name")?;
         if !seen.insert(name.clone()) {

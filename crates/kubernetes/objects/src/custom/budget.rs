@@ -61,7 +61,9 @@ impl Budget {
 /// Rewrites what Go reads differently: its Perl classes are ASCII, character classes have no operators, and a brace that starts no
 /// repetition is a literal.
 fn translate(pattern: &str) -> String {
-    let (mut output, mut rest, mut in_class) = (String::new(), pattern, false);
+    let mut output = String::new();
+    let mut rest = pattern;
+    let mut in_class = false;
     while let Some(first) = rest.chars().next() {
         let through = |end: &str| {
             rest.get(..64)

@@ -66,7 +66,8 @@ pub fn name_conflicts<'a>(new: &Value, others: impl Iterator<Item = &'a Value>) 
         let single = ["plural", "singular", "kind", "listKind"].map(|key| names.text(key).to_string());
         single.into_iter().chain(names.strings("shortNames")).collect()
     };
-    let (wanted, mut errors) = (names(new), Vec::new());
+    let wanted = names(new);
+    let mut errors = Vec::new();
     for other in others.filter(|one| {
         one.at("spec.group") == new.at("spec.group") && one.at("metadata.name") != new.at("metadata.name")
     }) {
@@ -96,7 +97,8 @@ fn set_status(old: Option<&Value>, new: &mut Value, now_ms: u64) {
 
 fn check_group(definition: &Value) -> Vec<FieldError> {
     let invalid = |path: &str, detail: &str| FieldError::invalid(path, definition.at(path), detail);
-    let (group, mut errors) = (definition.text("spec.group"), Vec::new());
+    let group = definition.text("spec.group");
+    let mut errors = Vec::new();
     if definition.text("metadata.name") != format!("{}.{group}", definition.text("spec.names.plural")) {
         errors.push(invalid("metadata.name", "must be spec.names.plural+\".\"+spec.group"));
     }
@@ -138,7 +140,8 @@ fn check_group(definition: &Value) -> Vec<FieldError> {
 }
 
 fn check_names(definition: &Value) -> Vec<FieldError> {
-    let (names, mut errors) = (definition.at("spec.names"), Vec::new());
+    let names = definition.at("spec.names");
+    let mut errors = Vec::new();
     for key in ["plural", "singular", "kind", "listKind"] {
         let name = if matches!(key, "kind" | "listKind") {
             names.text(key).to_ascii_lowercase()
@@ -172,7 +175,8 @@ fn check_names(definition: &Value) -> Vec<FieldError> {
 }
 
 fn check_versions(definition: &Value) -> Vec<FieldError> {
-    let (versions, mut errors) = (definition.items("spec.versions"), Vec::new());
+    let versions = definition.items("spec.versions");
+    let mut errors = Vec::new();
     let names: BTreeSet<&str> = versions.iter().map(|one| one.text("name")).collect();
     let invalid = |detail| FieldError::invalid("spec.versions", &names.iter().copied().collect(), detail);
     errors.extend((names.len() != versions.len()).then(|| invalid("must contain unique version names")));
@@ -298,7 +302,8 @@ fn check_conversion(definition: &Value) -> Vec<FieldError> {
 }
 
 fn check_schemas(versions: &[Value]) -> Vec<FieldError> {
-    let (mut budget, mut errors) = (Budget::default(), Vec::new());
+    let mut budget = Budget::default();
+    let mut errors = Vec::new();
     for (index, version) in versions.iter().enumerate() {
         let path = join(&shared_path(versions, index, "schema", "validation"), "openAPIV3Schema");
         match version.at("schema.openAPIV3Schema") {

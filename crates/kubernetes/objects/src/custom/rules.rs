@@ -90,7 +90,8 @@ impl<'a> Rules<'a> {
         inputs: &mut Option<cel::Inputs>,
     ) -> Result<Option<FieldError>, String> {
         let program = self.program(rule.text("rule"), site.schema)?;
-        let (old, is_optional) = (site.old.filter(|old| !old.is_null()), rule.is_true("optionalOldSelf"));
+        let old = site.old.filter(|old| !old.is_null());
+        let is_optional = rule.is_true("optionalOldSelf");
         let applies = if program.uses_old_self {
             old.is_some() || is_optional
         } else {

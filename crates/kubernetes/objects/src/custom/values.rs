@@ -31,7 +31,8 @@ pub(super) fn validate(
     value: &Value,
     budget: &mut Budget,
 ) -> Vec<FieldError> {
-    let (errors, sites) = (Vec::new(), Vec::new());
+    let errors = Vec::new();
+    let sites = Vec::new();
     let mut walk = Walk { budget, errors, sites };
     walk.visit(Site {
         schema,
@@ -62,7 +63,8 @@ struct Walk<'a, 'b> {
 
 impl<'a> Walk<'a, '_> {
     fn visit(&mut self, mut site: Site<'a>) {
-        let (schema, value) = (site.schema, site.value);
+        let schema = site.schema;
+        let value = site.value;
         if !schema.is_object()
             || self.errors.len() >= ERRORS_MAX
             || self.budget.charge(VISIT_COST + site.path.len() / 16).is_err()
@@ -132,7 +134,8 @@ impl<'a> Walk<'a, '_> {
     }
 
     fn keywords(&mut self, site: &Site<'a>) {
-        let (schema, value) = (site.schema, site.value);
+        let schema = site.schema;
+        let value = site.value;
         let expected = if schema.is_true("x-kubernetes-int-or-string") {
             "integer,string"
         } else {
@@ -188,7 +191,8 @@ impl<'a> Walk<'a, '_> {
         if self.budget.charge(text.len() / 16).is_err() {
             return;
         }
-        let (schema, length) = (site.schema, text.chars().count() as u64);
+        let schema = site.schema;
+        let length = text.chars().count() as u64;
         if let Some(max) = schema["maxLength"].as_u64().filter(|max| length > *max) {
             let detail = format!("may not be more than {max} {}", if max == 1 { "byte" } else { "bytes" });
             self.errors
@@ -266,7 +270,8 @@ impl<'a> Walk<'a, '_> {
             self.visit(site.child(schema, site.path.clone(), None, site.value));
         }
         let mut valid = |schemas: &'a [Value]| schemas.iter().filter(|schema| self.accepts(schema, site.value)).count();
-        let (any, one) = (site.schema.items("anyOf"), site.schema.items("oneOf"));
+        let any = site.schema.items("anyOf");
+        let one = site.schema.items("oneOf");
         let not = site.schema.get("not").map_or(&[][..], std::slice::from_ref);
         let failures = [
             (

@@ -186,7 +186,8 @@ impl Builder {
     fn open(&mut self, value: Value, anchor: usize, at: Marker) -> Result<(), String> {
         check_depth(self.stack.len() + 1)?;
         self.record(at);
-        let (key, merged) = (None, Map::new());
+        let key = None;
+        let merged = Map::new();
         self.stack.push(Frame {
             value,
             anchor,
@@ -300,7 +301,8 @@ impl Frame {
 }
 
 fn location(at: Marker) -> Location {
-    let (line, column) = (at.line(), at.col() + 1);
+    let line = at.line();
+    let column = at.col() + 1;
     Location { line, column }
 }
 

@@ -25,9 +25,12 @@ const LISTED_MAX: usize = 1000;
 /// # Errors
 /// 409 with one cause per conflict.
 pub(super) fn check(entries: &Entries, written: &FieldSet) -> Result<(), Status> {
-    let (mut count, mut causes, mut lines) = (0, Vec::new(), Vec::new());
+    let mut count = 0;
+    let mut causes = Vec::new();
+    let mut lines = Vec::new();
     for (owner, entry) in entries {
-        let (contested, mut paths) = (entry.fields.intersection(written), Vec::new());
+        let contested = entry.fields.intersection(written);
+        let mut paths = Vec::new();
         count += contested.count();
         contested.describe("", &mut paths, LISTED_MAX - causes.len());
         let owner = describe(owner);

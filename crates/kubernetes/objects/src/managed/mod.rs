@@ -217,7 +217,8 @@ fn check_config(schema: Schema<'_>, config: &Value, manager: &Manager) -> Result
         return Err(Status::bad_request("metadata.managedFields must be nil"));
     }
     typed::check(schema, config).map_err(|(path, problem)| {
-        let (namespace, name) = (config.text("metadata.namespace"), config.text("metadata.name"));
+        let namespace = config.text("metadata.namespace");
+        let name = config.text("metadata.name");
         let (group, version) = crate::types::split_api_version(api_version);
         let object = format!("{namespace:.256}/{name:.256}; {group}/{version}, Kind={kind}");
         Status::new(

@@ -29,7 +29,8 @@ pub fn from_scale(scale: &Value, path: &str, parent: &mut Value) {
 
 /// Returns the entries that own the field at `from`, changed to own only the one at `to`.
 fn owners(object: &Value, from: &str, to: &str) -> Entries {
-    let (from, to) = (FieldSet::of([from]), FieldSet::of([to]));
+    let from = FieldSet::of([from]);
+    let to = FieldSet::of([to]);
     let entries = entries::read(object).unwrap_or_default().into_iter();
     let owning = entries.filter(|(_, entry)| !from.intersection(&entry.fields).is_empty());
     let moved = |entry| Entry {

@@ -218,7 +218,8 @@ fn merge_items(live: &[Part<'_>], config: &[Part<'_>]) -> Value {
     }
     let applied: BTreeSet<&str> = config.iter().map(|part| part.step.as_str()).collect();
     let is_shared = |part: &&Part<'_>| existing.contains_key(part.step.as_str());
-    let (mut shared, mut live) = (config.iter().filter(is_shared).peekable(), live.iter().peekable());
+    let mut shared = config.iter().filter(is_shared).peekable();
+    let mut live = live.iter().peekable();
     let mut merged = Vec::new();
     for part in config {
         let next_shared = shared.peek().map(|next| &next.step);

@@ -49,7 +49,9 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         let message = format!("Request entity too large: {limit}, got {}", operations.len());
         return Err(Status::new(413, "RequestEntityTooLarge", message));
     }
-    let (mut object, mut copies, mut shifts) = (object.clone(), Budget(COPIED_BYTES_MAX), Budget(SHIFTS_MAX));
+    let mut object = object.clone();
+    let mut copies = Budget(COPIED_BYTES_MAX);
+    let mut shifts = Budget(SHIFTS_MAX);
     for (index, operation) in operations.iter().enumerate() {
         let refuse = |why: String| unprocessable(&format!("operation {index}: {why:.256}"));
         let operation = resolve_negative_indexes(&object, operation);
@@ -73,7 +75,8 @@ fn resolve_negative_indexes(object: &Value, operation: &Value) -> Value {
             continue;
         };
         let mut tokens: Vec<String> = path.splitn(DEPTH_MAX + 2, '/').map(String::from).collect();
-        let (mut current, last) = (Some(object), tokens.len() - 1);
+        let mut current = Some(object);
+        let last = tokens.len() - 1;
         for (position, token) in tokens.iter_mut().enumerate().skip(1) {
             if let (Some(Value::Array(items)), Ok(offset @ ..0)) = (current, token.parse::<isize>()) {
                 let end = items.len() + usize::from(is_insertion && field == "path" && position == last);
@@ -152,7 +155,8 @@ pub fn merge(object: &Value, patch: &Value) -> Result<Value, Status> {
     if !patch.is_object() {
         return Err(Status::bad_request("a merge patch must be an object"));
     }
-    let (mut object, mut patch) = (object.clone(), patch.clone());
+    let mut object = object.clone();
+    let mut patch = patch.clone();
     remove_nulls_in_lists(&mut patch, false);
     json_patch::merge(&mut object, &patch);
     Ok(object)

@@ -282,7 +282,8 @@ impl<'a> List<'a> {
 
     /// Removes the items that the patch deletes. Returns whether it replaces the list.
     fn run_directives(&self, items: &mut Vec<Value>, patch: &[Value]) -> Result<bool, Status> {
-        let (mut deleted, mut is_replaced) = (BTreeSet::new(), false);
+        let mut deleted = BTreeSet::new();
+        let mut is_replaced = false;
         for item in patch {
             match item.get(PATCH) {
                 None => {}

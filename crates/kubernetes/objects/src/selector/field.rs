@@ -130,7 +130,8 @@ fn selectable<'a>(resource: &ResourceType, name: &'a str) -> Option<(&'a str, &'
 }
 
 fn unescape(value: &str) -> Result<String, String> {
-    let (mut plain, mut characters) = (String::new(), value.chars());
+    let mut plain = String::new();
+    let mut characters = value.chars();
     while let Some(character) = characters.next() {
         plain.push(match character {
             '\\' => (characters.next().filter(|next| "\\,=".contains(*next)))

@@ -239,7 +239,8 @@ impl fmt::Display for LabelSelector {
 impl fmt::Display for Requirement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let values: Vec<&str> = self.values.iter().map(String::as_str).collect();
-        let (key, values) = (&self.key, values.join(","));
+        let key = &self.key;
+        let values = values.join(",");
         match self.operator {
             Operator::Equals => write!(formatter, "{key}={values}"),
             Operator::NotEquals => write!(formatter, "{key}!={values}"),

@@ -59,7 +59,8 @@ pub fn prepare(resource: &ResourceType, subresource: &str, old: Option<&Value>, 
 /// Keeps the first of identical owner references, and returns a warning if there were others.
 fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
     let owners = object.existing_mut("metadata.ownerReferences")?.as_array_mut()?;
-    let (count, mut seen) = (owners.len(), BTreeSet::new());
+    let count = owners.len();
+    let mut seen = BTreeSet::new();
     owners.retain(|owner| seen.insert(owner.to_string()));
     (owners.len() < count).then(|| ".metadata.ownerReferences contains duplicate entries; they were removed".into())
 }
@@ -88,10 +89,12 @@ pub fn qos_class(spec: &Value) -> &'static str {
     } else {
         vec![spec]
     };
-    let (mut has_any, mut is_guaranteed) = (false, true);
+    let mut has_any = false;
+    let mut is_guaranteed = true;
     for (holder, name) in holders.iter().flat_map(|one| [(one, "cpu"), (one, "memory")]) {
         let amount = |list: &str| Quantity::from_json(&holder["resources"][list][name]).map_or(0, |one| one.milli());
-        let (request, limit) = (amount("requests"), amount("limits"));
+        let request = amount("requests");
+        let limit = amount("limits");
         has_any |= request > 0 || limit > 0;
         is_guaranteed &= limit > 0 && request == limit;
     }

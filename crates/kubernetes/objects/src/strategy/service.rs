@@ -75,7 +75,8 @@ fn update(old: &Value, spec: &mut Value) {
         let ports = spec.items("ports").iter();
         ports.filter_map(|port| port.integer("nodePort")).collect()
     };
-    let (used, is_kept) = (node_ports(spec), has_node_ports(spec));
+    let used = node_ports(spec);
+    let is_kept = has_node_ports(spec);
     let is_dropped = !is_kept && used.is_subset(&node_ports(old));
     let previous = old.items("ports").iter();
     let previous: BTreeMap<_, _> = previous

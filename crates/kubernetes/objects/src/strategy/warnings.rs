@@ -32,7 +32,8 @@ const REPLACED_ANNOTATIONS: [(&str, &str); 3] = [
 ];
 
 pub(super) fn of(resource: &ResourceType, old: Option<&Value>, new: &Value) -> Vec<String> {
-    let (kind, mut warnings) = (resource.built_in_kind(), Vec::new());
+    let kind = resource.built_in_kind();
+    let mut warnings = Vec::new();
     let pod_path = match kind {
         "Pod" => "spec",
         "PodTemplate" => "template.spec",
@@ -139,7 +140,8 @@ fn pod(spec: &Value, warn: &mut impl FnMut(String)) {
 }
 
 fn containers(spec: &Value, warn: &mut impl FnMut(String)) {
-    let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
+    let mut numbers = BTreeSet::new();
+    let mut names = BTreeSet::new();
     for list in ["initContainers", "containers"] {
         for (index, container) in spec.items(list).iter().enumerate() {
             let mut warn = |text: String| warn(format!("{list}[{index}].{text}"));
@@ -175,6 +177,7 @@ fn containers(spec: &Value, warn: &mut impl FnMut(String)) {
 
 /// Returns the index and the value of the items whose field `key` repeats that of an earlier one.
 fn repeated<'a>(items: &'a [Value], key: &str) -> Vec<(usize, &'a str)> {
-    let (mut seen, values) = (BTreeSet::new(), items.iter().map(|item| item.text(key)));
+    let mut seen = BTreeSet::new();
+    let values = items.iter().map(|item| item.text(key));
     values.enumerate().filter(|(_, value)| !seen.insert(*value)).collect()
 }

@@ -12,7 +12,8 @@ const UNSET: &str = "<unset>";
 
 /// Returns the cells as a list, or `None` if the kind has the default columns.
 pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
-    let (name, age) = (row.name(), row.age());
+    let name = row.name();
+    let age = row.age();
     Some(match kind {
         "ConfigMap" => json!([name, row.count("data") + row.count("binaryData"), age]),
         "Secret" => json!([name, row.text("type"), row.count("data"), age]),
@@ -67,7 +68,8 @@ fn controller(row: &Row<'_>) -> String {
 }
 
 fn endpoints(row: &Row<'_>) -> String {
-    let (mut shown, mut total) = (Vec::new(), 0);
+    let mut shown = Vec::new();
+    let mut total = 0;
     for subset in row.object.items("subsets") {
         let addresses = subset.items("addresses");
         let ports = subset["ports"].as_array().map_or(&[Value::Null][..], Vec::as_slice);
@@ -97,12 +99,14 @@ fn endpoint_slice(row: &Row<'_>) -> Value {
     let ports: Vec<String> = row.object.items("ports").iter().map(port).collect();
     let endpoints = row.object.items("endpoints").iter();
     let addresses: Vec<String> = endpoints.flat_map(|one| one.strings("addresses")).collect();
-    let (ports, addresses) = (abbreviate(&ports, UNSET), abbreviate(&addresses, UNSET));
+    let ports = abbreviate(&ports, UNSET);
+    let addresses = abbreviate(&addresses, UNSET);
     json!([row.name(), row.text("addressType"), ports, addresses, row.age()])
 }
 
 fn quota(row: &Row<'_>, is_limit: bool) -> String {
-    let (hard, used) = (row.object.string_map("status.hard"), row.object.at("status.used"));
+    let hard = row.object.string_map("status.hard");
+    let used = row.object.at("status.used");
     let entries = hard.iter().filter(|(name, _)| name.starts_with("limits.") == is_limit);
     let entries = entries.map(|(name, hard)| format!("{name}: {}/{hard}", plain(&used[name], "0")));
     entries.collect::<Vec<_>>().join(", ")
@@ -110,7 +114,8 @@ fn quota(row: &Row<'_>, is_limit: bool) -> String {
 
 fn class_parameters(row: &Row<'_>) -> String {
     let parameters = row.object.at("spec.parameters");
-    let (kind, name) = (parameters.text("kind"), parameters.text("name"));
+    let kind = parameters.text("kind");
+    let name = parameters.text("name");
     match parameters["apiGroup"].as_str() {
         _ if parameters.is_null() => NONE.into(),
         Some(group) => format!("{kind}.{group}/{name}"),

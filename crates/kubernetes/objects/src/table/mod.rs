@@ -182,7 +182,9 @@ fn duration(start_ms: u64, end_ms: u64) -> String {
         return "<invalid>".into();
     }
     let seconds = end_ms.saturating_sub(start_ms) / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     let pair = |major: u64, unit: char, minor: u64, minor_unit: char| match minor {
         0 => format!("{major}{unit}"),
         _ => format!("{major}{unit}{minor}{minor_unit}"),

@@ -13,7 +13,8 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
         "PodTemplate" => "template.spec.containers",
         _ => "spec.template.spec.containers",
     };
-    let (names, images) = (row.each(containers, "name"), row.each(containers, "image"));
+    let names = row.each(containers, "name");
+    let images = row.each(containers, "image");
     let status = |field: &str| row.object["status"][field].as_i64().unwrap_or_default();
     let ready = || format!("{}/{}", status("readyReplicas"), row.number("spec.replicas"));
     let mut cells: Vec<Value> = match kind {
@@ -132,7 +133,8 @@ fn metric(spec: &Value, status: &Value) -> String {
         "External" => "external",
         _ => return "<unknown type>".into(),
     };
-    let (spec, current) = (&spec[source], &status[source]["current"]);
+    let spec = &spec[source];
+    let current = &status[source]["current"];
     let (field, unit) = match source {
         _ if spec.has("target.averageValue") => ("averageValue", ""),
         "resource" | "containerResource" => ("averageUtilization", "%"),

@@ -78,7 +78,9 @@ impl<'a> Field<'a> {
     }
 
     fn child(&self, path: String, select: impl Fn(&'a Value) -> &'a Value) -> Self {
-        let (value, old, errors) = (select(self.value), self.old.map(&select), self.errors);
+        let value = select(self.value);
+        let old = self.old.map(&select);
+        let errors = self.errors;
         Self {
             value,
             old,

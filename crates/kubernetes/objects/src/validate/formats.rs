@@ -52,7 +52,8 @@ pub(super) fn amount(value: &Value) -> Option<i64> {
 /// Parses a network into its address and prefix length.
 pub(super) fn cidr(text: &str) -> Option<(IpAddr, u32)> {
     let (address, length) = text.split_once('/')?;
-    let (address, length): (IpAddr, u32) = (address.parse().ok()?, length.parse().ok()?);
+    let address: IpAddr = address.parse().ok()?;
+    let length: u32 = length.parse().ok()?;
     (length <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, length))
 }
 

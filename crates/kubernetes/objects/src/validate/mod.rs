@@ -88,7 +88,8 @@ fn identity(resource: &ResourceType, metadata: &Field<'_>) {
         "Event" if resource.group.is_empty() => "segment",
         _ => "subdomain",
     };
-    let (name, prefix) = (metadata.get("name"), metadata.get("generateName"));
+    let name = metadata.get("name");
+    let prefix = metadata.get("generateName");
     if let Some(text) = prefix.value.as_str() {
         let completed = text.strip_suffix('-').map_or(text.into(), |start| format!("{start}a"));
         prefix.check_text(format, &completed);
@@ -172,7 +173,8 @@ fn annotations(annotations: &Field<'_>) {
 }
 
 fn metadata(metadata: &Field<'_>) {
-    let (owners, finalizers) = (metadata.get("ownerReferences"), metadata.get("finalizers"));
+    let owners = metadata.get("ownerReferences");
+    let finalizers = metadata.get("finalizers");
     for owner in owners.items("") {
         for key in ["apiVersion", "kind", "name", "uid"] {
             owners

@@ -29,10 +29,8 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         }
         "Ingress" => ingress(field),
         "IngressClass" => {
-            let (scope, namespace) = (
-                field.text("spec.parameters.scope"),
-                field.get("spec.parameters.namespace"),
-            );
+            let scope = field.text("spec.parameters.scope");
+            let namespace = field.get("spec.parameters.namespace");
             namespace.required_if(
                 scope == "Namespace" && namespace.is_null(),
                 "when the scope is Namespace",
@@ -69,9 +67,11 @@ fn ports(spec: &Field<'_>) {
     spec.get("ports")
         .required_if(spec["clusterIP"] != "None" && spec["type"] != "ExternalName", "");
     port_names(spec);
-    let (mut ports, mut node_ports) = (BTreeSet::new(), BTreeSet::new());
+    let mut ports = BTreeSet::new();
+    let mut node_ports = BTreeSet::new();
     for port in spec.each("ports") {
-        let (protocol, node_port) = (port.value.text("protocol"), port.get("nodePort"));
+        let protocol = port.value.text("protocol");
+        let node_port = port.get("nodePort");
         if !ports.insert((protocol, port.integer("port"))) {
             port.duplicate();
         }
@@ -135,7 +135,8 @@ fn external_access(spec: &Field<'_>) {
     if is_balancer && spec.old.is_some_and(|old| old["type"] == "LoadBalancer") {
         class.immutable();
     }
-    let (policy, health_check) = (spec.get("externalTrafficPolicy"), spec.get("healthCheckNodePort"));
+    let policy = spec.get("externalTrafficPolicy");
+    let health_check = spec.get("healthCheckNodePort");
     policy.invalid_if(
         !policy.is_null() && !is_external(spec),
         "may only be set for externally-accessible services",
@@ -148,7 +149,8 @@ fn external_access(spec: &Field<'_>) {
 }
 
 fn ingress(ingress: &Field<'_>) {
-    let (spec, key) = (ingress.get("spec"), "kubernetes.io/ingress.class");
+    let spec = ingress.get("spec");
+    let key = "kubernetes.io/ingress.class";
     let class = ingress
         .get("metadata.annotations")
         .key(key)
@@ -172,7 +174,8 @@ fn ingress(ingress: &Field<'_>) {
 
 fn ingress_path(rule: &Field<'_>) {
     let path = rule.get("path");
-    let (text, is_literal) = (path.text(""), matches!(rule.text("pathType"), "Exact" | "Prefix"));
+    let text = path.text("");
+    let is_literal = matches!(rule.text("pathType"), "Exact" | "Prefix");
     if is_literal || !text.is_empty() {
         path.check("absolute");
     }

@@ -50,10 +50,8 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
 
 fn event(event: &Field<'_>) {
     event.get("eventTime").required_if(event.old.is_none(), "");
-    let (kind, subject) = (
-        event.get("type"),
-        event.get("regarding").reported_at(&event.get("involvedObject")),
-    );
+    let kind = event.get("type");
+    let subject = event.get("regarding").reported_at(&event.get("involvedObject"));
     kind.invalid_if(
         !matches!(kind.text(""), "Normal" | "Warning"),
         "must be Normal or Warning",
@@ -155,7 +153,8 @@ fn taints(node: &Field<'_>) {
 }
 
 fn priority_class(class: &Field<'_>) {
-    let (name, value) = (class.get("metadata.name"), class.get("value"));
+    let name = class.get("metadata.name");
+    let value = class.get("value");
     match (name.text(""), value.as_i64().unwrap_or(0)) {
         ("system-cluster-critical", 2_000_000_000) | ("system-node-critical", 2_000_001_000) => {}
         (text, _) if text.starts_with("system-") => name.forbidden("the prefix 'system-' is reserved"),
@@ -172,7 +171,8 @@ fn quota(spec: &Field<'_>) {
         amount.invalid_if(!is_known, "must be a standard resource for quota");
         amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
     }
-    let (field, scopes) = (spec.get("scopes"), spec.strings("scopes"));
+    let field = spec.get("scopes");
+    let scopes = spec.strings("scopes");
     let is_known = |scope: &String| QUOTA_SCOPES.split(' ').any(|one| one == scope);
     field.invalid_if(!scopes.iter().all(is_known), "unsupported scope");
     let conflicts = |scope| scopes.contains(&format!("Not{scope}")) && scopes.iter().any(|one| one == scope);
@@ -263,7 +263,8 @@ fn binding(binding: &Field<'_>, is_namespaced: bool) {
 }
 
 fn webhook(webhook: &Field<'_>) {
-    let (name, versions) = (webhook.get("name"), webhook.get("admissionReviewVersions"));
+    let name = webhook.get("name");
+    let versions = webhook.get("admissionReviewVersions");
     name.invalid_if(
         !is_empty(&name) && name.text("").split('.').count() < 3,
         "must be a domain with at least three segments",
@@ -273,7 +274,8 @@ fn webhook(webhook: &Field<'_>) {
         !is_supported && !is_empty(&versions),
         "must include at least one of v1, v1beta1",
     );
-    let (client, url) = (webhook.get("clientConfig"), webhook.get("clientConfig.url"));
+    let client = webhook.get("clientConfig");
+    let url = webhook.get("clientConfig.url");
     if client.has("url") == client.has("service") {
         client.required("exactly one of url or service is required");
     } else if let Some(text) = url.as_str() {

@@ -47,7 +47,8 @@ fn duplicates(spec: &Field<'_>) {
 
 /// Checks an item of `matchFields`.
 fn node_field(requirement: &Field<'_>) {
-    let (key, values) = (requirement.get("key"), requirement.get("values"));
+    let key = requirement.get("key");
+    let values = requirement.get("values");
     if !matches!(requirement.text("operator"), "In" | "NotIn") {
         requirement.get("operator").invalid("must be In or NotIn");
     } else if values.items("").len() != 1 {

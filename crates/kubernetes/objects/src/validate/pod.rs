@@ -30,7 +30,8 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         "Volume" => volume(field),
         "Resources" => resources(field),
         "Profile" => {
-            let (profile, is_local) = (field.get("localhostProfile"), field["type"] == "Localhost");
+            let profile = field.get("localhostProfile");
+            let is_local = field["type"] == "Localhost";
             profile.required_if(is_local, "must be set when the type is Localhost");
             profile.invalid_if(!is_local && !profile.is_null(), "needs the type Localhost");
         }
@@ -241,7 +242,8 @@ fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
 }
 
 fn mounts(container: &Field<'_>) {
-    let (mounts, mut paths) = (container.get("volumeMounts"), BTreeSet::new());
+    let mounts = container.get("volumeMounts");
+    let mut paths = BTreeSet::new();
     for mount in mounts.each("") {
         mount
             .get("mountPath")
@@ -324,7 +326,8 @@ fn field_path(selector: &Field<'_>, supported: &str) {
 }
 
 fn resources(resources: &Field<'_>) {
-    let (limits, requests) = (resources.get("limits"), resources.get("requests"));
+    let limits = resources.get("limits");
+    let requests = resources.get("requests");
     for (name, amount) in limits.entries().chain(requests.entries()) {
         amount.check_text("container-resource", name);
         amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
@@ -333,7 +336,8 @@ fn resources(resources: &Field<'_>) {
     }
     for (name, request) in requests.entries() {
         let is_exact = name.starts_with("hugepages-") || (name.contains('/') && !name.contains("kubernetes.io/"));
-        let (request, limit) = (request.reported_at(&requests), &limits[name]);
+        let request = request.reported_at(&requests);
+        let limit = &limits[name];
         match Quantity::from_json(&request)
             .zip(Quantity::from_json(limit))
             .map(|(request, limit)| request.cmp(&limit))
@@ -392,7 +396,8 @@ fn host_ports<'a>(spec: &Field<'_>, ports: impl Iterator<Item = Field<'a>>) {
 
 fn dns(spec: &Field<'_>) {
     let config = spec.get("dnsConfig");
-    let (servers, searches) = (config.get("nameservers"), config.get("searches"));
+    let servers = config.get("nameservers");
+    let searches = config.get("searches");
     let needing = if config.is_null() { &config } else { &servers };
     needing.required_if(
         spec["dnsPolicy"] == "None",

@@ -13,7 +13,8 @@ const FIELDS: [(u32, u32, &str); 5] = [
 ];
 
 pub(super) fn check(spec: &Field<'_>) {
-    let (schedule, zone) = (spec.get("schedule"), spec.get("timeZone"));
+    let schedule = spec.get("schedule");
+    let zone = spec.get("timeZone");
     match schedule.text("") {
         "" => schedule.required(""),
         text if text.contains("TZ") => schedule.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead"),

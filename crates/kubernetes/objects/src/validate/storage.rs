@@ -58,7 +58,8 @@ fn storage(size: &Field<'_>) {
 }
 
 fn claim_update(claim: &Field<'_>) {
-    let (spec, size) = (claim.get("spec"), claim.get("spec.resources.requests.storage"));
+    let spec = claim.get("spec");
+    let size = claim.get("spec.resources.requests.storage");
     let Some(old) = claim.old else { return };
     let annotations = claim.get("metadata.annotations");
     // The annotation may be replaced by the field.

@@ -78,7 +78,8 @@ fn long_running(spec: &Field<'_>) {
 }
 
 fn deployment(spec: &Field<'_>) {
-    let (strategy, rolling) = (spec.get("strategy"), spec.get("strategy.rollingUpdate"));
+    let strategy = spec.get("strategy");
+    let rolling = spec.get("strategy.rollingUpdate");
     match strategy.text("type") {
         "Recreate" => rolling.forbidden_if(true, "may not be specified when strategy `type` is 'Recreate'"),
         "RollingUpdate" => {
@@ -102,10 +103,8 @@ fn daemon_set(strategy: &Field<'_>) {
         .get("type")
         .reported_at(strategy)
         .one_of(&["RollingUpdate", "OnDelete"]);
-    let (unavailable, surge) = (
-        strategy.get("rollingUpdate.maxUnavailable"),
-        strategy.get("rollingUpdate.maxSurge"),
-    );
+    let unavailable = strategy.get("rollingUpdate.maxUnavailable");
+    let surge = strategy.get("rollingUpdate.maxSurge");
     match (amount(&unavailable).unwrap_or(0), amount(&surge).unwrap_or(0)) {
         _ if strategy["type"] != "RollingUpdate" => {}
         (0, 0) => unavailable.required("cannot be 0 when maxSurge is 0"),
@@ -117,7 +116,8 @@ fn daemon_set(strategy: &Field<'_>) {
 fn stateful_set(spec: &Field<'_>) {
     workload(spec);
     pod::template(&spec.get("template"), spec.items("volumeClaimTemplates"));
-    let (policy, strategy) = (spec.get("podManagementPolicy"), spec.get("updateStrategy"));
+    let policy = spec.get("podManagementPolicy");
+    let strategy = spec.get("updateStrategy");
     policy.invalid_if(
         !matches!(policy.text(""), "OrderedReady" | "Parallel"),
         "must be OrderedReady or Parallel",
@@ -252,7 +252,8 @@ fn failure_rule(rule: &Field<'_>) {
 }
 
 fn cron_job(object: &Field<'_>) {
-    let (name, job) = (object.get("metadata.name"), object.get("spec.jobTemplate.spec"));
+    let name = object.get("metadata.name");
+    let job = object.get("spec.jobTemplate.spec");
     name.invalid_if(
         name.text("").len() > CRON_JOB_NAME_MAX,
         "must be no more than 52 characters",
@@ -267,7 +268,8 @@ fn cron_job(object: &Field<'_>) {
 
 fn metric(metric: &Field<'_>) {
     for key in ["object", "external", "pods", "resource", "containerResource"] {
-        let (source, is_selected) = (metric.get(key), metric.text("type").eq_ignore_ascii_case(key));
+        let source = metric.get(key);
+        let is_selected = metric.text("type").eq_ignore_ascii_case(key);
         source.required_if(is_selected, "must populate information for the given metric source");
         source.forbidden_if(
             !is_selected && metric.as_object().is_some_and(|all| all.len() > 2),

@@ -130,7 +130,8 @@ impl Webhook {
     /// A selector that cannot be parsed selects everything, which fails closed.
     fn selects(&self, attributes: &Attributes<'_>, old: &Value, new: &Value) -> bool {
         let selector = |field| LabelSelector::from_json(self.spec.at(field)).unwrap_or_default();
-        let (namespaces, objects) = (selector("namespaceSelector"), selector("objectSelector"));
+        let namespaces = selector("namespaceSelector");
+        let objects = selector("objectSelector");
         let is_namespace = attributes.resource.built_in_kind() == "Namespace";
         let is_in_namespace = if is_namespace && attributes.subresource.is_empty() && !new.is_null() {
             namespaces.matches_json(new.at("metadata.labels"))
@@ -174,12 +175,11 @@ fn rule_matches(rule: &Value, operation: Operation, resource: &ResourceType, sub
 
 /// Compiles the match conditions of a configuration. One that uses `authorizer` is invalid.
 pub(crate) fn check_conditions(configuration: &Value) -> Vec<FieldError> {
-    let (mut errors, mut budget) = (Vec::new(), custom::Budget::default());
+    let mut errors = Vec::new();
+    let mut budget = custom::Budget::default();
     for (index, webhook) in configuration.items("webhooks").iter().enumerate() {
-        let (path, conditions) = (
-            format!("webhooks[{index}].matchConditions"),
-            webhook.items("matchConditions"),
-        );
+        let path = format!("webhooks[{index}].matchConditions");
+        let conditions = webhook.items("matchConditions");
         if conditions.len() > CONDITIONS_MAX {
             let detail = format_args!("must have at most {CONDITIONS_MAX} items");
             errors.push(FieldError::new(path, "FieldValueTooMany", "Too many", detail));
@@ -190,10 +190,8 @@ pub(crate) fn check_conditions(configuration: &Value) -> Vec<FieldError> {
             if !source.is_empty()
                 && let Err(error) = custom::check_condition(source, &VARIABLES, &mut budget)
             {
-                let (field, detail) = (
-                    format!("{path}[{index}].expression"),
-                    format!("compilation failed: {error}"),
-                );
+                let field = format!("{path}[{index}].expression");
+                let detail = format!("compilation failed: {error}");
                 errors.push(FieldError::invalid(field, &source.into(), detail));
             }
         }

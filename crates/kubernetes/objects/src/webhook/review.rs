@@ -98,7 +98,8 @@ impl<'a> Review<'a> {
                 ("kind", "kind"),
                 ("response.uid", "request.uid"),
             ] {
-                let (found, expected) = (review.text(field), self.document.text(sent));
+                let found = review.text(field);
+                let expected = self.document.text(sent);
                 if found != expected {
                     return Err(format!("expected {field}=\"{expected}\", got \"{found:.64}\""));
                 }

@@ -69,7 +69,8 @@ fn first_difference(found: &Value, expected: &Value) -> String {
 
 #[test]
 fn writes_are_answered_as_kubernetes_answers_them() {
-    let (mut object, mut differences) = (Value::Null, Vec::new());
+    let mut object = Value::Null;
+    let mut differences = Vec::new();
     for (number, case) in (1..).zip(crate::recorded("admission.jsonl")) {
         if case.has("object") {
             object = case["object"].clone();

@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 /// Carries out one line of the fixture.
 fn step(live: Option<&Value>, step: &Value) -> Result<Value, Status> {
     let resource = ResourceType::named("PodTemplate");
-    let (schemas, manager) = (
-        Schemas::of(resource),
-        Manager::new(resource, step.text("manager"), "", 0),
-    );
-    let (schema, body, current) = (schemas.root(), &step["patch"], live.unwrap_or(&Value::Null));
+    let schemas = Schemas::of(resource);
+    let manager = Manager::new(resource, step.text("manager"), "", 0);
+    let schema = schemas.root();
+    let body = &step["patch"];
+    let current = live.unwrap_or(&Value::Null);
     let mut new = match step.text("type") {
         "json" => patch::json(current, body),
         "merge" => patch::merge(current, body),
@@ -61,7 +61,8 @@ fn a_json_patch_cannot_multiply_an_object() {
 
 #[test]
 fn damaged_patches_leave_an_object_that_can_be_patched() {
-    let (lines, mut live) = (crate::recorded("patches.jsonl"), None);
+    let lines = crate::recorded("patches.jsonl");
+    let mut live = None;
     let probe = json!({"type": "merge", "manager": "probe", "patch": {}});
     for line in &lines {
         let mut pending = vec![("/patch".to_string(), &line["patch"])];

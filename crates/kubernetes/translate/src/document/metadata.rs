@@ -111,7 +111,8 @@ pub(super) fn extract(
         match tracked.filter(|tracked| may_own(super::kind_of(resource), &tracked.kind)) {
             Some(tracked) => native.owners.push(tracked),
             None => {
-                let (kind, name) = (owner.text("kind"), owner.text("name"));
+                let kind = owner.text("kind");
+                let name = owner.text("name");
                 write.warn(format!(
                     "metadata.ownerReferences: this object is not deleted with {kind} {name:?}, which cannot own it in Gantry"
                 ));
@@ -154,7 +155,8 @@ fn may_own(dependent: Kind, owner: &OwnerKind) -> bool {
 
 /// Returns the native form of an owner reference; `None` if the owner is a view, in another namespace or from another cluster.
 fn track(state: &State, dependent: &ObjectMeta, owner: &Value) -> Option<OwnerReference> {
-    let (uid, name) = (uid::parse(owner.text("uid"))?, Name::long(owner.text("name")).ok()?);
+    let uid = uid::parse(owner.text("uid"))?;
+    let name = Name::long(owner.text("name")).ok()?;
     let reference = |kind, name| Some(OwnerReference { kind, name, uid });
     if let Some(service) = state.service(ServiceId(uid.0)) {
         let is_visible = Some(&service.namespace) == dependent.namespace.as_ref();

@@ -45,7 +45,8 @@ pub(super) fn split(event: &Event) -> Option<(&str, &str, &str)> {
 
 /// Returns the reference to a replica's pod.
 pub(super) fn pod(state: &State, replica: &Replica) -> Value {
-    let (name, uid) = (pods::name_of(state, replica), pods::uid_in(state, replica));
+    let name = pods::name_of(state, replica);
+    let uid = pods::uid_in(state, replica);
     reference("Pod", replica.namespace.as_str(), &name, uid)
 }
 
@@ -69,7 +70,8 @@ impl<'a> Subjects<'a> {
 
     /// Returns the object that an event is listed for, and its message there. `replica` is that of a change of phase.
     pub(super) fn resolve(&mut self, event: &Event, replica: Option<&Replica>) -> (Value, String) {
-        let (state, (kind, namespace, name)) = (self.state, split(event).unwrap_or_default());
+        let state = self.state;
+        let (kind, namespace, name) = split(event).unwrap_or_default();
         let mut message = replica
             .filter(|one| one.observed.phase.is_terminal())
             .map_or_else(|| event.message.clone(), wording::outcome);

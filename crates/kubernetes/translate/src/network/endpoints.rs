@@ -102,7 +102,8 @@ impl<'a> Backends<'a> {
 
     /// Returns the fields that both kinds have for a replica.
     fn describe(&self, replica: &Replica) -> Value {
-        let (state, mut value) = (self.state, json!({}));
+        let state = self.state;
+        let mut value = json!({});
         value.set_or_omit(
             "nodeName",
             replica.node.and_then(|id| state.node(id)).map(|node| node.name.clone()),
@@ -113,7 +114,8 @@ impl<'a> Backends<'a> {
             if pod.subdomain.as_deref() == Some(self.frontend.name.as_str()) {
                 value.set("hostname", pod.host_name(replica.id, replica.slot));
             }
-            let (namespace, name) = (replica.namespace.as_str(), pod.pod_name(replica.id, replica.slot));
+            let namespace = replica.namespace.as_str();
+            let name = pod.pod_name(replica.id, replica.slot);
             value.set(
                 "targetRef",
                 json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pods::uid_in(state, replica)}),
@@ -124,7 +126,8 @@ impl<'a> Backends<'a> {
 
     /// Returns an object with the Service's labels and without content.
     fn object(&self, resource: &ResourceType, name: &str) -> Option<(Object, Value)> {
-        let (state, frontend) = (self.state, self.frontend);
+        let state = self.state;
+        let frontend = self.frontend;
         let service = service_view::render(
             state,
             &ObjectKey::new(frontend.namespace.as_str(), frontend.name.as_str()),
@@ -175,7 +178,8 @@ impl<'a> Backends<'a> {
     }
 
     fn slice(&self, resource: &ResourceType, index: usize) -> Option<Object> {
-        let ((targets, replicas), name) = (self.groups.iter().nth(index)?, self.frontend.name.as_str());
+        let (targets, replicas) = self.groups.iter().nth(index)?;
+        let name = self.frontend.name.as_str();
         let (mut object, service) = self.object(resource, &format!("{name}-{index}"))?;
         let labels = object.value.at_mut("metadata.labels");
         labels["kubernetes.io/service-name"] = name.into();

@@ -41,7 +41,8 @@ impl Handler for Ingresses {
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let (mut object, route) = (document::render(state, resource, entry)?, route_of(&entry.key));
+        let mut object = document::render(state, resource, entry)?;
+        let route = route_of(&entry.key);
         object.value.set_default("status.loadBalancer", json!({}));
         if route.stored(state).is_some() {
             let nodes = state
@@ -208,7 +209,8 @@ struct Translation<'a> {
 impl Translation<'_> {
     fn run(&mut self) -> Result<(), FieldError> {
         self.check_annotations()?;
-        let (ingress, mut hosts) = (self.ingress, Vec::new());
+        let ingress = self.ingress;
+        let mut hosts = Vec::new();
         for (index, rule) in ingress.items("spec.rules").iter().enumerate() {
             let host: HostPattern = match rule.text("host") {
                 "" => HostPattern::Any,
@@ -308,7 +310,8 @@ impl Translation<'_> {
 
     fn port(&mut self, at: &str, service: &Value) -> Option<(u16, UpstreamProtocol)> {
         let key = ObjectKey::new(self.ingress.text("metadata.namespace"), service.text("name"));
-        let (wanted, name) = (number(service.at("port.number")), service.text("port.name"));
+        let wanted = number(service.at("port.number"));
+        let name = service.text("port.name");
         let Some(frontend) = service_view::frontend(self.state, &key) else {
             return Some((wanted.unwrap_or(PORT_UNKNOWN), UpstreamProtocol::Http));
         };
@@ -337,13 +340,15 @@ impl Translation<'_> {
 
     /// Returns the certificate of the entry that lists the host, or else of one without hosts.
     fn tls(&mut self, host: &HostPattern) -> Result<Option<IngressTls>, FieldError> {
-        let (entries, text) = (self.ingress.items("spec.tls"), host.to_string());
+        let entries = self.ingress.items("spec.tls");
+        let text = host.to_string();
         let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
         let listing = listing.map(|(index, _)| *index);
         let Some(index) = listing.or_else(|| entries.iter().position(|one| one.items("hosts").is_empty())) else {
             return Ok(None);
         };
-        let (path, name) = (format!("spec.tls[{index}].secretName"), &entries[index]["secretName"]);
+        let path = format!("spec.tls[{index}].secretName");
+        let name = &entries[index]["secretName"];
         if name.text("").is_empty() {
             self.warnings.push(format!(
                 "{path}: there is no default certificate, so {host} is served over HTTP only"

@@ -43,10 +43,8 @@ impl Part<'_> {
     ) -> Result<Admitted, ApiError> {
         let state = write.state();
         let invalid = |error| ApiError::new(ErrorCode::Invalid, self.resource_key().to_string(), format!("{error}"));
-        let (namespace, name) = (
-            Name::new(&self.key.namespace).map_err(invalid)?,
-            Name::new(&self.key.name).map_err(invalid)?,
-        );
+        let namespace = Name::new(&self.key.namespace).map_err(invalid)?;
+        let name = Name::new(&self.key.name).map_err(invalid)?;
         let mut requested = Resource::new(Some(namespace), name, spec);
         requested.metadata.owners.extend(owner);
         let admitted = match self.stored(state) {

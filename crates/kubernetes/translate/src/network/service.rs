@@ -83,7 +83,8 @@ impl Handler for Services {
         if !subresource.is_empty() {
             return document::put(write, resource, new);
         }
-        let (part, mut service) = (frontend_of(key), new.clone());
+        let part = frontend_of(key);
+        let mut service = new.clone();
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
         check(write, &service).map_err(invalid)?;
         allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
@@ -154,10 +155,8 @@ fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
     let spec = &service["spec"];
     check_source_ranges(service)?;
     if let Some(index) = spec.items("ports").iter().position(|port| protocol_of(port).is_none()) {
-        let (path, value) = (
-            format!("spec.ports[{index}].protocol"),
-            &spec["ports"][index]["protocol"],
-        );
+        let path = format!("spec.ports[{index}].protocol");
+        let value = &spec["ports"][index]["protocol"];
         return Err(FieldError::unsupported(path, value, &["TCP", "UDP"]));
     }
     let selector = spec.string_map("selector");

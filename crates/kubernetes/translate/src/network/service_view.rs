@@ -131,7 +131,8 @@ fn spec(address: &str, ports: Vec<Value>) -> Value {
 }
 
 fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Option<Object> {
-    let (frontend, source) = (claimant.frontend()?, claimant.key());
+    let frontend = claimant.frontend()?;
+    let source = claimant.key();
     let (native, selector) = match (frontend.backend, &source) {
         (Backend::Service(service), _) => {
             let selector = BTreeMap::from([(LABEL_SERVICE.to_string(), service.name.to_string())]);

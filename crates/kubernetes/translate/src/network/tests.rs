@@ -34,7 +34,8 @@ impl Cluster {
             recovery: None,
             tunnels: Default::default(),
         };
-        let (mut state, env) = (State::default(), Seeded::new(1, Timestamp(1)));
+        let mut state = State::default();
+        let env = Seeded::new(1, Timestamp(1));
         state.apply(1, 1, &Transaction::new(env.now(), vec![Op::put(record)]));
         let warnings = Vec::new();
         Self { state, env, warnings }
@@ -113,7 +114,8 @@ fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
     let web = cluster
         .service("web", json!({"type": "NodePort"}))
         .expect("it is valid");
-    let (address, port) = (web.at("spec.clusterIP"), &web["spec"]["ports"][0]);
+    let address = web.at("spec.clusterIP");
+    let port = &web["spec"]["ports"][0];
     let Some(Spec::Frontend(frontend)) = cluster.spec(Kind::Frontend, "web") else {
         panic!("no frontend");
     };
@@ -251,7 +253,8 @@ fn network_policies_are_limited_singly_and_per_namespace() {
         let error = cluster.create("NetworkPolicy", "e", policy(2)).expect_err(text);
         assert!(error.code == 403 && error.message.contains(text), "{error}");
 
-        let (mut smaller, resource) = (first.clone(), ResourceType::named("NetworkPolicy"));
+        let mut smaller = first.clone();
+        let resource = ResourceType::named("NetworkPolicy");
         smaller.set("spec", policy(1022)["spec"].take());
         let updated = cluster.write(|write| operations::put(write, resource, "", Some(&first), &smaller));
         updated.expect("it shrinks");

@@ -25,7 +25,8 @@ const INHERITED: [&str; 3] = ["securityContext", "dnsConfig", "hostAliases"];
 impl Translation<'_> {
     /// Translates `containers` or `initContainers`.
     pub(super) fn containers(&mut self, list: &str) -> Vec<Container> {
-        let (all, is_init) = (self.pod.items(list), list == "initContainers");
+        let all = self.pod.items(list);
+        let is_init = list == "initContainers";
         let mut containers = Vec::with_capacity(all.len());
         let inherited = INHERITED.iter().map(|key| self.pod.at(key).to_string().len()).sum();
         for (index, source) in all.iter().enumerate() {

@@ -243,10 +243,8 @@ impl Rules<'_> {
 
     /// Returns the selector of a term with the requirements that follow from the pod's own labels.
     fn with_label_keys(&self, term: &Value) -> Value {
-        let (mut selector, labels) = (
-            term.at("labelSelector").clone(),
-            self.input.template.at("metadata.labels"),
-        );
+        let mut selector = term.at("labelSelector").clone();
+        let labels = self.input.template.at("metadata.labels");
         let mut requirements = selector.items("matchExpressions").to_vec();
         for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
             let keys = term.strings(list).into_iter().filter(|key| labels[key].is_string());

@@ -14,13 +14,15 @@ impl Translation<'_> {
         spec: &mut ContainerSpec,
         settings: &mut PodContainer,
     ) {
-        let (pod, own) = (self.pod, source.at("securityContext"));
+        let pod = self.pod;
+        let own = source.at("securityContext");
         let shared = pod.at("securityContext");
         let effective = |key: &str| if own.has(key) { own.at(key) } else { shared.at(key) };
         let group = number::<u32>(effective("runAsGroup"), "");
         match number::<u32>(effective("runAsUser"), "") {
             Some(user) => {
-                let (user, group) = (user.to_string(), group.map(|group| group.to_string()));
+                let user = user.to_string();
+                let group = group.map(|group| group.to_string());
                 spec.user = Some(Box::new(User { user, group }));
             }
             None => settings.run_as_group = group,

@@ -91,7 +91,8 @@ fn probes_expand_literal_variables_and_hooks_expand_nothing() {
         "readinessProbe": {"httpGet": {"port": "web", "path": "is ready"}},
         "lifecycle": {"postStart": exec, "preStop": {"sleep": {"seconds": 2}}},
     }]}));
-    let (probes, hooks) = (&spec.template.first().probes, &spec.template.first().hooks);
+    let probes = &spec.template.first().probes;
+    let hooks = &spec.template.first().hooks;
     let command = ["check", "1--$(C)"].map(String::from).to_vec();
     assert_eq!(probes.liveness.as_ref().unwrap().action, ProbeAction::Exec(command));
     let readiness = &probes.readiness.as_ref().unwrap().action;

@@ -164,7 +164,8 @@ impl Translation<'_> {
     }
 
     fn declare(&mut self, name: &Name, memory: bool, size: Option<ByteSize>) {
-        let (volumes, name) = (&mut self.spec.template.volumes, name.clone());
+        let volumes = &mut self.spec.template.volumes;
+        let name = name.clone();
         if volumes.iter().all(|one| one.name != name) {
             volumes.push(SharedVolume { name, memory, size });
         }
@@ -178,10 +179,8 @@ fn add_mount(
     container: &mut Container,
     settings: &mut PodContainer,
 ) {
-    let (target, read_only) = (
-        absolute(mount.text("mountPath")),
-        is_read_only || mount.is_true("readOnly"),
-    );
+    let target = absolute(mount.text("mountPath"));
+    let read_only = is_read_only || mount.is_true("readOnly");
     for (key, expand) in [("subPath", false), ("subPathExpr", true)] {
         if let Some(path) = optional_text(mount, key) {
             settings.sub_paths.insert(target.clone(), SubPath { path, expand });

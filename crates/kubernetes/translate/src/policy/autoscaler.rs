@@ -103,10 +103,8 @@ pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
 
 pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
     let condition = |kind: &str, holds: bool, reason: &str, message: &str| {
-        let (status, at) = (
-            if holds { "True" } else { "False" },
-            autoscaler.at("metadata.creationTimestamp"),
-        );
+        let status = if holds { "True" } else { "False" };
+        let at = autoscaler.at("metadata.creationTimestamp");
         json!({"type": kind, "status": status, "lastTransitionTime": at, "reason": reason, "message": message})
     };
     let Some(service) = service_of(state, autoscaler).filter(|one| one.kubernetes_owner().is_some()) else {

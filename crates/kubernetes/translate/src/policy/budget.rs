@@ -32,7 +32,8 @@ pub(super) fn limit_updates(spec: &mut ServiceSpec) {
 }
 
 pub(super) fn status(state: &State, budget: &Value) -> Value {
-    let (mut expected, mut healthy) = (0_u32, 0_u32);
+    let mut expected = 0_u32;
+    let mut healthy = 0_u32;
     let is_selected = |one: &&Service| !one.deleting && one.spec.cron.is_none() && selects(budget, &one.spec);
     for service in services(state, budget.text("metadata.namespace")).filter(is_selected) {
         let number = |is_counted: &dyn Fn(&Replica) -> bool| {
@@ -44,7 +45,8 @@ pub(super) fn status(state: &State, budget: &Value) -> Value {
         healthy = healthy.saturating_add(number(&|one| is_healthy(state, one)));
     }
     let desired = to_native(budget).required(expected);
-    let (allowed, generation) = (healthy.saturating_sub(desired), budget.at("metadata.generation"));
+    let allowed = healthy.saturating_sub(desired);
+    let generation = budget.at("metadata.generation");
     let (holds, reason) = if allowed > 0 {
         ("True", "SufficientPods")
     } else {
@@ -74,9 +76,12 @@ pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Resu
         .iter()
         .filter(|one| is_healthy(&state, replica) && selects(one, &service.spec))
     {
-        let (key, status) = (ObjectKey::of(budget), status(&state, budget));
+        let key = ObjectKey::of(budget);
+        let status = status(&state, budget);
         if status.integer("disruptionsAllowed") == Some(0) {
-            let (name, desired, current) = (&key.name, status.at("desiredHealthy"), status.at("currentHealthy"));
+            let name = &key.name;
+            let desired = status.at("desiredHealthy");
+            let current = status.at("currentHealthy");
             return Ok(Some(format!(
                 "The disruption budget {name} needs {desired} healthy pods and has {current} currently"
             )));

@@ -13,7 +13,8 @@ const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
 
 /// Returns a pod template with the defaults of its namespace. Fails with 403 if it violates a bound.
 pub(crate) fn limit_template(state: &State, input: &Input<'_>) -> Result<Value, Status> {
-    let (mut template, items) = (input.template.clone(), items(state, input.namespace.as_str()));
+    let mut template = input.template.clone();
+    let items = items(state, input.namespace.as_str());
     let of_type = |kind: &'static str| items.iter().filter(move |item| item.text("type") == kind);
     let forbidden = |why: String| Status::forbidden(input.resource, input.name, why);
     for list in CONTAINER_LISTS.into_iter().filter(|_| !items.is_empty()) {
@@ -113,7 +114,8 @@ fn milli(quantity: &Value) -> Option<i128> {
 /// Returns the larger of what an init container needs beside the earlier sidecars, and what the containers and all sidecars need.
 fn pod_total(template: &Value, field: &str, name: &str) -> Option<i128> {
     let own = |container: &Value| milli(&container.at("resources")[field][name]).unwrap_or(0);
-    let (mut sidecars, mut peak) = (0_i128, 0);
+    let mut sidecars = 0_i128;
+    let mut peak = 0;
     for container in template.items("spec.initContainers") {
         peak = sidecars.saturating_add(own(container)).max(peak);
         if container.text("restartPolicy") == "Always" {
@@ -137,11 +139,9 @@ fn check(item: &Value, own: &dyn Fn(&str, &str) -> Option<i128>) -> Result<(), S
         ("maxLimitRequestRatio", "maximum ratio of limit to request for"),
     ] {
         for (name, text) in item.string_map(field) {
-            let (bound, request, limit) = (
-                Quantity::parse(&text).map_or(0, Quantity::milli),
-                own("requests", &name),
-                own("limits", &name),
-            );
+            let bound = Quantity::parse(&text).map_or(0, Quantity::milli);
+            let request = own("requests", &name);
+            let limit = own("limits", &name);
             let holds = match field {
                 "min" => request.is_some_and(|request| request >= bound),
                 "max" => limit.is_some_and(|limit| limit <= bound),

@@ -59,7 +59,8 @@ impl Handler for Claims {
         old: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
-        let (key, mut stored) = (ObjectKey::of(new), new.clone());
+        let key = ObjectKey::of(new);
+        let mut stored = new.clone();
         if subresource == "status" {
             return Err(Status::forbidden(
                 resource,

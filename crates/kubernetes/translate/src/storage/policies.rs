@@ -148,7 +148,8 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
     if spec.mode.is_job() && spec.cron.is_none() {
         return;
     }
-    let (mut policies, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut policies = Vec::new();
+    let mut seen = BTreeSet::new();
     for mount in spec.containers().flat_map(|container| &container.mounts) {
         if let MountKind::Volume {
             name: Some(name),
@@ -207,7 +208,8 @@ pub(super) fn carry_out(
     if old.is_some_and(|old| inputs(old) == inputs(new)) {
         return Ok(());
     }
-    let (key, state) = (ObjectKey::of(new), write.state().clone());
+    let key = ObjectKey::of(new);
+    let state = write.state().clone();
     let policy = of_claim(new, &any_volume()).map_err(|error| Status::invalid(resource, &key.name, &[error]))?;
     let mut users: Vec<_> = state.volume_users(&volume_of(&key.namespace, &key.name)).collect();
     if let Some((base, ordinal)) = key.name.rsplit_once('-') {

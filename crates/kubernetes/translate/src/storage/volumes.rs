@@ -185,10 +185,8 @@ fn view(state: &State, resource: &ResourceType, record: &VolumeRecord) -> Option
             json!([{"matchExpressions": [host]}]),
         );
     }
-    let (claims, key) = (
-        ResourceType::named("PersistentVolumeClaim"),
-        ObjectKey::new(namespace, name),
-    );
+    let claims = ResourceType::named("PersistentVolumeClaim");
+    let key = ObjectKey::new(namespace, name);
     if let Some(claim) = &claim {
         value.set("spec.claimRef.uid", claim.text("metadata.uid"));
         value.set("spec.capacity.storage", claim.text("spec.resources.requests.storage"));

@@ -139,7 +139,8 @@ impl Handler for Workloads {
 
 /// Shows what the autoscaler and the native API may have changed since the object was stored.
 fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Service) {
-    let (kind, spec) = (resource.kind.as_str(), &service.spec);
+    let kind = resource.kind.as_str();
+    let spec = &service.spec;
     if let Mode::Replicated { replicas } = spec.mode {
         object.set("spec.replicas", replicas);
     }

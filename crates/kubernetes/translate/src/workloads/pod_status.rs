@@ -140,7 +140,8 @@ pub(super) fn waiting(
 
 impl Pod<'_> {
     fn conditions(&self, node: Option<&Node>) -> Vec<Value> {
-        let (replica, observed) = (self.replica, &self.replica.observed);
+        let replica = self.replica;
+        let observed = &self.replica.observed;
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
             let conditions = replica.explanation.iter().map(|why| {
                 let reason = if Blocker::of(why).is_some() {
@@ -170,7 +171,8 @@ impl Pod<'_> {
                 Some(("ContainersNotReady", observed.message.as_str())),
             ),
         };
-        let (since, uninitialized) = (since.unwrap_or(assigned_at), ("ContainersNotInitialized", ""));
+        let since = since.unwrap_or(assigned_at);
+        let uninitialized = ("ContainersNotInitialized", "");
         vec![
             condition(
                 "Initialized",
@@ -228,10 +230,8 @@ impl Pod<'_> {
 
     fn terminated(&self, observed: &ObservedContainer, exit: Option<Exit>) -> Value {
         let Some(exit) = exit else {
-            let (message, at) = (
-                self.replica.observed.message.as_str(),
-                format_time(self.replica.observed.at.0),
-            );
+            let message = self.replica.observed.message.as_str();
+            let at = format_time(self.replica.observed.at.0);
             return json!({"exitCode": START_ERROR, "reason": "StartError", "message": message, "startedAt": null, "finishedAt": at});
         };
         let reason = match exit.code {

@@ -34,7 +34,8 @@ type Prototypes = BTreeMap<(ServiceId, u32), Value>;
 /// Returns the replica of a pod.
 #[must_use]
 pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> Option<&'a Replica> {
-    let (resource, key) = (ResourceType::named("Pod"), ObjectKey::new(namespace, pod_name));
+    let resource = ResourceType::named("Pod");
+    let key = ObjectKey::new(namespace, pod_name);
     if document::stored(state, resource, &key).is_some() {
         return current(state, state.replicas_of(service_of(state, resource, &key)?.id));
     }
@@ -127,7 +128,8 @@ fn current<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> Op
 }
 
 fn entry_of(state: &State, resource: &ResourceType, replica: &Replica) -> Entry {
-    let (namespace, name) = (replica.namespace.as_str(), name_of(state, replica));
+    let namespace = replica.namespace.as_str();
+    let name = name_of(state, replica);
     match naming_of(state, replica) {
         Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)) => entry(resource, namespace, name),
         Some(PodNaming::Generated { .. }) | None => Entry {
@@ -248,7 +250,8 @@ impl Handler for Pods {
         old: &Value,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
-        let (state, key) = (write.state().clone(), ObjectKey::of(old));
+        let state = write.state().clone();
+        let key = ObjectKey::of(old);
         let replica = replica_named(&state, &key.namespace, &key.name);
         if let Some(replica) = replica.filter(|_| options.is_eviction) {
             eviction::check_budget(write, resource, &key.name, replica)?;
@@ -270,7 +273,8 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
     };
     let Some(mut object) = document::render(state, resource, entry) else {
         let replica = replica?;
-        let (service, spec) = (state.service(replica.service)?, spec_of(state, replica)?);
+        let service = state.service(replica.service)?;
+        let spec = spec_of(state, replica)?;
         let prototype = prototypes.entry((service.id, replica.revision));
         let prototype = prototype.or_insert_with(|| prototype_of(service, spec));
         return view(state, replica, &entry.key.name, prototype.clone());
@@ -290,10 +294,8 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
 
 /// Adds the node and the status of a pod's replica.
 fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<Object> {
-    let (service, node) = (
-        state.service(replica.service)?,
-        replica.node.and_then(|id| state.node(id)),
-    );
+    let service = state.service(replica.service)?;
+    let node = replica.node.and_then(|id| state.node(id));
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
@@ -319,7 +321,8 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
 
 /// Renders a pod that is not stored, by adding its own fields to `pod`, which has those of its revision.
 fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<Object> {
-    let (service, spec) = (state.service(replica.service)?, spec_of(state, replica)?);
+    let service = state.service(replica.service)?;
+    let spec = spec_of(state, replica)?;
     pod.set("metadata.name", name);
     pod.set("metadata.uid", uid_in(state, replica));
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));

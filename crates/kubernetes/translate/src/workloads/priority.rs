@@ -30,7 +30,8 @@ pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
 /// Maps a value to the smaller native range without reversing any order. Values up to 100 are kept, and larger ones keep their
 /// first two digits.
 pub(crate) fn native(value: i64) -> i32 {
-    let (mut digits, mut decades) = (value.unsigned_abs(), 0);
+    let mut digits = value.unsigned_abs();
+    let mut decades = 0;
     while digits >= 100 {
         (digits, decades) = (digits / 10, decades + 1);
     }

@@ -96,7 +96,8 @@ fn of_containers(state: &State, service: &Service, replica: &Replica) -> Vec<Pro
             (RunState::Waiting | RunState::Running, _) => continue,
         };
         let why = if why.is_empty() { "restarting" } else { why.as_str() };
-        let (message, at) = (format!("container {}: {why}", container.name), replica.observed.at);
+        let message = format!("container {}: {why}", container.name);
+        let at = replica.observed.at;
         match problems.iter_mut().find(|one| one.reason == reason) {
             Some(known) => known.message = format!("{}; {message}", known.message),
             None => problems.push(Problem { reason, message, at }),

@@ -179,7 +179,8 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
 
 impl View<'_> {
     fn render(&self, state: &State, resource: &ResourceType) -> Option<Object> {
-        let (service, spec) = (self.service, &self.record.spec);
+        let service = self.service;
+        let spec = &self.record.spec;
         let (kind, owner, owner_uid) = identity(service);
         let (name, uid) = name_and_uid(service, self.hash);
         let mut value = json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": {
@@ -211,7 +212,8 @@ impl View<'_> {
 
     /// Completes a ReplicaSet, and returns the revision of the last change of its counts.
     fn add_replicas(&self, state: &State, value: &mut Value) -> u64 {
-        let (service, spec) = (self.service, &self.record.spec);
+        let service = self.service;
+        let spec = &self.record.spec;
         let is_own = |one: &Replica| self.numbers.contains(&one.revision);
         let replicas = || state.replicas_of(service.id).filter(|one| is_own(one));
         let active = status::count(replicas().filter(|one| one.is_active()));

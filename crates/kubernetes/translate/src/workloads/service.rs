@@ -19,7 +19,8 @@ const STEM_LENGTH_MAX: usize = 48;
 
 /// Creates or updates the service of a stored object.
 pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value) -> Result<(), Status> {
-    let (state, key) = (write.state().clone(), ObjectKey::of(object));
+    let state = write.state().clone();
+    let key = ObjectKey::of(object);
     if object.is_true("spec.paused") {
         // The template does not reach the service yet. Without this check, it would run with the rights of the user who resumes.
         let mut resumed = object.clone();
@@ -83,7 +84,8 @@ pub(super) fn delete_with_object(
     old: &Value,
     options: &DeleteOptions,
 ) -> Result<(), Status> {
-    let (key, kind) = (ObjectKey::of(old), resource.kind.as_str());
+    let key = ObjectKey::of(old);
+    let kind = resource.kind.as_str();
     let service = service_of(write.state(), resource, &key).cloned();
     let default = matches!(kind, "Job" | "ReplicationController").then_some(Propagation::Orphan);
     if kind == "Job" && options.propagation.is_none() {
@@ -123,7 +125,8 @@ pub(super) fn delete(
     service: &Service,
     grace_seconds: Option<u64>,
 ) -> Result<(), Status> {
-    let (state, names) = (write.state(), vec![service.name.clone()]);
+    let state = write.state();
+    let names = vec![service.name.clone()];
     let seconds = grace_seconds.map(|seconds| u32::try_from(seconds).unwrap_or(u32::MAX));
     let mut decision = admission::delete(state, write.env, &service.namespace, &DeleteScope::Named(names.clone()));
     if let Ok(decision) = &mut decision {
@@ -157,7 +160,8 @@ fn stem(name: &str) -> String {
 }
 
 fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
-    let (name, uid) = (stored.metadata.name.as_str(), stored.metadata.uid);
+    let name = stored.metadata.name.as_str();
+    let uid = stored.metadata.uid;
     let own = Name::new(name)
         .ok()
         .filter(|own| state.service_named(namespace, own).is_none());

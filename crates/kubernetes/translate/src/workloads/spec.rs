@@ -73,7 +73,8 @@ impl Workload<'_> {
 
     /// Translates an object that keeps a number of pods running.
     fn controller(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        let (kind, settings) = (self.resource.kind.as_str(), self.object.at("spec"));
+        let kind = self.resource.kind.as_str();
+        let settings = self.object.at("spec");
         let paused = self.existing.filter(|_| settings.is_true("paused"));
         let template = paused
             .and_then(|service| template::of_spec(&service.spec))
@@ -132,7 +133,8 @@ impl Workload<'_> {
 
     /// A new revision would run a job again, so its containers are translated only for a new template.
     fn job(&self, write: &mut Write<'_>, path: &str) -> Result<ServiceSpec, Status> {
-        let (settings, prefix) = (self.object.at(path), self.name().to_string());
+        let settings = self.object.at(path);
+        let prefix = self.name().to_string();
         let is_indexed = settings.text("completionMode") == "Indexed";
         let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
         let is_same =
@@ -225,10 +227,8 @@ impl Workload<'_> {
             Some(service) => ServiceSpec::clone(&service.spec),
             None => self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?,
         };
-        let (policy, deadline) = (
-            settings.text("restartPolicy"),
-            seconds(settings, "activeDeadlineSeconds"),
-        );
+        let policy = settings.text("restartPolicy");
+        let deadline = seconds(settings, "activeDeadlineSeconds");
         if matches!(policy, "Never" | "OnFailure") {
             spec.mode = Mode::ReplicatedJob {
                 completions: 1,

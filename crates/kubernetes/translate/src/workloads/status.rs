@@ -158,7 +158,8 @@ impl Progress<'_> {
     }
 
     fn deployment(&self) -> Value {
-        let (counts, available) = (self.counts, self.available());
+        let counts = self.counts;
+        let available = self.available();
         let desired = self.service.spec.mode.slots().unwrap_or(0);
         let mut status = json!({});
         status.set_or_omit("replicas", counts.active);
@@ -219,7 +220,8 @@ impl Progress<'_> {
     }
 
     fn stateful_set(&self) -> Value {
-        let (service, counts) = (self.service, self.counts);
+        let service = self.service;
+        let counts = self.counts;
         let label = |spec: &gantry_model::spec::ServiceSpec| {
             let key = template::hash_label("StatefulSet")?;
             spec.template.labels.get(key).cloned()
@@ -227,7 +229,8 @@ impl Progress<'_> {
         let updated = if self.is_current() { counts.updated } else { 0 };
         let rollout = service.rollout.as_ref().filter(|_| self.is_rolling());
         let from = rollout.and_then(|rollout| self.state.revision_of(service.id, rollout.from));
-        let (update, current) = (label(&service.spec), label(from.map_or(&service.spec, |one| &one.spec)));
+        let update = label(&service.spec);
+        let current = label(from.map_or(&service.spec, |one| &one.spec));
         let mut status = json!({"replicas": counts.active, "availableReplicas": self.available(), "collisionCount": 0});
         status.set_or_omit("readyReplicas", counts.ready);
         let old = counts.active.saturating_sub(updated);
@@ -239,7 +242,8 @@ impl Progress<'_> {
     }
 
     fn job(&self) -> Value {
-        let (service, job) = (self.service, &self.service.job);
+        let service = self.service;
+        let job = &self.service.job;
         let ended = job.ended.as_ref().filter(|_| job.revision == service.revision);
         let replicas = || {
             self.state
@@ -276,7 +280,8 @@ impl Progress<'_> {
     }
 
     fn job_conditions(&self) -> Vec<Value> {
-        let (service, job) = (self.service, &self.service.job);
+        let service = self.service;
+        let job = &self.service.job;
         let holding = |kind, reason, message, at| {
             condition(
                 (kind, "True"),
@@ -311,10 +316,13 @@ impl Progress<'_> {
     fn cron_job(&self) -> Value {
         let active = runs(self.state, self.service).filter(|run| !run.deleting && run.job.ended.is_none());
         let reference = |run: &Service| {
-            let (namespace, name, uid) = (run.namespace.as_str(), run.name.as_str(), uid::format(Uid(run.id.0)));
+            let namespace = run.namespace.as_str();
+            let name = run.name.as_str();
+            let uid = uid::format(Uid(run.id.0));
             json!({"kind": "Job", "namespace": namespace, "name": name, "uid": uid, "apiVersion": "batch/v1"})
         };
-        let (mut status, job) = (json!({}), &self.service.job);
+        let mut status = json!({});
+        let job = &self.service.job;
         status.set_or_omit("active", active.map(reference).collect::<Value>());
         status.set_or_omit("lastScheduleTime", job.last_due.map(|at| format_time(at.0)));
         status.set_or_omit("lastSuccessfulTime", job.last_success.map(|at| format_time(at.0)));

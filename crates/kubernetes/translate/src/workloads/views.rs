@@ -49,7 +49,8 @@ pub(super) fn render(state: &State, resource: &ResourceType, service: &Service) 
 }
 
 fn spec_of(service: &Service) -> Value {
-    let (native, name) = (&service.spec, service.name.as_str());
+    let native = &service.spec;
+    let name = service.name.as_str();
     let key = match native.template.pod {
         Some(_) => "batch.kubernetes.io/job-name",
         None => LABEL_SERVICE,
@@ -119,7 +120,8 @@ pub(super) fn pod_template(service_name: &str, spec: &ServiceSpec) -> Value {
 }
 
 fn container(native: &Container) -> Value {
-    let (spec, resources) = (&native.spec, &native.resources);
+    let spec = &native.spec;
+    let resources = &native.resources;
     let mut container = json!({"name": native.name.as_str(), "image": spec.image, "resources": {}});
     container.set_or_omit("command", spec.entrypoint.clone());
     container.set_or_omit("args", spec.command.clone());

@@ -66,7 +66,8 @@ fn a_pending_pod_can_always_be_evicted() {
 /// Differs: Kubernetes answers 500.
 #[test]
 fn a_pod_with_two_budgets_must_satisfy_both() {
-    let (mut cluster, other) = (protected("spec: {minAvailable: 1}"), "PodDisruptionBudget/other");
+    let mut cluster = protected("spec: {minAvailable: 1}");
+    let other = "PodDisruptionBudget/other";
     cluster.apply(other, "spec: {selector: {matchLabels: {app: web}}, minAvailable: 3}");
     assert_eq!(cluster.evict(&cluster.pod("Ready")), Err(429));
     cluster.apply(other, "spec: {minAvailable: 2}");

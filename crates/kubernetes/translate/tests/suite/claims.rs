@@ -233,10 +233,8 @@ fn a_pod_waits_for_the_deleted_pod_that_still_has_its_volume() {
 fn by_default_the_claims_of_a_stateful_set_outlive_its_pods() {
     let mut cluster = Cluster::with_nodes(2);
     cluster.apply("StatefulSet/db", SET);
-    let (claims, node) = (
-        cluster.list("PersistentVolumeClaim"),
-        cluster.get("Pod/db-1")["spec"]["nodeName"].take(),
-    );
+    let claims = cluster.list("PersistentVolumeClaim");
+    let node = cluster.get("Pod/db-1")["spec"]["nodeName"].take();
     assert_eq!(cluster.names("PersistentVolumeClaim"), ["data-db-0", "data-db-1"]);
     cluster.delete("Pod/db-0");
     cluster.scale("StatefulSet/db", 1);

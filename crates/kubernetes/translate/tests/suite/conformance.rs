@@ -10,10 +10,8 @@ fn read(path: &str) -> String {
 
 #[test]
 fn the_coverage_table_counts_tests_that_exist() {
-    let (list, page) = (
-        read("docs/kubernetes/conformance.txt"),
-        read("docs/kubernetes/conformance.md"),
-    );
+    let list = read("docs/kubernetes/conformance.txt");
+    let page = read("docs/kubernetes/conformance.md");
     let mut covered = BTreeMap::<&str, usize>::new();
     for line in list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split(' ').collect();

@@ -137,7 +137,8 @@ fn finished_jobs_are_kept_up_to_the_history_limit_and_deleted_with_the_cron_job(
 
 #[test]
 fn a_name_has_at_most_52_characters() {
-    let (mut cluster, yaml) = (Cluster::new(), "spec: {schedule: '* * * * *'}");
+    let mut cluster = Cluster::new();
+    let yaml = "spec: {schedule: '* * * * *'}";
     assert_refused(
         cluster.try_apply(&format!("CronJob/{}", "a".repeat(53)), yaml),
         422,

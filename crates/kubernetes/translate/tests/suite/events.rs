@@ -231,7 +231,8 @@ fn the_events_of_a_deleted_pod_keep_its_name_and_do_not_pass_to_its_successor() 
             .all(|one| one.starts_with("Pod/a ") || one.starts_with("Node/")),
         "{normal:#?}"
     );
-    let (uid, events) = (cluster.get("Pod/a")["metadata"]["uid"].take(), cluster.list("Event"));
+    let uid = cluster.get("Pod/a")["metadata"]["uid"].take();
+    let events = cluster.list("Event");
     let own = events.iter().filter(|one| *one.at("involvedObject.uid") == uid);
     let reasons = Vec::from_iter(own.map(|one| one.text("reason")));
     assert!(

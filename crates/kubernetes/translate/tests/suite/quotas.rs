@@ -194,7 +194,8 @@ fn a_range_provides_defaults_and_refuses_what_is_out_of_its_bounds() {
         let expected = json!({"limits": {"cpu": limit}, "requests": {"cpu": request}});
         assert_eq!(cluster.get(pod).items("spec.containers")[0]["resources"], expected);
     }
-    let (small, large) = (pod_with("requests: {cpu: 10m}"), pod_with("limits: {cpu: 2}"));
+    let small = pod_with("requests: {cpu: 10m}");
+    let large = pod_with("limits: {cpu: 2}");
     assert_refused(
         cluster.try_apply("Pod/small", &small),
         403,

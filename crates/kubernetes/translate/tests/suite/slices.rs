@@ -40,7 +40,8 @@ fn the_endpoints_follow_the_selected_pods_and_are_deleted_with_the_service() {
     assert_eq!([subset.items("addresses").len(), subset.items("ports").len()], [2, 2]);
     cluster.delete("Pod/a");
     assert_eq!(slices(&cluster), ["8080 81: b"]);
-    let (pod, subset) = (cluster.get("Pod/b"), cluster.get("Endpoints/web")["subsets"][0].take());
+    let pod = cluster.get("Pod/b");
+    let subset = cluster.get("Endpoints/web")["subsets"][0].take();
     assert_eq!(subset["addresses"][0]["ip"], pod.text("status.podIP"));
     assert_eq!(subset["addresses"][0]["targetRef"]["uid"], pod.text("metadata.uid"));
     cluster.delete("Pod/b");

@@ -173,7 +173,8 @@ fn the_first_ordinal_cannot_be_changed() {
 /// Differs: Kubernetes accepts the set, but creates no pods.
 #[test]
 fn a_name_of_more_than_52_characters_gets_pods() {
-    let (mut cluster, name) = (Cluster::new(), "a".repeat(60));
+    let mut cluster = Cluster::new();
+    let name = "a".repeat(60);
     cluster.apply(&format!("StatefulSet/{name}"), "{}");
     assert_eq!(cluster.named_pods(), format!("{name}-0 v1 Ready"));
 }

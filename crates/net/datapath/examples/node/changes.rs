@@ -69,7 +69,8 @@ async fn measure(rounds: u32, (services, endpoints): (u32, u32)) {
         }),
     ];
     for (what, change) in changes {
-        let (mut planned, mut applied) = (Vec::new(), Vec::new());
+        let mut planned = Vec::new();
+        let mut applied = Vec::new();
         for number in 0..rounds.min(services).min(cluster::EXTRA_REPLICAS) {
             let previous = network.clone();
             change(&mut network, number, endpoints);
@@ -95,7 +96,8 @@ fn ms(us: u64) -> String {
 
 fn summarize(times: &mut [u64]) -> String {
     times.sort_unstable();
-    let (min, max) = (times[0], times[times.len() - 1]);
+    let min = times[0];
+    let max = times[times.len() - 1];
     format!("{} ({}–{})", ms(times[times.len() / 2]), ms(min), ms(max))
 }
 

@@ -38,7 +38,8 @@ fn network_of(service: u32) -> String {
 pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignment {
     let endpoint = |index: u32| {
         let position = number * (endpoints + 1) + index;
-        let (node, host) = (1 + position / ADDRESSES_PER_NODE, 2 + position % ADDRESSES_PER_NODE);
+        let node = 1 + position / ADDRESSES_PER_NODE;
+        let host = 2 + position % ADDRESSES_PER_NODE;
         Endpoint {
             earlier_ports: Default::default(),
             replica: ReplicaId(u64::from(position)),

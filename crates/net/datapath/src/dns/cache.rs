@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn entries_age_and_expire() {
-        let (mut cache, query) = (Cache::default(), query("example.org."));
+        let mut cache = Cache::default();
+        let query = query("example.org.");
         cache.put(&query, reply(&query, Some(10)), DurationMs(1_000));
         let cached = cache.get(&query, DurationMs(4_500)).expect("the response is cached");
         assert_eq!(ttl(&cached), Some(7));
@@ -175,7 +176,8 @@ mod tests {
 
     #[test]
     fn ttl_is_capped_and_errors_are_not_cached() {
-        let (mut cache, query) = (Cache::default(), query("example.org."));
+        let mut cache = Cache::default();
+        let query = query("example.org.");
         cache.put(&query, reply(&query, Some(86_400)), DurationMs(0));
         assert_eq!(cache.get(&query, DurationMs(u64::from(TTL_SECONDS_MAX) * 1000)), None);
         for code in [ResponseCode::ServFail, ResponseCode::Refused] {

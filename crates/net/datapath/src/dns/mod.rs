@@ -191,7 +191,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
                         responses.push((query.servfail(), from));
                         continue;
                     };
-                    let (socket, service) = (Arc::clone(&socket), Arc::clone(service));
+                    let socket = Arc::clone(&socket);
+                    let service = Arc::clone(service);
                     forwards.spawn(async move {
                         let reply = service.forwarder.resolve(&query).await;
                         drop((socket.send_to(&reply, from).await, slot));
@@ -202,7 +203,8 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
                         responses.push((alias.reply(&alias.query.servfail()), from));
                         continue;
                     };
-                    let (socket, service) = (Arc::clone(&socket), Arc::clone(service));
+                    let socket = Arc::clone(&socket);
+                    let service = Arc::clone(service);
                     forwards.spawn(async move {
                         let reply = alias.reply(&service.forwarder.resolve(&alias.query).await);
                         drop((socket.send_to(&reply, from).await, slot));

@@ -207,7 +207,8 @@ impl Responder {
 
     /// Follows an alias until a name is no alias or is outside the cluster domain.
     fn follow(&self, zone: &Zone, source: Ipv4Addr, original: Query, mut target: String) -> Decision {
-        let (mut query, mut records) = (original.clone(), Vec::new());
+        let mut query = original.clone();
+        let mut records = Vec::new();
         let record = loop {
             let (Some(question), Some(name)) = (query.message.queries.first_mut(), fqdn(&target)) else {
                 return Decision::Reply(original.servfail());

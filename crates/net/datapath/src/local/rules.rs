@@ -132,7 +132,10 @@ pub(super) fn delete(table: &str, ports: &[LocalPort]) -> String {
 fn elements<'a>(verb: &str, table: &str, ports: impl Iterator<Item = &'a LocalPort>) -> String {
     let mut text = String::new();
     for port in ports {
-        let (map, key, to, target) = (port.map(), port.key(), port.to, port.target);
+        let map = port.map();
+        let key = port.key();
+        let to = port.to;
+        let target = port.target;
         let _ = writeln!(text, "{verb} element ip {table} {map} {{ {key} : {to} . {target} }}");
     }
     text

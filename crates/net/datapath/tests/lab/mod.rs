@@ -122,7 +122,8 @@ impl Machine {
 
     /// Runs a command that must succeed and returns its output.
     pub fn command(&self, line: &str) -> String {
-        let (output, line_owned) = (self.try_command(line), line.to_string());
+        let output = self.try_command(line);
+        let line_owned = line.to_string();
         let output = output.unwrap_or_else(|error| panic!("{}: {line_owned}: {error}", self.name));
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{}: {line}: {errors}", self.name);
@@ -203,7 +204,8 @@ impl Replica {
         let namespace = node.machine.open(&path);
         let (stop, stopped) = oneshot::channel();
         let (ready, started) = std::sync::mpsc::channel();
-        let (response, entered) = (name.clone(), Arc::clone(&namespace));
+        let response = name.clone();
+        let entered = Arc::clone(&namespace);
         let thread = std::thread::spawn(move || {
             setns(&*entered, CloneFlags::CLONE_NEWNET).expect("the namespace can be entered");
             drop(entered);
@@ -219,7 +221,8 @@ impl Replica {
             });
         });
         started.recv().expect("the servers start");
-        let (stop, thread) = (Some(stop), Some(thread));
+        let stop = Some(stop);
+        let thread = Some(thread);
         Self {
             id,
             node: node.id,
@@ -417,7 +420,8 @@ impl Node {
     }
 
     pub fn apply(&self) -> Report {
-        let (datapath, plan) = (Arc::clone(&self.datapath), self.plan());
+        let datapath = Arc::clone(&self.datapath);
+        let plan = self.plan();
         let report = self.machine.run(move || async move { datapath.apply(&plan).await });
         report.expect("the plan is applied")
     }
@@ -481,7 +485,8 @@ impl Node {
     /// Repairs drift, as the agent does, until the returned sender is dropped.
     pub fn repair_drift(&self) -> oneshot::Sender<()> {
         let (stop, stopped) = oneshot::channel::<()>();
-        let (datapath, plan) = (Arc::clone(&self.datapath), self.plan());
+        let datapath = Arc::clone(&self.datapath);
+        let plan = self.plan();
         self.machine.spawn(move || async move {
             let repair_drift = async {
                 loop {
@@ -749,7 +754,8 @@ pub fn port(published: u16, protocol: Protocol, mode: PortMode) -> PortSpec {
 pub fn assert_black_hole_is_detected(lab: &mut Lab, overhead: std::ops::RangeInclusive<u32>) {
     const BYTES: u32 = 1440;
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let mut web = service(1, "web", &[&two]);
     web.ports = vec![port(8080, Protocol::Udp, PortMode::Ingress)];
     lab.publish(&web);

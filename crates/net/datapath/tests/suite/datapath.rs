@@ -43,7 +43,8 @@ fn replicas_on_different_nodes_connect_without_nat() {
 #[test]
 fn vip_is_balanced_over_all_endpoints_from_replicas_and_nodes() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let client = lab.nodes[0].replica(12);
     lab.publish(&service(1, "web", &[&one, &two]));
     let to = at(vip(1), 80);
@@ -101,14 +102,16 @@ fn replica_reaches_itself_through_its_vip() {
 #[test]
 fn no_new_connection_fails_during_endpoint_churn() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let three = lab.nodes[0].replica(13);
     let client = lab.nodes[0].replica(12);
     let mut web = service(1, "web", &[&one, &two]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
     lab.publish(&web);
     let stop = Arc::new(AtomicBool::new(false));
-    let (inside_stop, outside_stop) = (Arc::clone(&stop), Arc::clone(&stop));
+    let inside_stop = Arc::clone(&stop);
+    let outside_stop = Arc::clone(&stop);
     let count = |to: SocketAddr, stop: Arc<AtomicBool>| async move {
         let mut connections = 0;
         while !stop.load(Ordering::Relaxed) {
@@ -128,7 +131,8 @@ fn no_new_connection_fails_during_endpoint_churn() {
             let node = &mut lab.nodes[0];
             node.network.add_service(web.clone());
             if round % 50 == 4 {
-                let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+                let datapath = Arc::clone(&node.datapath);
+                let plan = node.plan();
                 let reapplied = node.machine.run(move || async move { datapath.reapply(&plan).await });
                 reapplied.expect("the plan is reapplied");
             } else {
@@ -170,7 +174,8 @@ fn no_new_connection_fails_during_full_table_replacement() {
             web.endpoints = vec![replicas[round % 2].endpoint()];
             let node = &mut lab.nodes[0];
             node.network.add_service(web.clone());
-            let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+            let datapath = Arc::clone(&node.datapath);
+            let plan = node.plan();
             let replaced = node.machine.run(move || async move { datapath.reapply(&plan).await });
             replaced.expect("the plan is reapplied");
         }
@@ -185,7 +190,8 @@ fn no_new_connection_fails_during_full_table_replacement() {
 fn an_established_connection_survives_the_removal_of_its_endpoint() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut lab = Lab::start(1);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[0].replica(12);
     let client = lab.nodes[0].replica(13);
     lab.publish(&service(1, "web", &[&one]));
     let (changed, wait) = tokio::sync::oneshot::channel::<()>();
@@ -218,7 +224,8 @@ fn an_established_connection_survives_the_removal_of_its_endpoint() {
 #[test]
 fn udp_flow_is_rebalanced_when_its_endpoint_is_removed() {
     let mut lab = Lab::start(1);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[0].replica(12);
     let mut web = service(1, "web", &[&one]);
     web.ports = vec![port(5353, Protocol::Udp, PortMode::Ingress)];
     lab.publish(&web);
@@ -252,7 +259,8 @@ fn published_port_is_reachable_on_every_node_and_on_loopback() {
     web.node_access.loopback_ports = [8080, 5353].into();
     lab.publish(&web);
     for number in [1, 2] {
-        let (tcp, udp) = (at(underlay_address(number), 8080), at(underlay_address(number), 5353));
+        let tcp = at(underlay_address(number), 8080);
+        let udp = at(underlay_address(number), 5353);
         let answer = lab.outside.run(move || request_tcp(tcp)).expect("TCP from outside");
         assert_eq!(answer.0, far.name);
         assert_eq!(
@@ -429,7 +437,8 @@ fn attach_completes_a_partially_attached_replica() {
 #[test]
 fn unreachable_node_is_reported_and_others_still_work() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let stray = gantry_netplan::Peer::new(
         "10.128.9.0/24".parse().expect("valid CIDR"),
         "192.0.2.9".parse().expect("valid address"),
@@ -490,7 +499,8 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
     node.machine.command("iptables -P INPUT DROP");
     node.machine.command("iptables -N DOCKER-USER");
     node.machine.command("iptables -I FORWARD -j DOCKER-USER");
-    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+    let datapath = Arc::clone(&node.datapath);
+    let plan = node.plan();
     let report = node.machine.run(move || async move {
         datapath.reapply(&plan).await.expect("the plan is applied");
         datapath.reapply(&plan).await.expect("the plan is reapplied")
@@ -504,7 +514,8 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
     assert_eq!(names.matches("--dport 53").count(), 2, "{names}");
     // Simulate a firewall reload, which keeps only the firewall's own rules.
     let node = &lab.nodes[0];
-    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+    let datapath = Arc::clone(&node.datapath);
+    let plan = node.plan();
     node.machine.command("iptables -F FORWARD");
     node.machine.run(move || async move {
         let mut drift = datapath.wait_for_drift().await;
@@ -533,10 +544,12 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
 fn a_detached_replica_leaves_nothing_behind() {
     let mut lab = Lab::start(1);
     let one = lab.nodes[0].replica(11);
-    let (id, path) = (one.id, one.path.clone());
+    let id = one.id;
+    let path = one.path.clone();
     drop(one);
     let node = &lab.nodes[0];
-    let (datapath, gone) = (Arc::clone(&node.datapath), path.clone());
+    let datapath = Arc::clone(&node.datapath);
+    let gone = path.clone();
     let detached = node.machine.run(move || async move {
         datapath.detach(id).await.expect("detach succeeds");
         datapath.detach(id).await.expect("detach is idempotent");
@@ -563,7 +576,8 @@ fn reused_address_works_immediately() {
             tokio::net::TcpListener::bind("0.0.0.0:80").await.is_ok()
         });
         assert!(served);
-        let (datapath, to) = (Arc::clone(&node.datapath), at(address, 81));
+        let datapath = Arc::clone(&node.datapath);
+        let to = at(address, 81);
         let (took, result) = client.run(move || timed(request_tcp(to)));
         assert_eq!(
             result.expect_err("nothing listens").kind(),
@@ -624,7 +638,8 @@ fn teardown_leaves_no_trace() {
 fn replica_mtu_follows_the_underlay() {
     let mut lab = Lab::start(2);
     lab.nodes[0].machine.ip("link set eth0 mtu 1280");
-    let (datapath, plan) = (Arc::clone(&lab.nodes[0].datapath), lab.nodes[0].plan());
+    let datapath = Arc::clone(&lab.nodes[0].datapath);
+    let plan = lab.nodes[0].plan();
     let reapplied = lab.nodes[0]
         .machine
         .run(move || async move { datapath.reapply(&plan).await });
@@ -656,7 +671,8 @@ fn assert_repaired(node: &lab::Node, tamper: &str, is_healthy: impl FnMut() -> b
 #[test]
 fn external_changes_are_repaired_automatically() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let mut web = service(1, "web", &[&two]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
     lab.publish(&web);
@@ -706,7 +722,8 @@ fn external_changes_are_repaired_automatically() {
 #[test]
 fn only_inbound_connections_are_counted() {
     let mut lab = Lab::start(2);
-    let (server, client) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let server = lab.nodes[0].replica(11);
+    let client = lab.nodes[1].replica(21);
     let count = |id| {
         let datapath = Arc::clone(&lab.nodes[0].datapath);
         let counted = lab.nodes[0]
@@ -729,10 +746,12 @@ fn only_inbound_connections_are_counted() {
     );
     assert_eq!(count(server.id).map(|count| count.open.len()), Some(0));
 
-    let (address, outward) = (at(server.address, 80), at(client.address, 80));
+    let address = at(server.address, 80);
+    let outward = at(client.address, 80);
     let held = client.run(move || async move { std::net::TcpStream::connect(address) });
     let own = server.run(move || async move { std::net::TcpStream::connect(outward) });
-    let (held, own) = (held.expect("the server accepts"), own.expect("the client accepts"));
+    let held = held.expect("the server accepts");
+    let own = own.expect("the client accepts");
     eventually("the new connection is listed and counted", || {
         count(server.id).is_some_and(|count| {
             count.accepted > 0 && matches!(count.open[..], [connection] if connection.remote == client.address)

@@ -38,7 +38,8 @@ fn is_served(lab: &Lab, number: u8) -> bool {
 fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (one, banned) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let one = lab.nodes[0].replica(11);
+    let banned = lab.nodes[0].replica(12);
     let two = lab.nodes[1].replica(21);
     publish(&mut lab, &two);
     let repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
@@ -128,13 +129,15 @@ fn vxlan_packet((from, to): (Ipv4Addr, Ipv4Addr), gateway: Ipv4Addr, byte: u8) -
 #[test]
 fn replica_cannot_spoof_by_sending_vxlan_packets() {
     let mut lab = Lab::start(2);
-    let (friend, victim) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let friend = lab.nodes[0].replica(11);
+    let victim = lab.nodes[1].replica(21);
     let forgers = [0, 1].map(|index| lab.nodes[index].replica_on(31 + index as u64, "bank", &["bank_default"]));
     let socket = victim
         .run(|| async { UdpSocket::bind("0.0.0.0:9") })
         .expect("the port is free");
     socket.set_nonblocking(true).expect("set non-blocking mode");
-    let (ends, gateway) = ((friend.address, victim.address), lab.nodes[1].network.gateway);
+    let ends = (friend.address, victim.address);
+    let gateway = lab.nodes[1].network.gateway;
     let send = move |byte| async move {
         UdpSocket::bind("0.0.0.0:0")?.send_to(&vxlan_packet(ends, gateway, byte), (underlay_address(2), VXLAN_PORT))
     };
@@ -150,8 +153,10 @@ fn replica_cannot_spoof_by_sending_vxlan_packets() {
 #[test]
 fn lost_interface_affects_only_its_node_and_recovers() {
     let mut lab = Lab::start(3);
-    let (one, same_node) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
-    let (two, three) = (lab.nodes[1].replica(21), lab.nodes[2].replica(31));
+    let one = lab.nodes[0].replica(11);
+    let same_node = lab.nodes[0].replica(12);
+    let two = lab.nodes[1].replica(21);
+    let three = lab.nodes[2].replica(31);
     publish(&mut lab, &two);
     lab.connect_tunnels();
     lab.nodes[0].machine.ip("link del eth0");
@@ -185,11 +190,9 @@ fn partition_between_two_nodes_does_not_affect_the_rest() {
 #[test]
 fn duplicate_address_does_not_hijack_traffic() {
     let mut lab = Lab::start(2);
-    let (one, two, attacker) = (
-        lab.nodes[0].replica(11),
-        lab.nodes[1].replica(21),
-        lab.nodes[1].replica(22),
-    );
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
+    let attacker = lab.nodes[1].replica(22);
     publish(&mut lab, &two);
     lab.connect_tunnels();
     // A host on the underlay and a replica both send from the duplicated address.
@@ -205,7 +208,8 @@ fn duplicate_address_does_not_hijack_traffic() {
         attacker.run(take).expect("send from the duplicated address");
     }
     // A node also joins with another node's subnet.
-    let (node, subnet) = (NodeId(9), lab.nodes[1].network.subnet);
+    let node = NodeId(9);
+    let subnet = lab.nodes[1].network.subnet;
     lab.nodes[0]
         .network
         .peers

@@ -71,7 +71,8 @@ fn reused_source_port_reaches_a_live_replica_after_reset() {
         if by_tunnel {
             lab.connect_tunnels();
         }
-        let (old, new) = (lab.nodes[node].replica(11), lab.nodes[1].replica(21));
+        let old = lab.nodes[node].replica(11);
+        let new = lab.nodes[1].replica(21);
         publish(&mut lab, CUSTOM_PORT, &old);
         let (ready, listens) = std::sync::mpsc::channel();
         std::thread::scope(|scope| {
@@ -103,7 +104,8 @@ fn connection_to_vanished_replica_is_reset_and_its_port_is_reusable() {
         if by_tunnel {
             lab.connect_tunnels();
         }
-        let (old, new) = (lab.nodes[node].replica(11), lab.nodes[1].replica(21));
+        let old = lab.nodes[node].replica(11);
+        let new = lab.nodes[1].replica(21);
         publish(&mut lab, 80, &old);
         let mut stream = lab.outside.run(|| async {
             let mut stream = connect().await?;
@@ -134,7 +136,8 @@ fn flow_table_survives_reapply_and_is_restored_after_deletion() {
         listed.lines().next().map(str::to_string)
     };
     let first = handle();
-    let (datapath, plan) = (node.datapath.clone(), node.plan());
+    let datapath = node.datapath.clone();
+    let plan = node.plan();
     let again = node.machine.run(move || async move { datapath.reapply(&plan).await });
     again.expect("the plan is reapplied");
     assert_eq!(handle(), first, "the table was not replaced");
@@ -142,7 +145,8 @@ fn flow_table_survives_reapply_and_is_restored_after_deletion() {
     assert!(!tables.contains("_next"), "the temporary table was removed: {tables}");
 
     node.machine.command(&format!("nft delete table ip {flows}"));
-    let (datapath, plan) = (node.datapath.clone(), node.plan());
+    let datapath = node.datapath.clone();
+    let plan = node.plan();
     let repaired = node.machine.run(move || async move {
         let noticed = async {
             loop {
@@ -162,7 +166,8 @@ fn flow_table_survives_reapply_and_is_restored_after_deletion() {
 #[test]
 fn unreplied_client_reaches_another_endpoint_after_removal() {
     let mut lab = Lab::start(2);
-    let (old, new) = (lab.nodes[1].replica(21), lab.nodes[0].replica(11));
+    let old = lab.nodes[1].replica(21);
+    let new = lab.nodes[0].replica(11);
     publish(&mut lab, 80, &old);
     lab.nodes[1].machine.ip("link set eth0 down");
     let error_kind = lab
@@ -231,7 +236,8 @@ fn full_conntrack_table_does_not_block_new_clients() {
     /// The kernel's default with 4 GiB of memory or more.
     const FLOWS_MAX: u32 = 262_144;
     let mut lab = Lab::start(1);
-    let (flooder, server) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let flooder = lab.nodes[0].replica(11);
+    let server = lab.nodes[0].replica(12);
     publish(&mut lab, 80, &server);
     let max = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max");
     let max: u32 = max.expect("connections are tracked").trim().parse().expect("a number");
@@ -308,7 +314,8 @@ fn closed_connections_expire_quickly_on_every_node() {
 #[test]
 fn retransmitted_syn_is_rebalanced_after_endpoint_removal() {
     let mut lab = Lab::start(1);
-    let (unresponsive, two) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let unresponsive = lab.nodes[0].replica(11);
+    let two = lab.nodes[0].replica(12);
     let client = lab.nodes[0].replica(13);
     // Drop inside the replica, after the node has tracked the packet.
     let nft = |line: &'static str| {

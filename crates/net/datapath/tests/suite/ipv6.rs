@@ -31,7 +31,8 @@ fn at(address: Ipv4Addr) -> SocketAddr {
 fn replicas_and_vips_are_reachable_from_every_node() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     for client in [&one, &two] {
         for to in [at(two.address), at(vip(1))] {
@@ -53,7 +54,8 @@ fn replicas_and_vips_are_reachable_from_every_node() {
 fn published_ports_and_egress_work_over_ipv6() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     for node in &lab.nodes {
         let to = SocketAddr::from((underlay_ipv6(node.address), PUBLISHED));
@@ -81,7 +83,8 @@ fn published_ports_and_egress_work_over_ipv6() {
 fn client_address_is_preserved_through_any_node() {
     let mut lab = Lab::start(3);
     lab.enable_ipv6();
-    let (two, neighbour) = (lab.nodes[1].replica(21), lab.nodes[1].replica(22));
+    let two = lab.nodes[1].replica(21);
+    let neighbour = lab.nodes[1].replica(22);
     lab.publish(&web(&[&two]));
     lab.connect_tunnels();
     let _repairing: Vec<_> = lab.nodes.iter().map(lab::Node::repair_drift).collect();
@@ -121,7 +124,8 @@ fn explicit_ipv6_host_ip_and_vip_are_honored() {
     let chosen: Ipv6Addr = "fd00:28::10".parse().expect("valid address");
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     let mut web = web(&[&two]);
     web.ports.truncate(1);
     web.ports[0].host_ip = Some(underlay_ipv6(lab.nodes[0].address).into());
@@ -172,10 +176,12 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
         return;
     }
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     let node = &lab.nodes[0];
-    let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+    let datapath = Arc::clone(&node.datapath);
+    let plan = node.plan();
     let applied = node.machine.run(move || async move { datapath.reapply(&plan).await });
     assert_eq!(
         applied.expect("the plan is applied").firewall.chains,
@@ -195,7 +201,8 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
 fn external_ipv6_changes_are_repaired_automatically() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     let node = &lab.nodes[0];
     let gateway = mapped_ipv6(node.plan().gateway.address);

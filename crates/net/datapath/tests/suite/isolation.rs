@@ -143,7 +143,8 @@ fn replicas_connect_only_on_a_shared_network() {
 fn server_node_enforces_isolation_independently() {
     let mut lab = Lab::start(2);
     let sides = sides(&mut lab, &[("shop", &["shop_front"]), ("bank", &["bank_front"])]);
-    let (client, server) = (&sides[0].replicas[0], &sides[1].replicas[1]);
+    let client = &sides[0].replicas[0];
+    let server = &sides[1].replicas[1];
     // Give the client's node wrong data, which lists the server as a network member.
     let mut stale_view = sides[0].service.clone();
     stale_view
@@ -250,7 +251,8 @@ fn attached_container_has_connectivity_across_nodes() {
 fn a_container_is_on_two_networks_at_the_same_time() {
     let mut lab = Lab::start(2);
     let sides = sides(&mut lab, &[("shop", &["shop_back"])]);
-    let (id, address) = (ReplicaId(90), Ipv4Addr::new(10, 128, 1, 240));
+    let id = ReplicaId(90);
+    let address = Ipv4Addr::new(10, 128, 1, 240);
     let attached = AttachedContainer {
         static_address: None,
         name: Name::new("probe").expect("valid name"),
@@ -270,7 +272,8 @@ fn a_container_is_on_two_networks_at_the_same_time() {
         run_dir: dir.path().to_path_buf(),
         pool: None,
     };
-    let (node, datapath) = (&lab.nodes[0], Arc::clone(&lab.nodes[0].datapath));
+    let node = &lab.nodes[0];
+    let datapath = Arc::clone(&lab.nodes[0].datapath);
     let (local, local_attachment) = node.machine.run(move || async move {
         let local = Arc::new(LocalNetwork::new(config).expect("the local network opens"));
         let attached = local.attach(id, &[]).await.expect("attached");
@@ -428,7 +431,8 @@ fn internal_network_has_no_egress() {
 #[test]
 fn replica_cannot_spoof_its_source_address() {
     let mut lab = Lab::start(1);
-    let (one, forged) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let one = lab.nodes[0].replica(11);
+    let forged = lab.nodes[0].replica(12);
     let target = lab.nodes[0].replica(13);
     let listener = target
         .run(|| async { std::net::UdpSocket::bind("0.0.0.0:81") })
@@ -486,7 +490,9 @@ fn frame(from: Ipv4Addr, to: &[u8; 6], kind: [u8; 2], payload: &[u8]) -> Vec<u8>
 /// Builds a gratuitous ARP reply that maps `claimed` to the MAC address of `from` (RFC 826).
 fn gratuitous_arp(from: Ipv4Addr, claimed: Ipv4Addr) -> Vec<u8> {
     let own = hardware_address(from);
-    let (fixed, claimed, all) = ([0, 1, 8, 0, 6, 4, 0, 2], claimed.octets(), [0xff; 6]);
+    let fixed = [0, 1, 8, 0, 6, 4, 0, 2];
+    let claimed = claimed.octets();
+    let all = [0xff; 6];
     let answer = [&fixed[..], &own, &claimed, &all, &claimed].concat();
     frame(from, &all, [0x08, 0x06], &answer)
 }
@@ -556,8 +562,10 @@ fn send(from: &Replica, frames: Vec<Vec<u8>>) {
 fn spoofed_frames_do_not_affect_the_node_or_other_replicas() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let (attacker, client) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
-    let (victim, other) = (lab.nodes[0].replica(13), lab.nodes[1].replica(21));
+    let attacker = lab.nodes[0].replica(11);
+    let client = lab.nodes[0].replica(12);
+    let victim = lab.nodes[0].replica(13);
+    let other = lab.nodes[1].replica(21);
     lab.publish(&service(1, "web", &[&victim]));
     let gateway = lab.nodes[0].network.gateway;
     let node = &lab.nodes[0].machine;
@@ -708,7 +716,8 @@ fn network_policy_allows_only_listed_peers() {
     for (from, expected) in sides.iter().zip(expected) {
         for (to, allowed) in sides.iter().zip(expected) {
             for (client, server) in [(0, 1), (1, 0)] {
-                let (client, server) = (&from.replicas[client], &to.replicas[server]);
+                let client = &from.replicas[client];
+                let server = &to.replicas[server];
                 let what = format!("{} to {}", client.name, server.name);
                 assert_eq!(reaches(client, at(server.address, 80)), allowed, "{what}");
             }

@@ -89,11 +89,13 @@ fn run_dir() -> (tempfile::TempDir, PathBuf) {
 #[test]
 fn containers_reach_each_other_and_external_hosts_but_not_replicas() {
     let mut lab = Lab::start(2);
-    let (here, replica) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let here = lab.nodes[0].replica(11);
+    let replica = lab.nodes[1].replica(21);
     lab.apply();
     let (_dir, run_dir) = run_dir();
     let local = Local::open(&lab.nodes[0], &run_dir);
-    let (one, two) = (local.container(901), local.container(902));
+    let one = local.container(901);
+    let two = local.container(902);
     let answer = one.run({
         let to = at(two.address, 80);
         move || request_tcp(to)

@@ -190,7 +190,8 @@ fn set(message: &Message) -> BTreeSet<Ipv4Addr> {
 fn replicas_resolve_only_names_on_their_networks() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let (one, two) = (node.replica(11), node.replica(12));
+    let one = node.replica(11);
+    let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
     let mut web = service(1, "web", &[&one, &two]);
     let network = web.networks.get_mut("shop_default").expect("the service is attached");
@@ -220,7 +221,8 @@ fn dual_stack_services_have_a_and_aaaa_records() {
     let mut dns = DnsLab::start();
     dns.lab.enable_ipv6();
     let node = &mut dns.lab.nodes[0];
-    let (one, two) = (node.replica(11), node.replica(12));
+    let one = node.replica(11);
+    let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
     let mut web = service(1, "web", &[&one, &two]);
     let network = web.networks.get_mut("shop_default").expect("the service is attached");
@@ -257,11 +259,13 @@ fn dual_stack_services_have_a_and_aaaa_records() {
 fn flooding_replica_does_not_starve_others() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let (flooding, client) = (node.replica(11), node.replica(12));
+    let flooding = node.replica(11);
+    let client = node.replica(12);
     dns.publish(&service(1, "web", &[&client]));
     let query = build_query("web.", RecordType::A).to_vec().expect("encode the query");
     let stop = Arc::new(AtomicBool::new(false));
-    let (is_stopped, flood) = (Arc::clone(&stop), query.clone());
+    let is_stopped = Arc::clone(&stop);
+    let flood = query.clone();
     std::thread::scope(|scope| {
         let sent = scope.spawn(|| {
             flooding.run(move || async move {
@@ -301,7 +305,8 @@ fn flooding_replica_does_not_starve_others() {
 fn dnsrr_rotates_endpoints_and_drops_removed_ones() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let (one, two) = (node.replica(11), node.replica(12));
+    let one = node.replica(11);
+    let two = node.replica(12);
     let mut web = service(1, "web", &[&one, &two]);
     web.endpoint_mode = EndpointMode::Dnsrr;
     dns.publish(&web);
@@ -354,7 +359,8 @@ fn unresponsive_resolver_is_tried_last() {
     let mut lab = Lab::start(1);
     let one = lab.nodes[0].replica(11);
     let _queried = serve_upstream(&lab);
-    let (silent, queried) = (SocketAddr::from((OUTSIDE, 5353)), Arc::new(AtomicUsize::new(0)));
+    let silent = SocketAddr::from((OUTSIDE, 5353));
+    let queried = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&queried);
     lab.outside.run(move || async move {
         let socket = UdpSocket::bind(silent).await.expect("the port is free");
@@ -533,7 +539,8 @@ fn server_stops_on_shutdown() {
 fn srv_and_ptr_queries_are_resolved() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let (one, two) = (node.replica(11), node.replica(12));
+    let one = node.replica(11);
+    let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
     let mut web = service(1, "web", &[&one, &two]);
     web.ports = vec![lab::port(8080, Protocol::Tcp, PortMode::Ingress)];

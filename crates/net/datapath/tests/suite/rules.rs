@@ -13,7 +13,8 @@ use crate::lab::{self, Lab, port, request_tcp, service, sorted_lines, underlay_a
 #[test]
 fn apply_is_idempotent_and_a_new_agent_finds_its_replicas() {
     let mut lab = Lab::start(2);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[1].replica(21);
     lab.publish(&service(1, "web", &[&two]));
     let node = &lab.nodes[0];
     assert!(!node.apply().changed);
@@ -23,7 +24,10 @@ fn apply_is_idempotent_and_a_new_agent_finds_its_replicas() {
     let config = node.config.clone();
     let fresh = node.machine.run(move || async move { NodeDatapath::new(config) });
     let fresh = Arc::new(fresh.expect("a new datapath opens"));
-    let (datapath, plan, id, address) = (Arc::clone(&fresh), node.plan(), one.id, one.address);
+    let datapath = Arc::clone(&fresh);
+    let plan = node.plan();
+    let id = one.id;
+    let address = one.address;
     let path = node.machine.run(move || async move {
         datapath.apply(&plan).await.expect("a new agent applies the plan");
         datapath
@@ -77,7 +81,8 @@ fn incremental_rules_equal_a_full_apply() {
             ["ip", "ip6"].map(|family| sorted_lines(&node.machine.command(&format!("nft list table {family} gantry"))))
         };
         let grown = rules();
-        let (datapath, plan) = (Arc::clone(&node.datapath), node.plan());
+        let datapath = Arc::clone(&node.datapath);
+        let plan = node.plan();
         let again = node.machine.run(move || async move { datapath.reapply(&plan).await });
         again.expect("the plan is applied");
         assert_eq!(grown, rules(), "with {count} endpoints, sticky: {sticky}");
@@ -117,7 +122,8 @@ fn adding_a_service_does_not_replace_the_table() {
 #[test]
 fn flushed_rules_are_restored_by_the_next_change() {
     let mut lab = Lab::start(1);
-    let (one, two) = (lab.nodes[0].replica(11), lab.nodes[0].replica(12));
+    let one = lab.nodes[0].replica(11);
+    let two = lab.nodes[0].replica(12);
     lab.publish(&service(1, "web", &[&one]));
     lab.nodes[0].machine.command("nft flush ruleset");
     lab.publish(&service(1, "web", &[&two]));

@@ -29,7 +29,8 @@ fn publish(lab: &mut Lab, replica: &Replica) {
 /// Returns the client address that the replica sees over TCP and UDP through a node's published ports.
 fn seen_by(lab: &Lab, number: u8) -> io::Result<[IpAddr; 2]> {
     let to = |port| SocketAddr::from((underlay_address(number), port));
-    let (tcp, udp) = (to(TCP), to(UDP));
+    let tcp = to(TCP);
+    let udp = to(UDP);
     lab.outside
         .run(move || async move { Ok([request_tcp(tcp).await?.1, request_udp(udp).await?.1]) })
 }
@@ -104,7 +105,8 @@ fn published_port_works_while_a_firewall_blocks_the_tunnel() {
 fn tunnel_works_after_probes_have_arrived_before_the_rules() {
     let lab = Lab::start(2);
     lab.connect_tunnels();
-    let (sender, receiver) = (&lab.nodes[0], &lab.nodes[1]);
+    let sender = &lab.nodes[0];
+    let receiver = &lab.nodes[1];
     let _repairing = sender.repair_drift();
     let table = format!("{}_tunnels", receiver.config.table);
     receiver.machine.command(&format!("nft flush chain ip {table} back"));
@@ -169,7 +171,8 @@ fn replicas_connect_over_an_underlay_that_filters_their_addresses() {
         if has_router {
             lab.insert_router();
         }
-        let (one, two) = (lab.nodes[0].replica(11), lab.nodes[1].replica(21));
+        let one = lab.nodes[0].replica(11);
+        let two = lab.nodes[1].replica(21);
         publish(&mut lab, &two);
         let _repairing: Vec<_> = lab.nodes.iter().map(lab::Node::repair_drift).collect();
         let to = SocketAddr::from((two.address, 80));

@@ -153,7 +153,8 @@ mod tests {
     }
 
     fn read(mut decoder: Decoder, text: &[u8], step: usize) -> Result<Read, Malformed> {
-        let (mut bytes, mut read) = (BytesMut::new(), Read::default());
+        let mut bytes = BytesMut::new();
+        let mut read = Read::default();
         for piece in text.chunks(step) {
             bytes.extend_from_slice(piece);
             while let Some(frame) = decoder.decode(&mut bytes)? {

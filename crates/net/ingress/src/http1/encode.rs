@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn empty_data_does_not_terminate_chunked_body() {
-        let (mut encoder, mut bytes) = (Encoder::Chunked(Vec::new()), Vec::new());
+        let mut encoder = Encoder::Chunked(Vec::new());
+        let mut bytes = Vec::new();
         assert_eq!(encoder.frame_data(0, &mut bytes), Ok(&b""[..]));
         assert_eq!(encoder.frame_data(26, &mut bytes), Ok(&b"\r\n"[..]));
         assert_eq!(bytes, b"1a\r\n");

@@ -24,7 +24,8 @@ pub struct ParsedResponse {
 #[must_use]
 pub fn parse_response(input: &[u8], read_size: usize, method: &Method) -> Option<ParsedResponse> {
     let mut reads = input.chunks(read_size);
-    let (mut buffer, mut scanner) = (BytesMut::new(), SectionScanner::default());
+    let mut buffer = BytesMut::new();
+    let mut scanner = SectionScanner::default();
     let mut head = loop {
         buffer.extend_from_slice(reads.next()?);
         if let Some(head) = Head::parse(&mut buffer, &mut scanner, method).ok()? {

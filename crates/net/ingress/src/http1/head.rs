@@ -181,7 +181,8 @@ mod tests {
     use crate::limits::RESPONSE_HEAD_BYTES_MAX;
 
     fn read(text: &[u8], step: usize, method: &Method) -> Result<Option<Head>, Malformed> {
-        let (mut bytes, mut scanner) = (BytesMut::new(), SectionScanner::default());
+        let mut bytes = BytesMut::new();
+        let mut scanner = SectionScanner::default();
         for piece in text.chunks(step) {
             bytes.extend_from_slice(piece);
             if let Some(head) = Head::parse(&mut bytes, &mut scanner, method)? {

@@ -86,7 +86,8 @@ fn request_framing_is_reserialized() {
     let _ = client.response(false);
     for head in replicas[0].heads() {
         assert!(head.starts_with("POST /one "), "{head}");
-        let (length, chunks) = (head.contains("content-length"), head.contains("transfer-encoding"));
+        let length = head.contains("content-length");
+        let chunks = head.contains("transfer-encoding");
         assert!(length != chunks, "{head}");
     }
     // An invalid chunk closes the connection without a successful response.

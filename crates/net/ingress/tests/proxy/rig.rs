@@ -264,7 +264,8 @@ pub fn service(rules: Vec<IngressRule>, replicas: &[u64]) -> FrontendAssignment 
 }
 
 pub fn rule(host: &str, path: &str, port: u16) -> IngressRule {
-    let (host, path) = (host.parse().expect("a host"), path.parse().expect("a path"));
+    let host = host.parse().expect("a host");
+    let path = path.parse().expect("a path");
     IngressRule::new(host, path, Some(port))
 }
 

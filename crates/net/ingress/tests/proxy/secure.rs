@@ -98,7 +98,8 @@ async fn post(
 }
 
 async fn read(body: &mut Incoming) -> (String, Option<HeaderMap>) {
-    let (mut text, mut trailers) = (String::new(), None);
+    let mut text = String::new();
+    let mut trailers = None;
     while let Some(frame) = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
         match frame.expect("a frame").into_data() {
             Ok(data) => text.push_str(&String::from_utf8_lossy(&data)),
@@ -125,11 +126,9 @@ fn certificates_are_selected_by_sni_and_rotate_without_downtime() {
         });
         rule
     };
-    let (a, b, renewed) = (
-        certificate("a.example.com"),
-        certificate("b.example.com"),
-        certificate("a.example.com"),
-    );
+    let a = certificate("a.example.com");
+    let b = certificate("b.example.com");
+    let renewed = certificate("a.example.com");
     let services = [service(
         vec![tls_rule("a.example.com"), tls_rule("b.example.com")],
         &[1],

@@ -4,10 +4,8 @@ use super::*;
 
 #[test]
 fn names_resolve_by_network() {
-    let (web, tasks) = (
-        Ipv4Addr::new(10, 192, 0, 7),
-        [[1, 2], [2, 3]].map(|[node, host]| Ipv4Addr::new(10, 128, node, host)),
-    );
+    let web = Ipv4Addr::new(10, 192, 0, 7);
+    let tasks = [[1, 2], [2, 3]].map(|[node, host]| Ipv4Addr::new(10, 128, node, host));
     let (mut network, client) = with_client(network(), "shop", &["front"]);
     network.add_service(service(7, "shop", "web", &["front"]));
     network.add_service(service(8, "shop", "db", &["back"]));

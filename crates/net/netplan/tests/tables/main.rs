@@ -455,7 +455,8 @@ fn scales_to_ten_thousand_services_of_ten_replicas() {
     }
 
     // Removing one endpoint changes a few elements, not ten thousand.
-    let (previous, before) = (network.clone(), plan);
+    let previous = network.clone();
+    let before = plan;
     let changed = network.services.get_mut(&ServiceId(5_000)).expect("service exists");
     Arc::make_mut(changed).endpoints.pop();
     let after = network.plan_after(&previous, &before);
@@ -529,7 +530,8 @@ fn sticky_clients_keep_their_replica_when_others_change() {
         network.add_service(web.clone());
         buckets(&rules_of(&network, "t"))
     };
-    let (four, three) = (with(&[2, 3, 4, 5]), with(&[2, 3, 5]));
+    let four = with(&[2, 3, 4, 5]);
+    let three = with(&[2, 3, 5]);
     assert_eq!(four.len(), 256);
     for (before, after) in four.iter().zip(&three) {
         assert!(

@@ -30,8 +30,10 @@ fn frontend(id: u64, namespace: &str, text: &str) -> FrontendAssignment {
 #[test]
 fn cluster_names_resolve_for_pods_of_every_namespace() {
     let (mut network, client) = with_client(network(), "bank", &[POD_NETWORK]);
-    let (local, remote) = (endpoint(LOCAL, 2), endpoint(REMOTE, 3));
-    let (mut db, mut alias) = (frontend(8, "shop", "db"), frontend(9, "shop", "pay"));
+    let local = endpoint(LOCAL, 2);
+    let remote = endpoint(REMOTE, 3);
+    let mut db = frontend(8, "shop", "db");
+    let mut alias = frontend(9, "shop", "pay");
     db.endpoint_mode = EndpointMode::Dnsrr;
     db.hosts = vec![ReplicaHost {
         replica: local.replica,
@@ -123,7 +125,8 @@ fn a_namespace_takes_no_name_outside_its_own_domain() {
 
 #[test]
 fn a_named_port_leads_to_each_endpoints_own_number() {
-    let (mut before, mut web) = (network(), frontend(7, "shop", "web"));
+    let mut before = network();
+    let mut web = frontend(7, "shop", "web");
     web.ports = vec![PortSpec {
         name: Some("web".to_string()),
         ..port(30080, PortMode::Ingress)
@@ -147,12 +150,14 @@ fn a_named_port_leads_to_each_endpoints_own_number() {
 
 #[test]
 fn pods_of_an_earlier_revision_keep_their_own_policy() {
-    let (mut network, mut db) = (network(), service(7, "shop", "db", &[POD_NETWORK]));
+    let mut network = network();
+    let mut db = service(7, "shop", "db", &[POD_NETWORK]);
     let outside = PolicyRule {
         from: vec![PolicyPeer::Net("192.0.2.0/24".parse().expect("a network"))],
         ports: Vec::new(),
     };
-    let (local, remote) = (endpoint(LOCAL, 2).address, endpoint(REMOTE, 3).address);
+    let local = endpoint(LOCAL, 2).address;
+    let remote = endpoint(REMOTE, 3).address;
     db.pod_policies = vec![
         PodPolicy {
             egress: vec![vec![outside]],
@@ -182,11 +187,13 @@ fn many_peers_share_one_set_that_follows_their_endpoints() {
         peer.endpoints = vec![endpoint(REMOTE, host)];
         peer
     };
-    let (mut network, mut db) = (network(), service(7, "shop", "db", &[POD_NETWORK]));
+    let mut network = network();
+    let mut db = service(7, "shop", "db", &[POD_NETWORK]);
     let mut rule = PolicyRule::default();
     for id in 10..20 {
         network.add_service(peer(id, id));
-        let (namespace, name) = (name("shop"), name(&format!("web{id}")));
+        let namespace = name("shop");
+        let name = name(&format!("web{id}"));
         rule.from
             .push(PolicyPeer::Service(gantry_model::QualifiedName { namespace, name }));
     }

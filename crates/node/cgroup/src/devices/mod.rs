@@ -142,7 +142,8 @@ impl fmt::Display for DeviceRule {
             DeviceKind::Character => 'c',
         };
         let number = |number: Option<u32>| number.map_or_else(|| "*".to_string(), |number| number.to_string());
-        let (major, minor) = (number(self.major), number(self.minor));
+        let major = number(self.major);
+        let minor = number(self.minor);
         write!(formatter, "{kind} {major}:{minor} {}", self.access.letters())
     }
 }

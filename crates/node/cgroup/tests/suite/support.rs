@@ -95,10 +95,8 @@ impl Fixture {
         mounts
             .find(|(_, controllers)| controllers.contains(&Controller::Memory))
             .is_none_or(|(mount, _)| {
-                let (file, bytes) = (
-                    mount.join(&self.parent).join("memory.soft_limit_in_bytes"),
-                    (1 << 30).to_string(),
-                );
+                let file = mount.join(&self.parent).join("memory.soft_limit_in_bytes");
+                let bytes = (1 << 30).to_string();
                 std::fs::write(&file, &bytes).expect("writes");
                 std::fs::read_to_string(file).expect("reads").trim() == bytes
             })

@@ -130,7 +130,8 @@ impl Machine {
 
     /// Returns what a container that is not ready waits for.
     fn waiting_message(&self, index: usize) -> Option<String> {
-        let (container, role) = (&self.containers[index], self.role(index));
+        let container = &self.containers[index];
+        let role = self.role(index);
         let label = self.label(index);
         let subject = label.as_deref().unwrap_or_default();
         if !self.unblocked[index] {

@@ -39,7 +39,8 @@ impl Fixture {
 
     fn start(&mut self) {
         self.step(Event::Container(0, ContainerEvent::Prepared { image_health: None }));
-        let (attempt, at) = (attempt_of(&self.machine), self.now);
+        let attempt = attempt_of(&self.machine);
+        let at = self.now;
         self.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
     }
 
@@ -132,7 +133,8 @@ fn exit_clears_readiness_before_it_is_persisted() {
     );
     let attempt = attempt_of(&fixture.machine);
     fixture.step(Event::Container(0, ContainerEvent::Exiting { attempt }));
-    let (pid, started_at) = (7, fixture.now);
+    let pid = 7;
+    let started_at = fixture.now;
     fixture.step(Event::Recovered(vec![RecoveredContainer::Running { pid, started_at }]));
     assert!(
         fixture.machine.observed().ready,
@@ -383,7 +385,8 @@ fn stop_during_start_waits_for_the_start() {
     fixture.step(Event::Container(0, ContainerEvent::Prepared { image_health: None }));
     fixture.step(Event::Desired(Desired::Stop));
     assert!(!letters(&fixture.log).contains('G'), "there is no process yet");
-    let (attempt, at) = (attempt_of(&fixture.machine), fixture.now);
+    let attempt = attempt_of(&fixture.machine);
+    let at = fixture.now;
     fixture.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
     assert!(letters(&fixture.log).contains('G'));
 }
@@ -440,7 +443,8 @@ fn image_health_check_applies_unless_disabled() {
                 image_health: image.clone(),
             },
         ));
-        let (attempt, at) = (attempt_of(&fixture.machine), fixture.now);
+        let attempt = attempt_of(&fixture.machine);
+        let at = fixture.now;
         fixture.step(Event::Container(0, ContainerEvent::Started { attempt, pid: 7, at }));
         assert_eq!(fixture.machine.observed().ready, ready);
     }

@@ -78,7 +78,8 @@ fn policies() -> impl Strategy<Value = Policy> {
             }
             policy
         };
-        let (first, main) = (init.len(), if is_job { Role::Job } else { Role::Service });
+        let first = init.len();
+        let main = if is_job { Role::Job } else { Role::Service };
         let mut all = Vec::new();
         for (policy, is_sidecar) in init {
             all.push(with_role(if is_sidecar { Role::Sidecar } else { Role::Init }, policy));
@@ -128,7 +129,8 @@ fn event(machine: &Machine, (choice, index, lag, _): Step, now: Timestamp) -> Ev
     };
     // Only containers that the machine knows of survive; the table test covers the others.
     let found = |dead: RecoveredContainer, survives: bool| {
-        let (pid, started_at) = (2, now);
+        let pid = 2;
+        let started_at = now;
         let find = |one: &gantry_lifecycle::ContainerMachine| match survives && one.has_process() {
             true => RecoveredContainer::Running { pid, started_at },
             false => dead,
@@ -202,7 +204,8 @@ impl Checker {
     fn step(&mut self, event: Event) -> Vec<Action> {
         let before = self.machine.clone();
         let actions = self.machine.step(event.clone(), self.now);
-        let (old, new) = (before.observed(), self.machine.observed());
+        let old = before.observed();
+        let new = self.machine.observed();
         assert!(
             new.phase == old.phase || old.phase.can_transition_to(new.phase),
             "{} became {} by {event:?}",
@@ -289,7 +292,8 @@ impl Checker {
             Action::Remove => return Some(Event::Removed),
             Action::Save | Action::Forget | Action::Report(_) => return None,
         };
-        let (at, is_init) = (self.now, self.machine.policy().members[index].policy.role == Role::Init);
+        let at = self.now;
+        let is_init = self.machine.policy().members[index].policy.role == Role::Init;
         let exit = |code| Exit {
             code,
             oom_killed: false,

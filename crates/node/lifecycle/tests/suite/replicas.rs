@@ -19,7 +19,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(policy: Policy) -> Self {
-        let (mut machine, now) = (Machine::new(policy), Timestamp(1_000));
+        let mut machine = Machine::new(policy);
+        let now = Timestamp(1_000);
         machine.step(Event::Desired(Desired::Run), now);
         Self { machine, now }
     }
@@ -41,12 +42,15 @@ impl Fixture {
     fn start(&mut self, index: usize) -> String {
         let prepared = ContainerEvent::Prepared { image_health: None };
         assert_eq!(self.step(Event::Container(index, prepared)), format!("S{index}"));
-        let (attempt, at) = (self.machine.containers()[index].attempt(), self.now);
+        let attempt = self.machine.containers()[index].attempt();
+        let at = self.now;
         self.step(Event::Container(index, ContainerEvent::Started { attempt, pid: 7, at }))
     }
 
     fn exit(&mut self, index: usize, code: i32) -> String {
-        let (attempt, oom_killed, at) = (self.machine.containers()[index].attempt(), false, self.now);
+        let attempt = self.machine.containers()[index].attempt();
+        let oom_killed = false;
+        let at = self.now;
         let exit = Exit { code, oom_killed, at };
         self.step(Event::Container(index, ContainerEvent::Exited { attempt, exit }))
     }
@@ -57,7 +61,8 @@ impl Fixture {
     }
 
     fn hooks(&mut self, kind: HookKind, error: Option<&str>) -> String {
-        let (attempt, error) = (self.machine.containers()[0].attempt(), error.map(String::from));
+        let attempt = self.machine.containers()[0].attempt();
+        let error = error.map(String::from);
         self.step(Event::Container(
             0,
             ContainerEvent::HooksFinished { attempt, kind, error },
@@ -317,7 +322,8 @@ fn hooks_precede_readiness_and_the_stop_signal() {
     let mut fixture = with_hooks();
     assert_eq!(fixture.start(0), "H0");
     assert_eq!(fixture.status(), (false, "running post-start hooks"));
-    let (pid, started_at) = (7, fixture.now);
+    let pid = 7;
+    let started_at = fixture.now;
     let found = Event::Recovered(vec![RecoveredContainer::Running { pid, started_at }]);
     assert_eq!(fixture.step(found), "H0", "an interrupted hook runs again");
     fixture.hooks(HookKind::PostStart, None);
@@ -433,7 +439,8 @@ fn ports_decide_readiness_without_a_readiness_check() {
         None,
         "a new agent checks before it reports"
     );
-    let (attempt, warning) = (fixture.machine.containers()[0].attempt(), Some("closed".to_string()));
+    let attempt = fixture.machine.containers()[0].attempt();
+    let warning = Some("closed".to_string());
     assert_eq!(fixture.step(Event::Listening { attempt, warning }), "O");
     assert_eq!(fixture.status(), (true, "closed"));
 

@@ -355,7 +355,8 @@ fn transitions_match_the_table() {
 #[test]
 fn lost_lease_behaves_like_a_stop() {
     for (column, machine) in machines() {
-        let (mut stopped, mut fenced) = (machine.clone(), machine);
+        let mut stopped = machine.clone();
+        let mut fenced = machine;
         let wanted = letters(&stopped.step(Event::Desired(Desired::Stop), NOW));
         assert_eq!(letters(&fenced.step(Event::LeaseLost, NOW)), wanted, "{column}");
         assert_eq!(state(&fenced), state(&stopped), "{column}");
@@ -365,7 +366,8 @@ fn lost_lease_behaves_like_a_stop() {
 
 #[test]
 fn every_line_of_the_table_names_a_state_and_an_event() {
-    let (columns, rows) = (machines(), events());
+    let columns = machines();
+    let rows = events();
     for line in TABLE.lines().filter(|line| !line.is_empty()) {
         let column = line.split_whitespace().next().unwrap_or_default();
         assert!(columns.iter().any(|(name, _)| *name == column), "{line}");

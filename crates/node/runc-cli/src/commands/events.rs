@@ -85,7 +85,8 @@ fn interval(text: &str) -> Result<Duration, OciError> {
 }
 
 fn stats_json(stats: &Stats) -> Value {
-    let (cpu, memory) = (&stats.cpu, &stats.memory);
+    let cpu = &stats.cpu;
+    let memory = &stats.memory;
     let unlimited = |limit: Option<u64>| limit.unwrap_or(u64::MAX);
     let swap_usage = memory.swap.map_or(0, |swap| swap.0);
     json!({

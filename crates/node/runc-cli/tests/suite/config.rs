@@ -108,7 +108,8 @@ fn mounts_are_performed_in_order_with_their_options() {
     let Some(lab) = TestEnv::new() else { return };
     fs::create_dir_all(lab.path("shared/below")).expect("create directory");
     fs::write(lab.path("shared/file"), "from the node\n").expect("file");
-    let (shared, file) = (lab.path("shared"), lab.path("shared/file"));
+    let shared = lab.path("shared");
+    let file = lab.path("shared/file");
     let script = "cat /mnt/file /one; echo x > /mnt/file || echo ro; mount | grep -e ' /mnt' -e ' /mem' -e ' /one'; ls /mem; \
                   cat /copied/kept";
     let text = output(&lab, script, |config| {

@@ -34,7 +34,8 @@ fn wrapper(lab: &TestEnv) -> PathBuf {
 
 /// Creates a root file system archive for `docker import` and `podman import`.
 fn archive(lab: &TestEnv) -> PathBuf {
-    let (root, path) = (lab.path("image"), lab.path("image.tar"));
+    let root = lab.path("image");
+    let path = lab.path("image.tar");
     create_rootfs(&root);
     let status = Command::new("tar")
         .arg("-C")
@@ -108,7 +109,8 @@ impl Drop for Engine {
 }
 
 fn docker(lab: &TestEnv) -> Option<Engine> {
-    let (dockerd, program) = (find("dockerd")?, find("docker")?);
+    let dockerd = find("dockerd")?;
+    let program = find("docker")?;
     find("containerd")?;
     let path = |name: &str| lab.path(name).display().to_string();
     let socket = format!("unix://{}", path("docker.sock"));

@@ -21,7 +21,8 @@ fn receive(listener: &UnixListener) -> OwnedFd {
 /// Reads until the other side is closed, which a terminal reports as an error.
 fn read_all(master: OwnedFd) -> String {
     let mut file = std::fs::File::from(master);
-    let (mut text, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut text = Vec::new();
+    let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = file.read(&mut buffer) {
         text.extend(&buffer[..length]);
     }

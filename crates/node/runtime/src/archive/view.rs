@@ -160,10 +160,8 @@ fn assemble(record: &RootRecord, with_mounts: bool) -> Result<RootView, CopyErro
         .map(|layer| open_dir(layer))
         .collect::<Result<Vec<_>, _>>()?;
     let by_fd = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
-    let (upper, work) = (
-        open_dir(&record.writable.join("upper"))?,
-        open_dir(&record.writable.join("work"))?,
-    );
+    let upper = open_dir(&record.writable.join("upper"))?;
+    let work = open_dir(&record.writable.join("work"))?;
     let options = format!(
         "lowerdir={},upperdir={},workdir={}",
         lower.iter().map(by_fd).collect::<Vec<_>>().join(":"),

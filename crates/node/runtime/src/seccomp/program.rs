@@ -148,7 +148,8 @@ fn search(runs: &[(u32, Verdict)], rules: &[RuleList]) -> Vec<Instruction> {
         return runs.first().map_or_else(Vec::new, |(_, verdict)| leaf(*verdict, rules));
     };
     let (below, from) = runs.split_at(runs.len() / 2);
-    let (mut left, right) = (search(below, rules), search(from, rules));
+    let mut left = search(below, rules);
+    let right = search(from, rules);
     let first = from[0].0;
     let mut program = match u8::try_from(left.len()) {
         Ok(over) => vec![branch(op::JUMP_AT_LEAST, first, over, 0)],
@@ -238,7 +239,8 @@ impl Step {
 fn condition(condition: &Condition) -> Vec<Step> {
     use JumpTarget::{Fail, Over};
     let low_at = FIRST_ARGUMENT + condition.index * 8;
-    let (high, low) = ((condition.value >> 32) as u32, condition.value as u32);
+    let high = (condition.value >> 32) as u32;
+    let low = condition.value as u32;
     let load = |at| Step::Plain(plain(op::LOAD, at));
     let ordered = |code, yes: JumpTarget, no: JumpTarget| {
         // If the high words differ, they determine the result.
@@ -289,7 +291,8 @@ fn skip(target: JumpTarget, steps: u8) -> JumpTarget {
 /// Interprets a program as the kernel would, and returns its result for a system call.
 #[cfg(test)]
 pub(super) fn run(program: &[Instruction], number: u32, architecture: u32, arguments: [u64; 6]) -> u32 {
-    let (mut accumulator, mut at) = (0, 0usize);
+    let mut accumulator = 0;
+    let mut at = 0usize;
     loop {
         let instruction = program[at];
         at += 1;

@@ -202,7 +202,8 @@ fn volume_is_populated_with_deep_directories_and_hard_links() {
         return;
     }
     let mut lab = Lab::script("true");
-    let (deep, data) = ("d/".repeat(300), lab.path("layer/data"));
+    let deep = "d/".repeat(300);
+    let data = lab.path("layer/data");
     fs::create_dir_all(data.join(&deep)).expect("directories");
     fs::hard_link(data.join("from-image"), data.join(&deep).join("twin")).expect("hard link");
     let volume = add_volume(&mut lab, "/data", None);

@@ -90,7 +90,8 @@ fn memory_reservation_is_applied_to_the_cgroup() {
     lab.wait_for_output("ready");
     let file = lab.cgroup_file("memory/memory.soft_limit_in_bytes", "memory.low");
     let read = || fs::read_to_string(&file).expect("reads").trim().to_string();
-    let (found, reserved) = (read(), (32 << 20).to_string());
+    let found = read();
+    let reserved = (32 << 20).to_string();
     // Linux 7.3 accepts a cgroup v1 soft limit but ignores it.
     fs::write(&file, &reserved).expect("writes");
     if read() != reserved {

@@ -20,7 +20,8 @@ fn pause_freezes_and_resume_continues() {
         return;
     }
     let counter = || Lab::script("i=0; while :; do i=$((i+1)); echo $i > /count; echo; sleep 0.001; done");
-    let (lab, other) = (counter(), counter());
+    let lab = counter();
+    let other = counter();
     let (launched, handle) = lab.start();
     let count = || fs::read_to_string(format!("/proc/{}/root/count", launched.pid)).unwrap_or_default();
     eventually("the first count", || (!count().trim().is_empty()).then_some(()));
@@ -28,7 +29,8 @@ fn pause_freezes_and_resume_continues() {
     handle.pause().expect("pauses");
     assert!(handle.is_paused().expect("state"));
     // The cgroup reports frozen only once every process is. The shim is not frozen and may still log a line.
-    let (counted, stopped) = (count(), lab.records().len());
+    let counted = count();
+    let stopped = lab.records().len();
     let (_, running) = other.start();
     eventually("the other container to make progress", || {
         (other.records().len() > 5).then_some(())

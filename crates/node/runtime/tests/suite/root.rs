@@ -197,10 +197,8 @@ fn new_volume_is_populated_from_the_image_once() {
     assert_eq!((copy.uid(), copy.gid(), copy.mode() & 0o7777), (1000, 1001, 0o2750));
     let top = fs::metadata(&volume_dir).expect("volume");
     assert_eq!((top.uid(), top.gid()), (7, 8));
-    let (file, twin) = (
-        fs::metadata(volume_dir.join("from-image")),
-        fs::metadata(volume_dir.join("twin")),
-    );
+    let file = fs::metadata(volume_dir.join("from-image"));
+    let twin = fs::metadata(volume_dir.join("twin"));
     assert_eq!(file.expect("copied").ino(), twin.expect("copied").ino());
     assert_eq!(
         fs::read_to_string(data.join("from-image")).expect("layer"),

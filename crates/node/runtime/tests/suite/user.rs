@@ -139,7 +139,8 @@ fn mounts_and_files_have_container_ids() {
          echo new > /volume/new; chown 33 /volume/new; cat /run/secrets/token; echo more >> /etc/hosts && echo appended; \
          echo hello > /dev/stdout",
     );
-    let (volume, bind) = (lab.path("volume"), lab.path("bind"));
+    let volume = lab.path("volume");
+    let bind = lab.path("bind");
     fs::create_dir(&volume).expect("directory");
     fs::create_dir(&bind).expect("directory");
     fs::write(bind.join("file"), "").expect("file");

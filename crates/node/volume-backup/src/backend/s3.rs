@@ -222,7 +222,8 @@ impl Bucket {
             true => self.run(builder.body(body)?, timeout),
             false => self.run(builder.body(())?, timeout),
         }?;
-        let (status, mut content) = (response.status().as_u16(), Vec::new());
+        let status = response.status().as_u16();
+        let mut content = Vec::new();
         response
             .into_body()
             .into_reader()

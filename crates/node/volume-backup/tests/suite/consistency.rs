@@ -77,7 +77,8 @@ for n in itertools.count():
         let Some(fixture) = Fixture::new(kind) else { continue };
         fixture.shell("head -c 3M /dev/urandom >a; head -c 3M /dev/urandom >z");
         let writer = Process::python(&fixture.volume, WRITER);
-        let (pid, expected) = (Pid::from_raw(writer.0.id().cast_signed()), RefCell::default());
+        let pid = Pid::from_raw(writer.0.id().cast_signed());
+        let expected = RefCell::default();
         // The repository is unavailable during the freeze.
         let freeze = || {
             kill(pid, Signal::SIGSTOP)?;

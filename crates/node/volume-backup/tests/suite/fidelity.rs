@@ -114,7 +114,8 @@ fn an_insertion_adds_little() {
 #[test]
 fn a_single_file_is_dumped() {
     let Some(fixture) = Fixture::new("tmpfs") else { return };
-    let (repository, mut output) = (&fixture.repository, Vec::new());
+    let repository = &fixture.repository;
+    let mut output = Vec::new();
     let snapshot = repository.backup_file("cluster", "state", &b"content"[..]).unwrap();
     repository.dump_file(&snapshot, &mut output).unwrap();
     assert_eq!(output, b"content");

@@ -90,7 +90,8 @@ impl Fixture {
         }
         top.shell("mkdir disk/volume disk/scratch");
         let repository = Repository::open_or_create(&location, &credentials(), &Dialer::unrestricted()).unwrap();
-        let (volume, scratch) = (top.join("disk/volume"), top.join("disk/scratch"));
+        let volume = top.join("disk/volume");
+        let scratch = top.join("disk/scratch");
         Some(Self {
             volume,
             scratch,

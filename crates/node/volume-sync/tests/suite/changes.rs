@@ -137,7 +137,8 @@ fn a_modified_copy_is_repaired_with_or_without_the_state() {
     for cleanup in ["", "rm -r ../state"] {
         fixture.live();
         let damage = "printf 12345678 | dd of=file conv=notrunc; mkdir -p extra/tree";
-        let (time, source) = ("touch -r", fixture.source.display());
+        let time = "touch -r";
+        let source = fixture.source.display();
         shell(
             &fixture.staging,
             &format!("{damage}; {time} {source}/file file; {cleanup}"),

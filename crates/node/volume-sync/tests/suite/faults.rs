@@ -167,7 +167,8 @@ fn cancellation_ends_a_wait_for_the_rate_limit() {
         return;
     };
     fixture.create("file", MIB);
-    let (mut options, controls) = (options(Pass::Live), <[Control; 2]>::default());
+    let mut options = options(Pass::Live);
+    let controls = <[Control; 2]>::default();
     options.bytes_per_second_max = NonZeroU64::new(1);
     std::thread::scope(|scope| {
         let pass = scope.spawn(|| fixture.run(&options, &controls, |_, _| Ok(())));
@@ -185,7 +186,8 @@ fn a_pass_does_not_start_while_the_state_is_locked() {
         return;
     };
     std::fs::create_dir(&fixture.state).unwrap();
-    let (lock, controls) = (std::fs::File::open(&fixture.state).unwrap(), <[Control; 2]>::default());
+    let lock = std::fs::File::open(&fixture.state).unwrap();
+    let controls = <[Control; 2]>::default();
     lock.lock().unwrap();
     controls[1].cancel();
     let outcomes = fixture.run(&options(Pass::Final), &controls, |_, _| Ok(()));

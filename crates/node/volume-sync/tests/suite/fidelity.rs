@@ -153,7 +153,8 @@ fn usage_agrees_with_du_and_covers_the_copy() {
         fixture.top.path(),
         "mount -t tmpfs -o size=1M,nr_inodes=0 tmpfs to/state",
     );
-    let (bytes, inodes) = (MIB, u64::MAX);
+    let bytes = MIB;
+    let inodes = u64::MAX;
     assert_eq!(available(&fixture.state).unwrap(), Usage { bytes, inodes });
 }
 

@@ -135,7 +135,8 @@ impl Fixture {
     }
 
     pub fn assert_equal(&self) {
-        let (source, copy) = (snapshot(&self.source), snapshot(&self.staging));
+        let source = snapshot(&self.source);
+        let copy = snapshot(&self.staging);
         for path in source.keys().chain(copy.keys()) {
             assert_eq!(source.get(path), copy.get(path), "{path:?}");
         }
@@ -200,7 +201,8 @@ impl<T: Tap> Write for Tapped<T> {
 
 /// Describes every entry: type, mode, owner, time, attributes, content, and the first name of its inode.
 pub fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut paths, mut next) = (vec![root.to_path_buf()], 0);
+    let mut paths = vec![root.to_path_buf()];
+    let mut next = 0;
     while let Some(path) = paths.get(next).cloned() {
         if path.symlink_metadata().unwrap().is_dir() {
             paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
@@ -210,7 +212,8 @@ pub fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
     paths.sort();
     let mut first_names = BTreeMap::new();
     let describe = |path: &PathBuf| {
-        let (status, name) = (path.symlink_metadata().unwrap(), path.strip_prefix(root).unwrap());
+        let status = path.symlink_metadata().unwrap();
+        let name = path.strip_prefix(root).unwrap();
         let first = first_names.entry(status.ino()).or_insert(name.to_path_buf());
         let identity = (status.mode(), status.uid(), status.gid(), status.rdev());
         let time = (status.mtime(), status.mtime_nsec());
@@ -225,7 +228,9 @@ pub fn snapshot(root: &Path) -> BTreeMap<PathBuf, String> {
 
 /// Hashes the pages that are not zero, with their offsets.
 fn hash_content(path: &Path) -> u64 {
-    let (file, mut hasher, mut offset) = (File::open(path).unwrap(), DefaultHasher::new(), 0);
+    let file = File::open(path).unwrap();
+    let mut hasher = DefaultHasher::new();
+    let mut offset = 0;
     while let Ok(found) = seek(&file, SeekFrom::Data(offset)) {
         let mut page = [0; 4096];
         offset = found + file.read_at(&mut page, found).unwrap() as u64;

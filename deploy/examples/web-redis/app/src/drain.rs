@@ -93,7 +93,8 @@ mod tests {
     async fn all_closed_waits_for_the_last_connection() {
         let drain = Drain::new();
         drain.all_closed().await;
-        let (first, second) = (drain.connected(), drain.connected());
+        let first = drain.connected();
+        let second = drain.connected();
         let (waiting, ()) = tokio::join!(drain.all_closed(), async {
             drop(first);
             tokio::task::yield_now().await;

@@ -116,7 +116,8 @@ pub async fn run(options: Options) -> Result<bool, String> {
 
 async fn wait_for_stop(options: &Options) -> Result<(), String> {
     let handler = |kind| signal(kind).map_err(|error| format!("failed to install a signal handler: {error}"));
-    let (mut terminate, mut interrupt) = (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
+    let mut terminate = handler(SignalKind::terminate())?;
+    let mut interrupt = handler(SignalKind::interrupt())?;
     let time_is_up = async {
         match options.seconds {
             Some(seconds) => sleep(Duration::from_secs(seconds)).await,
@@ -179,7 +180,8 @@ impl Client {
         let index = self.next_target;
         self.next_target = (index + 1) % self.targets.len();
         let idle = self.idle[index].take();
-        let (target, keep_alive) = (&self.targets[index], self.keep_alive);
+        let target = &self.targets[index];
+        let keep_alive = self.keep_alive;
         let exchange = async {
             let mut connection = match usable(idle).await {
                 Some(connection) => connection,

@@ -126,7 +126,8 @@ async fn serve_and_drain(listener: TcpListener, page: Rc<Page>, drain: Drain) ->
 
 async fn shutdown_signal() -> Result<(), String> {
     let handler = |kind| signal(kind).map_err(|error| format!("failed to install a signal handler: {error}"));
-    let (mut terminate, mut interrupt) = (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
+    let mut terminate = handler(SignalKind::terminate())?;
+    let mut interrupt = handler(SignalKind::interrupt())?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -66,7 +66,8 @@ fn web_service_updates_one_by_one_with_rollback() {
 
 #[test]
 fn versions_differ_only_in_the_image() {
-    let (one, mut two) = (application(Some("v1")), application(Some("v2")));
+    let one = application(Some("v1"));
+    let mut two = application(Some("v2"));
     let web = two
         .services
         .get_mut(&Name::new("web").expect("a name"))

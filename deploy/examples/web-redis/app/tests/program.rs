@@ -26,7 +26,8 @@ impl Redis {
         let next = std::sync::Arc::new(std::sync::Mutex::new(next));
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (command_tx, next) = (command_tx.clone(), next.clone());
+                let command_tx = command_tx.clone();
+                let next = next.clone();
                 std::thread::spawn(move || serve_commands(stream, &command_tx, &next));
             }
         });

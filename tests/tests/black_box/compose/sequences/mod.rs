@@ -154,10 +154,8 @@ fn start_docker(cluster: &Cluster) -> Option<Docker<'_>> {
         eprintln!("SKIP: Docker Compose 5 is not installed");
         return None;
     }
-    let (docker, dir) = (
-        Docker::start(&cluster.lab, DOCKER_HOST, None)?,
-        cluster.dir().join("docker"),
-    );
+    let docker = Docker::start(&cluster.lab, DOCKER_HOST, None)?;
+    let dir = cluster.dir().join("docker");
     for path in MOUNT_POINTS {
         fs::create_dir_all(dir.join(format!("root{path}/content"))).expect("the directory is writable");
     }

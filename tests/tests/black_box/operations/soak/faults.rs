@@ -80,7 +80,8 @@ impl Fault {
             2 * SHAPE.lease_s as usize
         };
         let length = Duration::from_secs(1 + random.below(seconds_max) as u64);
-        let (lab, daemon) = (&cluster.lab, cluster.process(role, &host));
+        let lab = &cluster.lab;
+        let daemon = cluster.process(role, &host);
         let restart = || match role {
             "server" => cluster.start_server(&host),
             _ => cluster.start_agent(&host),

@@ -49,7 +49,8 @@ impl InstanceWatch {
         let cgroup = format!("/gantry-{lab}-");
         let (running, stopped) = mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
-            let (mut scans, mut overlaps) = (0, Vec::new());
+            let mut scans = 0;
+            let mut overlaps = Vec::new();
             let mut seen = [false; EXCLUSIVE.len()];
             while stopped.recv_timeout(SCAN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 scans += 1;

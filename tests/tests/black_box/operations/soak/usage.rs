@@ -39,7 +39,8 @@ pub fn report(samples: &[Usage]) -> Vec<String> {
     for (daemon, (role, _)) in MEASURED.into_iter().enumerate() {
         for (index, (quantity, slack)) in QUANTITIES.into_iter().enumerate() {
             let peak = |part: &[Usage]| part.iter().map(|one| one.0[daemon][index]).max().unwrap_or(0);
-            let (first, last) = (peak(&samples[..third]), peak(&samples[samples.len() - third..]));
+            let first = peak(&samples[..third]);
+            let last = peak(&samples[samples.len() - third..]);
             let line = format!("{role} {quantity}: {first} at first, {last} at the end");
             println!("FIGURE soak: {line}");
             if last > first + first * GROWTH_PERCENT_MAX / 100 + slack {

@@ -99,7 +99,8 @@ fn append_tree(layer: &mut Builder<impl Write>, content: &Content<'_>) -> io::Re
 
 /// Returns all entries in a fixed order, parents first. A required directory that does not exist has no metadata.
 fn list(content: &Content<'_>) -> io::Result<Vec<(PathBuf, Option<Metadata>)>> {
-    let (mut entries, mut bytes) = (Vec::new(), 0u64);
+    let mut entries = Vec::new();
+    let mut bytes = 0u64;
     let mut pending = BTreeSet::from([content.root.to_path_buf()]);
     let required = content.required.iter().flat_map(|path| path.ancestors());
     let required: BTreeSet<&Path> = required.filter(|path| path.starts_with(content.root)).collect();

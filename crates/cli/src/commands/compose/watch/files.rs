@@ -83,7 +83,8 @@ impl Files {
             let Ok(metadata) = self.metadata(&relative) else {
                 continue;
             };
-            let (path, is_dir) = (self.path(&relative), metadata.is_dir());
+            let path = self.path(&relative);
+            let is_dir = metadata.is_dir();
             let (is_ignored, has_exceptions) = self.exclusion(&path);
             if is_dir && (!is_ignored || has_exceptions) {
                 let children = fs::read_dir(&path).into_iter().flatten().flatten();
@@ -115,7 +116,8 @@ impl Files {
 
     /// Returns whether a path is ignored, and whether a path below it may not be.
     fn exclusion(&self, path: &Path) -> (bool, bool) {
-        let (mut is_ignored, mut has_exceptions) = (false, true);
+        let mut is_ignored = false;
+        let mut has_exceptions = true;
         for (base, rules) in &self.ignore {
             if path
                 .strip_prefix(base)

@@ -133,7 +133,8 @@ impl Watcher {
     async fn wait_for_changes(&mut self) {
         let mut scans = 0;
         loop {
-            let (mut has_changed, mut count) = (false, 0);
+            let mut has_changed = false;
+            let mut count = 0;
             for (_, files) in self.services.iter_mut().flat_map(|service| &mut service.rules) {
                 has_changed |= files.scan();
                 count += files.count();
@@ -389,7 +390,8 @@ impl Watched {
         for (rule, files) in self.changed().filter(|(rule, _)| rule.action.syncs()) {
             let base = gantry_compose::resolve(&rule.target, Path::new("/"));
             for relative in &files.changed {
-                let (path, target) = (files.path(relative), base.iter().chain(relative).collect::<PathBuf>());
+                let path = files.path(relative);
+                let target = base.iter().chain(relative).collect::<PathBuf>();
                 let mut mounts = untouched.iter();
                 let mount = mounts.find(|(mount, _)| target.starts_with(mount) || mount.starts_with(&target));
                 let mut skip = |reason: String| *batch.skipped.entry(reason).or_default() += 1;

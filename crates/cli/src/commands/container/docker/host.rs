@@ -14,7 +14,8 @@ use super::{ports, source};
 const SHM_SIZE: ByteSize = ByteSize::mib(64);
 
 pub(super) fn config(found: &Container) -> Value {
-    let (container, spec) = (&found.spec.container, &found.spec);
+    let container = &found.spec.container;
+    let spec = &found.spec;
     let resources = &spec.resources;
     let mut config = json!({
         "NetworkMode": spec.network.name(),

@@ -125,7 +125,8 @@ fn network(texts: &[String]) -> Result<NetworkMode, ApiError> {
 
 /// Parses `name=NETWORK,alias=NAME`.
 fn fields(text: &str) -> Result<(&str, Vec<Name>), ApiError> {
-    let (mut name, mut aliases) = (BRIDGE, Vec::new());
+    let mut name = BRIDGE;
+    let mut aliases = Vec::new();
     for field in text.split(',') {
         let to_error = |reason: &str| invalid("--network", text, reason, "use name=NETWORK,alias=NAME");
         match field.split_once('=') {

@@ -114,7 +114,8 @@ fn range(option: &str, text: &str, ports: &str) -> Result<(u16, u16), ApiError> 
         parsed.ok_or_else(|| invalid(option, text, format!("invalid port '{part}'"), HINT))
     };
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     if last < first {
         return Err(invalid(
             option,

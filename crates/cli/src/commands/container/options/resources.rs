@@ -322,7 +322,8 @@ fn ulimit(text: &str) -> Result<(String, Ulimit), ApiError> {
             .filter(|value| *value >= -1)
             .ok_or_else(|| to_error(format!("invalid limit '{part}'"))),
     };
-    let (soft, hard) = (number(soft)?, number(hard)?);
+    let soft = number(soft)?;
+    let hard = number(hard)?;
     if hard != -1 && (soft == -1 || soft > hard) {
         return Err(to_error("the soft limit exceeds the hard limit".to_string()));
     }

@@ -96,7 +96,9 @@ fn volume(text: &str) -> Result<Mount, ApiError> {
             "invalid target '{target}': expected an absolute path other than /"
         )));
     }
-    let (mut read_only, mut no_copy, mut propagation) = (false, false, Propagation::Rprivate);
+    let mut read_only = false;
+    let mut no_copy = false;
+    let mut propagation = Propagation::Rprivate;
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" | "readonly" => read_only = true,
@@ -220,7 +222,8 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
 
 /// Splits on commas. As in Docker, fields that contain commas use CSV quoting.
 pub fn split_fields(text: &str) -> Vec<String> {
-    let (mut fields, mut is_quoted) = (vec![String::new()], false);
+    let mut fields = vec![String::new()];
+    let mut is_quoted = false;
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         let Some(field) = fields.last_mut() else { break };

@@ -421,7 +421,8 @@ impl<'a> Checker<'a> {
         }
         for (name, Ulimit { soft, hard }) in ulimits.iter() {
             // Both default to 0. A higher limit lets a process raise its scheduling priority.
-            let (name, is_raised) = (name.to_ascii_lowercase(), *soft != 0 || *hard != 0);
+            let name = name.to_ascii_lowercase();
+            let is_raised = *soft != 0 || *hard != 0;
             self.reject_if(is_raised && name.ends_with("rtprio"), "ulimit rtprio");
             self.reject_if(is_raised && name.ends_with("nice"), "ulimit nice");
         }

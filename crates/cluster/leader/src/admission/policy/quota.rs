@@ -117,7 +117,9 @@ fn check_limits(
         let before = quantity.total(state, state.services_in(namespace));
         let after = quantity.total(state, kept.chain(written.values().copied()));
         if after > before && after > limit {
-            let (name, after, limit) = (quantity.name(), quantity.format(after), quantity.format(limit));
+            let name = quantity.name();
+            let after = quantity.format(after);
+            let limit = quantity.format(limit);
             let reason = format!("exceeded quota for {name}: {after} requested in total, limited to {limit}");
             return Err(
                 ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason).hint(
@@ -152,7 +154,9 @@ fn check_stopping(
     if stopping <= limit {
         return Ok(());
     }
-    let (name, stopping, limit) = (quantity.name(), quantity.format(stopping), quantity.format(limit));
+    let name = quantity.name();
+    let stopping = quantity.format(stopping);
+    let limit = quantity.format(limit);
     let reason = format!("exceeded quota for {name}: {stopping} in use by stopping replicas, limited to {limit}");
     Err(
         ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
@@ -162,7 +166,8 @@ fn check_stopping(
 
 /// Limits the stored frontends of a namespace, each of which takes virtual IPs and ports like a service, to its number of services.
 pub(super) fn check_frontends(state: &State, written: Claimant<'_>, quota: &Quota) -> Result<(), ApiError> {
-    let (namespace, is_new) = (written.namespace, state.claimant(written.id).is_none());
+    let namespace = written.namespace;
+    let is_new = state.claimant(written.id).is_none();
     let Some(limit) = quota.services.filter(|_| is_new && written.frontend().is_some()) else {
         return Ok(());
     };

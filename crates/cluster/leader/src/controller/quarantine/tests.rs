@@ -107,7 +107,8 @@ fn a_stored_invalid_service_is_quarantined_once_and_can_be_deleted() {
     assert!(diagnosis.expect("it exists").summary.contains("quarantined"));
 
     let name = |text| Name::new(text).expect("a name");
-    let (env, scope) = (Seeded::new(1, Timestamp(20)), DeleteScope::Named(vec![name("bad")]));
+    let env = Seeded::new(1, Timestamp(20));
+    let scope = DeleteScope::Named(vec![name("bad")]);
     let decision = admission::delete(&leader.state, &env, &name("shop"), &scope).expect("it exists");
     leader.write(&decision.transaction);
     leader.settle(20 + RETRY_AFTER.0);

@@ -162,7 +162,8 @@ impl<'a> Resolver<'a> {
                 }
             }
             for (number, selected) in by_number {
-                let (from, ports) = (Vec::from_iter(self.replicas(&selected)), vec![number]);
+                let from = Vec::from_iter(self.replicas(&selected));
+                let ports = vec![number];
                 rules.extend((!from.is_empty()).then_some(PolicyRule { from, ports }));
             }
         }
@@ -182,9 +183,11 @@ impl<'a> Resolver<'a> {
     fn replicas(&self, selection: &Selection<'_, 'a>) -> BTreeSet<PolicyPeer> {
         let mut found = BTreeSet::new();
         for (&(id, position), candidate) in selection {
-            let (service, groups) = (candidate.service, self.groups_of(candidate));
+            let service = candidate.service;
+            let groups = self.groups_of(candidate);
             if selection.range((id, 0)..(id, groups.len())).count() == groups.len() {
-                let (namespace, name) = (service.namespace.clone(), service.name.clone());
+                let namespace = service.namespace.clone();
+                let name = service.name.clone();
                 found.insert(PolicyPeer::Service(QualifiedName { namespace, name }));
             } else {
                 let addresses = groups[position].addresses.iter();

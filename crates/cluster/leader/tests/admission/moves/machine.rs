@@ -141,7 +141,8 @@ impl Machine {
 
     /// Performs the next part of an action. Each part is one write to the disk, so that a crash can come between any two.
     pub fn perform(&mut self, transfer: &Transfer, action: MoveAction, served: Option<Volumes>) {
-        let (id, state) = (transfer.id, self.position(transfer.id).1);
+        let id = transfer.id;
+        let state = self.position(transfer.id).1;
         match action {
             MoveAction::Seal | MoveAction::Finalize if self.is_writing() => self.fail(transfer),
             MoveAction::Copy | MoveAction::Finalize if !self.volumes.is_empty() && !transfer.is_in_place() => {

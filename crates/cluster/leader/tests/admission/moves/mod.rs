@@ -93,7 +93,8 @@ fn run_seeds(seeds: std::ops::Range<u64>) {
         let world = &mut run.world;
         (0..NODES).for_each(|node| world.set_availability(node, Availability::Active));
         world.run_until(World::is_settled);
-        let (home, written) = (world.home(), world.written.len());
+        let home = world.home();
+        let written = world.written.len();
         world.set_availability(home, Availability::Drain);
         world.run_until(|world| world.home() != home && world.is_settled() && world.written.len() > written);
         assert!(world.machines[home].volumes.is_empty());
@@ -116,7 +117,8 @@ fn one_copy_is_the_volume_in_many_runs() {
 
 /// Starts a move, and returns its source and its target.
 fn start_move(world: &mut World) -> (usize, usize) {
-    let (source, target) = (world.home(), (world.home() + 1) % NODES);
+    let source = world.home();
+    let target = (world.home() + 1) % NODES;
     world.commit(&world.admit_move(target).expect("admitted"));
     (source, target)
 }
@@ -190,7 +192,8 @@ fn removing_the_target_before_it_activates_returns_the_volumes() {
 fn a_node_cannot_take_a_volume_by_reporting_a_move() {
     let mut world = World::new(1);
     world.restore(world.state().clone());
-    let (home, other) = (world.home(), (world.home() + 1) % NODES);
+    let home = world.home();
+    let other = (world.home() + 1) % NODES;
     let transfer = Transfer {
         id: MoveId(7),
         source: world.machines[home].id,

@@ -145,7 +145,8 @@ impl World {
             applied: &|_| u64::MAX,
             lease_deadline: &|id| DurationMs(lease.filter(|(node, _)| *node == id).map_or(u64::MAX, |(_, at)| at.0)),
         };
-        let (now, env) = (self.now, &self.cluster.env);
+        let now = self.now;
+        let env = &self.cluster.env;
         self.controller.acknowledged();
         let mut ids = |service| env.replica_id().with_service_bits(service);
         self.proposal = self.controller.propose(Clocks { now, monotonic }, volatile, &mut ids);
@@ -174,7 +175,8 @@ impl World {
         let suspended = gantry_leader::suspend_volumes(self.state(), self.now);
         self.write([suspended, vec![Op::put(cluster)]].concat());
         for node in 0..NODES {
-            let (state, machine) = (&self.cluster.state, &mut self.machines[node]);
+            let state = &self.cluster.state;
+            let machine = &mut self.machines[node];
             let is_known = |id| state.replica(id).is_some_and(|one| one.node == Some(machine.id));
             machine.replicas.retain(|id, _| is_known(*id));
             let is_removed = |id, phase| phase > Phase::Assigned && !machine.replicas.contains_key(&id);
@@ -248,7 +250,8 @@ impl World {
         if self.is_disconnected(node) {
             return;
         }
-        let (state, machine) = (&self.cluster.state, &mut self.machines[node]);
+        let state = &self.cluster.state;
+        let machine = &mut self.machines[node];
         machine.assign(state.move_assignments(machine.id));
         machine.replicas.retain(|id, _| state.replica(*id).is_some());
         for replica in state.replicas_on(machine.id) {
@@ -416,7 +419,8 @@ impl World {
             }
             self.round();
         }
-        let (moves, replicas) = (self.state().volume_moves(), self.state().replicas());
+        let moves = self.state().volume_moves();
+        let replicas = self.state().replicas();
         panic!("stuck: {:?}\n{:?}", Vec::from_iter(moves), Vec::from_iter(replicas));
     }
 

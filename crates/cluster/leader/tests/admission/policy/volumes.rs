@@ -27,7 +27,8 @@ fn backed_up(repositories: &[(&str, &str)]) -> Application {
 
 #[test]
 fn a_backup_to_a_directory_needs_host_access() {
-    let (cluster, local) = (Cluster::new(), backed_up(&[("db", "/backups")]));
+    let cluster = Cluster::new();
+    let local = backed_up(&[("db", "/backups")]);
     let denied = cluster.checked(&local, EDITOR).map(drop);
     assert_fails(denied, ErrorCode::Denied, "backup to host path /backups");
     cluster
@@ -179,7 +180,8 @@ fn a_volume_that_is_backed_up_to_a_directory_keeps_its_namespace_privileged() {
 
 #[test]
 fn the_secret_of_a_backup_must_exist_and_cannot_be_deleted() {
-    let (mut cluster, valid) = (Cluster::new(), backed_up(&[("db", "/backups")]));
+    let mut cluster = Cluster::new();
+    let valid = backed_up(&[("db", "/backups")]);
     let admit =
         |application: &Application| admission::apply(&cluster.state, &cluster.env, application, false).map(drop);
     let mut invalid = valid.clone();

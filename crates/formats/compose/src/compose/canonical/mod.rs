@@ -87,7 +87,8 @@ impl Model {
     #[must_use]
     pub fn services(&self) -> Vec<&str> {
         let services = &self.document["services"];
-        let (mut ordered, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut ordered = Vec::new();
+        let mut seen = BTreeSet::new();
         let mut stack: Vec<_> = keys(services).rev().map(|name| (name, false)).collect();
         while let Some((name, is_ready)) = stack.pop() {
             if is_ready {
@@ -108,7 +109,8 @@ fn keys(mapping: &Value) -> impl DoubleEndedIterator<Item = &str> {
 /// Computes the model of a merged tree.
 pub(crate) fn model(root: &Node, context: &Context<'_>, options: &ModelOptions) -> Model {
     // The diagnostics would repeat those of the application.
-    let (sink, project_paths) = (Sink::default(), RefCell::default());
+    let sink = Sink::default();
+    let project_paths = RefCell::default();
     let root = &Cursor::root(root, &sink);
     let mut context = Context {
         project_paths: &project_paths,

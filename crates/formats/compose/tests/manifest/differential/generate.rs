@@ -54,7 +54,8 @@ pub fn service(grammar: &mut Grammar, key: &'static str) -> Project {
     keys.dedup();
     let name = grammar.expand("web<id>");
     let image = if keys.contains(&"image") { "" } else { "\n  image: app" };
-    let (first, later) = (format!("{name}:{image}"), format!("{name}:"));
+    let first = format!("{name}:{image}");
+    let later = format!("{name}:");
     let base = format!("base-{first}");
     match grammar.below(8) {
         0..=2 => add_service(grammar, LAYERS[0], &first, &keys, false),

@@ -107,13 +107,15 @@ impl Grammar {
                 self.id.to_string()
             }
             "@file" | "@raw-file" => {
-                let (path, content) = (self.expand("file<id>.env"), self.form(name));
+                let path = self.expand("file<id>.env");
+                let content = self.form(name);
                 self.project.write(&format!("{}{path}", self.directory), &content);
                 path
             }
             "@services" | "@networks" | "@volumes" | "@secrets" | "@configs" => {
                 let directory = std::mem::take(&mut self.directory);
-                let (key, value) = (self.expand("entry<id>"), self.form(name));
+                let key = self.expand("entry<id>");
+                let value = self.form(name);
                 self.project.add("compose.yaml", &name[1..], &format!("{key}: {value}"));
                 self.directory = directory;
                 key

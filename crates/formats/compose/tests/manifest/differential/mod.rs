@@ -102,7 +102,8 @@ fn diff(path: &str, expected: &Value, actual: &Value, into: &mut Vec<String>) {
         (Value::Object(left), Value::Object(right)) => {
             let absent = json!("(absent)");
             for key in left.keys().chain(right.keys()).collect::<BTreeSet<_>>() {
-                let (left, right) = (left.get(key).unwrap_or(&absent), right.get(key).unwrap_or(&absent));
+                let left = left.get(key).unwrap_or(&absent);
+                let right = right.get(key).unwrap_or(&absent);
                 diff(&format!("{path}.{key}"), left, right, into);
             }
         }
@@ -230,7 +231,8 @@ fn run(seeds: Range<u64>) {
     let root = directory.path().canonicalize().expect("it exists");
     let mut count = 0;
     for seed in seeds {
-        let (mut grammar, mut tally) = (Grammar::new(seed), Tally::default());
+        let mut grammar = Grammar::new(seed);
+        let mut tally = Tally::default();
         compare_services(&mut grammar, &root, &mut tally);
         for generate in [generate::doubtful, generate::selection].repeat(20) {
             compare(&[generate(&mut grammar)], &root, &mut tally);

@@ -56,7 +56,8 @@ fn service_values(
     spec: &ServiceSpec,
     container: &Container,
 ) -> Vec<(&'static str, Value, Value)> {
-    let (own, resources) = (&container.spec, json!(container.resources));
+    let own = &container.spec;
+    let resources = json!(container.resources);
     let stored = json!(own);
     // Docker refuses to create a container that shares a network and has its own resolver settings.
     let is_guest = text(&service["network_mode"]).starts_with("service:");
@@ -101,10 +102,8 @@ fn service_values(
         let actual = |mount: &DataMount| json!([mount.source, mount.target, mount.uid, mount.gid, mount.mode]);
         values.push((key, set(expected), set(mounts.iter().map(actual))));
     }
-    let (limits, reserved) = (
-        &service["deploy"]["resources"]["limits"],
-        &service["deploy"]["resources"]["reservations"],
-    );
+    let limits = &service["deploy"]["resources"]["limits"];
+    let reserved = &service["deploy"]["resources"]["reservations"];
     let unlimited = json!(gantry_model::limits::PIDS_UNLIMITED);
     let pids_limit = if service["pids_limit"] == -1 {
         &unlimited
@@ -308,7 +307,8 @@ fn actual_health(container: &Container) -> Value {
 /// Returns the values that Compose's model gives the application, and those that it has, in the same structure.
 pub fn expected_and_actual(model: &Value, application: &Application) -> (Value, Value) {
     let model: Value = serde_json::from_str(&model.to_string().replace("$$", "$")).expect("still JSON");
-    let (mut expected, mut actual) = (json!({"name": model["name"]}), json!({"name": application.namespace}));
+    let mut expected = json!({"name": model["name"]});
+    let mut actual = json!({"name": application.namespace});
     for (name, service) in entries(&model["services"]) {
         let mut specs = application.services.values();
         let found = specs.find_map(|spec| Some((spec, spec.template.get(name)?)));

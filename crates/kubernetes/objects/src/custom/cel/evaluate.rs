@@ -47,7 +47,8 @@ impl<'a> Evaluator<'a> {
                 None => Ok(Object::Type(name.clone()).into()),
             },
             Expr::Select(select) => {
-                let (operand, key) = (self.evaluate(&select.operand)?, select.field.as_str().into());
+                let operand = self.evaluate(&select.operand)?;
+                let key = select.field.as_str().into();
                 if select.test {
                     return Ok(Value::Bool(self.find(&operand, &key)?.is_some()));
                 }
@@ -73,7 +74,8 @@ impl<'a> Evaluator<'a> {
                 operands.iter().map(|one| self.condition(one)),
             ),
             (operators::INDEX, [operand, key], _) => {
-                let (operand, key) = (self.evaluate(operand)?, self.evaluate(key)?);
+                let operand = self.evaluate(operand)?;
+                let key = self.evaluate(key)?;
                 self.index(&operand, &key)
             }
             (operators::OPT_INDEX | operators::OPT_SELECT, [operand, key], _) => {
@@ -226,11 +228,10 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates `optMap`, `optFlatMap`, or a loop with two variables.
     fn binding_macro(&mut self, call: &'a CallExpr, target: &'a IdedExpr) -> Outcome {
-        let (name, names) = (call.func_name.as_str(), bound_variables(call));
-        let (body, filter) = (
-            &call.args[call.args.len() - 1],
-            call.args.get(2).filter(|_| call.args.len() == 4),
-        );
+        let name = call.func_name.as_str();
+        let names = bound_variables(call);
+        let body = &call.args[call.args.len() - 1];
+        let filter = call.args.get(2).filter(|_| call.args.len() == 4);
         if let [variable] = names[..] {
             let Some(value) = self.element(target, true)? else {
                 return Ok(optional(None));

@@ -167,7 +167,8 @@ pub(crate) fn all_hold<'a>(sources: impl Iterator<Item = &'a str>, variables: &[
         .map(|(name, value)| Ok((*name, convert(&JsonValue::Null, value, budget)?)));
     let values = values.collect::<Outcome<Vec<_>>>()?;
     let holds = |source: &str| {
-        let (program, variables) = (Program::condition(source, &names, budget)?, values.clone());
+        let program = Program::condition(source, &names, budget)?;
+        let variables = values.clone();
         let result = evaluate::Evaluator { budget, variables }.condition(&program.root);
         result.map_err(|error| format!("expression '{source:.256}' resulted in error: {error}"))
     };

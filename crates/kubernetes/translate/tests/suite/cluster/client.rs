@@ -17,7 +17,8 @@ impl Cluster {
     /// Applies YAML as a strategic merge patch to an object, or to a [`minimal`] one if it does not exist.
     pub fn try_apply(&mut self, object: &str, yaml: &str) -> Result<(), Status> {
         let (resource, key) = locate(object);
-        let (schemas, old) = (Schemas::of(resource), self.find(object));
+        let schemas = Schemas::of(resource);
+        let old = self.find(object);
         let base = old
             .clone()
             .unwrap_or_else(|| minimal(resource, &key, &uid::generate(&self.env)));
@@ -60,7 +61,8 @@ impl Cluster {
     }
 
     pub fn try_delete(&mut self, object: &str, options: DeleteOptions) -> Result<(), Status> {
-        let (resource, old) = (locate(object).0, self.get(object));
+        let resource = locate(object).0;
+        let old = self.get(object);
         self.write(object, |write| {
             operations::delete(write, resource, &old, &options).map(drop)
         })

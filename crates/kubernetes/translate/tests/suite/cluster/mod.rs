@@ -95,7 +95,8 @@ impl Cluster {
             fences: true,
             ..NodeFacts::default()
         };
-        let (name, address) = (format!("n{number}"), format!("192.0.2.{number}:7420"));
+        let name = format!("n{number}");
+        let address = format!("192.0.2.{number}:7420");
         let info = NodeInfo {
             id: self.env.node_id(),
             name,
@@ -222,7 +223,8 @@ impl Cluster {
             now: self.env.now(),
             monotonic: self.env.monotonic(),
         };
-        let (revision, env) = (self.state.revision(), &self.env);
+        let revision = self.state.revision();
+        let env = &self.env;
         let volatile = VolatileState {
             applied: &|_| revision,
             lease_deadline: &|node| self.lease_ends.get(&node).copied().unwrap_or(DurationMs(u64::MAX)),
@@ -267,7 +269,8 @@ impl Cluster {
     }
 
     fn observed(&self, replica: &Replica, phase: Phase, ready: bool) -> Observed {
-        let (old, now) = (&replica.observed, self.env.now());
+        let old = &replica.observed;
+        let now = self.env.now();
         Observed {
             phase,
             sequence: old.sequence + 1,

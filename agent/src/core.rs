@@ -478,7 +478,7 @@ impl Core {
                 let mut attached = attached.clone();
                 attached.static_address = attached
                     .static_address
-                    .filter(|one| node.static_addresses.contains(one));
+                    .filter(|address| node.static_addresses.contains(address));
                 network.add_attached(*id, &attached);
             }
             for (id, servers) in attached_dns {

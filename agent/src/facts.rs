@@ -65,7 +65,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
 fn generic(config: &AgentConfig) -> Vec<GenericResource> {
     let mut all = config.generic.clone();
     for (kind, value) in [("disk", disk(config)), ("pids", process_ids())] {
-        let is_configured = all.iter().any(|one| one.kind == kind);
+        let is_configured = all.iter().any(|resource| resource.kind == kind);
         if let Some(value) = value.filter(|_| !is_configured) {
             let kind = kind.to_string();
             all.push(GenericResource { kind, value });
@@ -151,7 +151,12 @@ mod tests {
             }],
             ..AgentConfig::default()
         });
-        let of = |kind: &str| found.iter().find(|one| one.kind == kind).map(|one| one.value);
+        let of = |kind: &str| {
+            found
+                .iter()
+                .find(|resource| resource.kind == kind)
+                .map(|resource| resource.value)
+        };
         assert_eq!((found.len(), of("pids")), (2, Some(5)));
         assert!(of("disk").is_some_and(|bytes| bytes > 1 << 20), "{found:?}");
     }

@@ -95,12 +95,16 @@ impl HostPorts {
         let sockets = HostSocket::list(claims.iter().map(|claim| (claim.protocol, claim.port)).collect()).await;
         self.identify(shared, network, &sockets).await;
         let owners = &self.owners;
-        let owned_by = |owner| sockets.iter().filter(move |one| owners.get(&one.inode) == Some(&owner));
+        let owned_by = |owner| {
+            sockets
+                .iter()
+                .filter(move |socket| owners.get(&socket.inode) == Some(&owner))
+        };
         let seen = owned_by(Owner::HostProgram).flat_map(HostSocket::listeners);
         let host = Host {
             listeners: self.recent.update(seen, System.monotonic()),
             ingress_ports: owned_by(Owner::Ingress)
-                .map(|one| one.listener.address.port())
+                .map(|socket| socket.listener.address.port())
                 .collect(),
             control: self.custom_control_addresses(shared),
             api_server: self.api_server(shared, network),
@@ -159,7 +163,12 @@ impl HostPorts {
             .running
             .iter()
             .any(|(_, spec)| spec.template.pod.is_some());
-        if !has_pod && !network.replicas.values().any(|one| one.networks.contains(POD_NETWORK)) {
+        if !has_pod
+            && !network
+                .replicas
+                .values()
+                .any(|replica| replica.networks.contains(POD_NETWORK))
+        {
             return None;
         }
         let known = || {
@@ -168,7 +177,7 @@ impl HostPorts {
                 .0
                 .addresses()
                 .iter()
-                .find_map(|one| one.parse().ok())
+                .find_map(|address| address.parse().ok())
         };
         let current = *shared.session_server.borrow();
         current.or_else(known)
@@ -275,7 +284,10 @@ fn ports_differ(
 fn report(shared: &Shared, conflicts: &BTreeSet<PortConflict>) {
     shared.dynamic_info.send_if_modified(|dynamic_info| {
         let current = conflicts.iter().copied().map(NodeCondition::PortInUse);
-        for condition in current.clone().filter(|one| !dynamic_info.conditions.contains(one)) {
+        for condition in current
+            .clone()
+            .filter(|condition| !dynamic_info.conditions.contains(condition))
+        {
             tracing::warn!("{condition}; leaving the port to the host program");
         }
         dynamic_info.replace_conditions(|condition| matches!(condition, NodeCondition::PortInUse(_)), current)

@@ -158,7 +158,10 @@ impl Session {
             tracing::warn!(servers = ?self.servers.addresses(), "no server accepted the session; retrying");
         }
         let now = self.shared.clock.now();
-        if self.verification.is_some_and(|one| one.has_timed_out(now)) {
+        if self
+            .verification
+            .is_some_and(|verification| verification.has_timed_out(now))
+        {
             return ControlFlow::Break(());
         }
         dialer.back_off().await;
@@ -233,7 +236,9 @@ impl Session {
                 if rejection.is_some() {
                     tracing::info!(%problem, "another machine may be using this node's identity");
                     let now = self.shared.clock.now();
-                    self.verification = self.verification.map(|one| one.contested(&problem, now));
+                    self.verification = self
+                        .verification
+                        .map(|verification| verification.contested(&problem, now));
                 }
                 if problem.code == ErrorCode::Unavailable {
                     tracing::debug!(%problem, address, "failed to open session");
@@ -254,8 +259,8 @@ impl Session {
 /// Records a server that is known to be up, as the destination of the pods' API connections.
 async fn publish_server(shared: Arc<Shared>, address: String) {
     let mut resolved = tokio::net::lookup_host(address.as_str()).await.into_iter().flatten();
-    let ipv4 = resolved.find_map(|one| match one {
-        std::net::SocketAddr::V4(one) => Some(one),
+    let ipv4 = resolved.find_map(|address| match address {
+        std::net::SocketAddr::V4(ipv4_address) => Some(ipv4_address),
         std::net::SocketAddr::V6(_) => None,
     });
     if ipv4.is_none() {

@@ -104,14 +104,14 @@ impl ClusterView {
             data: Arc::clone(set.data()),
             pods: set
                 .replicas()
-                .filter_map(|one| Some((one.id, one.pod.clone()?)))
+                .filter_map(|replica| Some((replica.id, replica.pod.clone()?)))
                 .collect(),
             services: set.services().clone(),
             peers: set.peers().clone(),
             measured: measured.map(|replica| replica.id).collect(),
             assigned: set
                 .replicas()
-                .map(|one| (ReplicaKey::of(one), Arc::clone(&one.spec)))
+                .map(|replica| (ReplicaKey::of(replica), Arc::clone(&replica.spec)))
                 .collect(),
             running: running.map(|replica| (replica.id, Arc::clone(&replica.spec))).collect(),
             is_leased: set.replicas().any(|replica| replica.spec.is_leased()),

@@ -31,7 +31,7 @@ pub fn services_within<'a>(state: &'a State, namespace: &str) -> Vec<&'a Service
     };
     state
         .services_in(&namespace)
-        .filter_map(|one| state.service(one.id))
+        .filter_map(|service| state.service(service.id))
         .collect()
 }
 
@@ -54,7 +54,7 @@ pub fn service<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a 
         format!("service {namespace}/{name}")
     };
     match matches.as_slice() {
-        [one] => Ok(one),
+        [only] => Ok(only),
         [] => {
             Err(ApiError::new(ErrorCode::NotFound, object, "not found")
                 .hint("run `gantry service ls` to list services"))
@@ -110,18 +110,18 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
     let (namespace, short) = qualify(namespace, name);
     // Service and node names may contain dots, so use the longest matching service name.
     let mut services = services_within(state, namespace);
-    services.retain(|one| {
-        let slot = short.strip_prefix(one.name.as_str());
+    services.retain(|service| {
+        let slot = short.strip_prefix(service.name.as_str());
         slot.is_some_and(|slot| slot.starts_with('.'))
     });
-    let longest = services.iter().map(|one| one.name.as_str().len()).max();
-    services.retain(|one| Some(one.name.as_str().len()) == longest);
+    let longest = services.iter().map(|service| service.name.as_str().len()).max();
+    services.retain(|service| Some(service.name.as_str().len()) == longest);
     if services.len() > 1 {
         return Err(ambiguous(format!("replica {short}"), &services, short));
     }
     let by_name: Vec<&Replica> = services
         .iter()
-        .flat_map(|one| state.replicas_of(one.id))
+        .flat_map(|service| state.replicas_of(service.id))
         .filter(|replica| replica.name() == short || gantry_reconcile::replica_name(state, replica) == short)
         .collect();
     if !by_name.is_empty() {

@@ -174,7 +174,7 @@ fn find<'a>(state: &'a State, query: &str) -> Result<&'a IdentityRecord, ApiErro
     };
     let found: Vec<&IdentityRecord> = state.identities().filter(matches).collect();
     let (code, reason) = match found.as_slice() {
-        [one] => return Ok(*one),
+        [only] => return Ok(*only),
         [] => (ErrorCode::NotFound, "not found".to_string()),
         several => (ErrorCode::Invalid, format!("matches {} identities", several.len())),
     };

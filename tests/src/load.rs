@@ -149,7 +149,9 @@ impl Load {
             retried: count("retried"),
             slowest_ms: count("slowest_ms"),
             last_failed_at_ms: count("last_failed_at_ms"),
-            failures: failures.filter_map(|one| Some(one.as_str()?.to_string())).collect(),
+            failures: failures
+                .filter_map(|failure| Some(failure.as_str()?.to_string()))
+                .collect(),
             name: self.name,
         }
     }

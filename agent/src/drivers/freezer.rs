@@ -59,8 +59,13 @@ impl Scope {
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let covers =
-            |one: &Self, other: &Self| other.names.iter().chain(&other.prefixes).any(|name| one.includes(name));
+        let covers = |covering: &Self, other: &Self| {
+            other
+                .names
+                .iter()
+                .chain(&other.prefixes)
+                .any(|name| covering.includes(name))
+        };
         self.containers.keys().any(|id| other.containers.contains_key(id)) || covers(self, other) || covers(other, self)
     }
 }

@@ -348,7 +348,7 @@ impl LocalVolumes {
             })
         };
         let mut volumes: Vec<NamedVolume> = entries.filter_map(volume).collect();
-        volumes.sort_by(|one, other| one.name.cmp(&other.name));
+        volumes.sort_by(|first, other| first.name.cmp(&other.name));
         volumes
     }
 
@@ -692,7 +692,7 @@ impl Volumes for LocalVolumes {
             })
         };
         let mut volumes: Vec<AnonymousVolume> = own.filter_map(volume).collect();
-        volumes.sort_by(|one, other| one.target.cmp(&other.target));
+        volumes.sort_by(|first, other| first.target.cmp(&other.target));
         volumes
     }
 

@@ -19,7 +19,7 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
     let networks: Vec<NetworkMembership> = spec
         .networks
         .values()
-        .map(|one| NetworkMembership::new(&one.network))
+        .map(|attachment| NetworkMembership::new(&attachment.network))
         .collect();
     let address = (!spec.host_network && observed.pid.is_some()).then_some(IpAddr::V4(item.address));
     let words = [
@@ -38,7 +38,7 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
         address,
         addresses: networks
             .iter()
-            .filter_map(|one| Some((one.network.clone(), address?)))
+            .filter_map(|membership| Some((membership.network.clone(), address?)))
             .collect(),
         ports: spec.ports.clone(),
         state: state(observed),

@@ -130,7 +130,7 @@ impl NodeService {
         let template = &record.item.spec.template;
         let Some(found) = template.get(container) else {
             let all = template.init_containers.iter().chain(&template.containers);
-            let names: Vec<&str> = all.map(|one| one.name.as_str()).collect();
+            let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
             let reason = format!("has no container '{container}'");
             let problem = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
             return Err(problem.hint(format!("available containers: {}", names.join(", "))));

@@ -179,14 +179,14 @@ impl Transfer {
         request: &PullImageRequest,
         progress: Arc<ProgressBuffer>,
     ) -> Result<Vec<ImageInfo>, ApiError> {
-        let one = match request.platform.as_str() {
+        let single_platform = match request.platform.as_str() {
             "" | ALL_PLATFORMS => None,
             platform => {
                 let parsed = platform.parse::<Platform>();
                 Some(parsed.map_err(|error| ApiError::new(ErrorCode::Invalid, "platform", error.to_string()))?)
             }
         };
-        let platforms = match &one {
+        let platforms = match &single_platform {
             Some(platform) => Platforms::One(platform),
             None if request.platform == ALL_PLATFORMS => Platforms::All,
             None => Platforms::Host,

@@ -171,15 +171,19 @@ impl Moves {
             return Vec::new();
         };
         let recorded = self.shared.dynamic_info.borrow().volume_moves.clone();
-        let assigned = assigned.into_iter().map(|one| one.transfer);
-        let all = assigned.chain(recorded.into_values().map(|one| one.transfer));
+        let assigned = assigned.into_iter().map(|assignment| assignment.transfer);
+        let all = assigned.chain(recorded.into_values().map(|record| record.transfer));
         all.filter_map(|transfer| transfer.role_of(self.node).map(|role| (transfer, role)))
             .collect()
     }
 
     fn assignment(&self, id: MoveId) -> Option<MoveAssignment> {
         let assigned = self.shared.volume_moves.borrow();
-        assigned.iter().flatten().find(|one| one.transfer.id == id).cloned()
+        assigned
+            .iter()
+            .flatten()
+            .find(|assignment| assignment.transfer.id == id)
+            .cloned()
     }
 
     fn state(&self, id: MoveId) -> Option<CopyState> {
@@ -192,7 +196,13 @@ impl Moves {
         let id = transfer.id;
         let mut assignments = self.shared.volume_moves.subscribe();
         let part = (transfer.origin, role);
-        let next = || next_action(part, self.assignment(id).map(|one| one.phase), self.state(id));
+        let next = || {
+            next_action(
+                part,
+                self.assignment(id).map(|assignment| assignment.phase),
+                self.state(id),
+            )
+        };
         while self.assignment(id).is_some() || self.state(id).is_some() {
             let Some(action) = next() else {
                 self.remove_spare_copy(&transfer).await;

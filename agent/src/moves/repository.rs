@@ -143,10 +143,13 @@ fn is_within(path: &Path, directories: &[PathBuf]) -> bool {
     let excluded: Vec<_> = directories.iter().filter_map(|dir| id(dir)).collect();
     let existing = path
         .ancestors()
-        .find_map(|one| one.canonicalize().ok())
+        .find_map(|ancestor| ancestor.canonicalize().ok())
         .unwrap_or_default();
     path.components().any(|part| part == Component::ParentDir)
-        || existing.ancestors().filter_map(id).any(|one| excluded.contains(&one))
+        || existing
+            .ancestors()
+            .filter_map(id)
+            .any(|ancestor_id| excluded.contains(&ancestor_id))
 }
 
 /// Runs an operation on a thread of its own, since it may take hours. A panic becomes an error.

@@ -75,8 +75,9 @@ impl Moves {
     /// Drops the restores that were prepared but not assigned.
     pub(super) fn expire_restores(&self) {
         let now = self.shared.clock.now();
-        self.restores()
-            .retain(|id, one| now.since(one.prepared_at) < ASSIGNMENT_WAIT_MAX || self.assignment(*id).is_some());
+        self.restores().retain(|id, restore| {
+            now.since(restore.prepared_at) < ASSIGNMENT_WAIT_MAX || self.assignment(*id).is_some()
+        });
     }
 
     /// Restores all snapshots from scratch, and makes the copies durable.
@@ -89,7 +90,7 @@ impl Moves {
         self.save(transfer, CopyState::Copying).await?;
         self.report(transfer, Some(CopyState::Copying), None);
         self.fetch_images(transfer, cancel).await?;
-        let names: Vec<String> = snapshots.iter().map(|(_, one)| one.series.clone()).collect();
+        let names: Vec<String> = snapshots.iter().map(|(_, snapshot)| snapshot.series.clone()).collect();
         let prepare = move |store: &MoveStore, transfer: &Transfer| {
             store.remove_copies(transfer)?;
             store.prepare(transfer, &names)
@@ -114,8 +115,14 @@ impl Moves {
                 "the target's agent has restarted and lacks the repository's credentials: run the restore again";
             return Err(conflict(transfer, reason.to_string()));
         };
-        match snapshots.iter().find(|(_, one)| !transfer.includes(&one.series)) {
-            Some((_, one)) => Err(conflict(transfer, format!("{} is not part of the restore", one.series))),
+        match snapshots
+            .iter()
+            .find(|(_, snapshot)| !transfer.includes(&snapshot.series))
+        {
+            Some((_, snapshot)) => Err(conflict(
+                transfer,
+                format!("{} is not part of the restore", snapshot.series),
+            )),
             None => Ok(snapshots),
         }
     }

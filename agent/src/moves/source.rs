@@ -51,7 +51,7 @@ impl Moves {
         if let Some(name) = transfer
             .names
             .iter()
-            .find(|one| reported.contains_key(*one) && !existing.contains(one))
+            .find(|name| reported.contains_key(*name) && !existing.contains(name))
         {
             return Err(conflict(
                 transfer,

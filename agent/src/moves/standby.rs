@@ -53,7 +53,7 @@ impl Moves {
     }
 
     fn interval(&self, id: MoveId) -> DurationMs {
-        let assigned = self.assignment(id).and_then(|one| one.interval);
+        let assigned = self.assignment(id).and_then(|assignment| assignment.interval);
         assigned.unwrap_or_default().max(STANDBY_INTERVAL_MIN)
     }
 
@@ -249,6 +249,6 @@ async fn confirmation(round: &Round<'_>, responses: &mut Streaming<Empty>) -> Re
 }
 
 /// Compares errors without the figures and paths that follow the first colon, because each new text is a log entry.
-fn is_same_failure(one: &ApiError, other: &ApiError) -> bool {
-    one.code == other.code && one.reason.split(':').next() == other.reason.split(':').next()
+fn is_same_failure(first: &ApiError, other: &ApiError) -> bool {
+    first.code == other.code && first.reason.split(':').next() == other.reason.split(':').next()
 }

@@ -521,8 +521,8 @@ fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    Ok(renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?)
+fn exchange(first: &Path, other: &Path) -> io::Result<()> {
+    Ok(renameat_with(CWD, first, CWD, other, RenameFlags::EXCHANGE)?)
 }
 
 fn read_if_exists(path: &Path) -> io::Result<Option<String>> {

@@ -64,7 +64,11 @@ impl Moves {
 
     /// Fetches and unpacks the images of the users, so that neither the time nor a failure of that adds to their downtime.
     pub(super) async fn fetch_images(&self, transfer: &Transfer, cancel: &CancellationToken) -> Result<(), ApiError> {
-        for (digest, image) in self.assignment(transfer.id).into_iter().flat_map(|one| one.images) {
+        for (digest, image) in self
+            .assignment(transfer.id)
+            .into_iter()
+            .flat_map(|assignment| assignment.images)
+        {
             let container = ContainerSpec {
                 image,
                 image_digest: Some(digest),

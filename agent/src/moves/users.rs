@@ -39,7 +39,7 @@ impl Moves {
     pub(super) fn users(&self, scope: &Scope) -> Result<Vec<User>, ApiError> {
         let mut records = self.shared.disk.records()?;
         records.sort_by_cached_key(|record| record.item.name());
-        let mut users: Vec<User> = records.iter().flat_map(|one| self.users_in(one, scope)).collect();
+        let mut users: Vec<User> = records.iter().flat_map(|record| self.users_in(record, scope)).collect();
         for record in self.engine.records() {
             let shared = self.engine.context().volumes.shared(record.id);
             if mounts(None, &record.spec.container, scope) || shared.iter().any(|name| scope.includes(name)) {
@@ -66,7 +66,8 @@ impl Moves {
         let has_slot = scope.includes(&anonymous_prefix(item.service, item.slot));
         let inherits = |id: ReplicaId| {
             let mut joined = record.joined_volumes.iter();
-            joined.any(|(index, names)| record.container(*index).1 == id && names.iter().any(|one| scope.includes(one)))
+            joined
+                .any(|(index, names)| record.container(*index).1 == id && names.iter().any(|name| scope.includes(name)))
         };
         let all = (item.spec.template.container_ids(item.id)).zip(containers(&self.shared, item));
         all.filter(|(id, spec)| has_slot || inherits(*id) || mounts(Some(&item.namespace), spec, scope))

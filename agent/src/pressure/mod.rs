@@ -145,7 +145,9 @@ impl Monitor {
             Candidate {
                 id,
                 priority: spec.placement.priority,
-                usage: members.map(|one| signals::usage(&containers, one, resource)).sum(),
+                usage: members
+                    .map(|member| signals::usage(&containers, member, resource))
+                    .sum(),
                 reserved: resource.reserved_by(&spec),
             }
         };
@@ -153,7 +155,10 @@ impl Monitor {
     }
 
     async fn enforce_layer_limits(&self) {
-        for (id, spec) in self.replicas(|spec| spec.containers().any(|one| one.writable_layer_limit.is_some())) {
+        for (id, spec) in self.replicas(|spec| {
+            spec.containers()
+                .any(|container| container.writable_layer_limit.is_some())
+        }) {
             let containers = self.containers.clone();
             if let Some(message) = blocking(move || exceeded_layer_limit(&containers, id, &spec)).await {
                 self.evict(id, message);

@@ -148,13 +148,18 @@ pub(super) struct Candidate {
 /// evicting all of them would not end the shortage.
 pub(super) fn victim(candidates: &[Candidate], shortage: Shortage) -> Option<Candidate> {
     let usage_min = shortage.threshold * VICTIM_PERCENT_MIN / 100;
-    let useful = || candidates.iter().copied().filter(move |one| one.usage > usage_min);
-    if useful().map(|one| one.usage).fold(0, u64::saturating_add) < shortage.missing {
+    let useful = || {
+        candidates
+            .iter()
+            .copied()
+            .filter(move |candidate| candidate.usage > usage_min)
+    };
+    if useful().map(|candidate| candidate.usage).fold(0, u64::saturating_add) < shortage.missing {
         return None;
     }
-    useful().min_by_key(|one| {
-        let excess = i128::from(one.usage) - i128::from(one.reserved);
-        (excess <= 0, one.priority, Reverse(excess))
+    useful().min_by_key(|candidate| {
+        let excess = i128::from(candidate.usage) - i128::from(candidate.reserved);
+        (excess <= 0, candidate.priority, Reverse(excess))
     })
 }
 
@@ -240,7 +245,7 @@ mod tests {
             };
             let candidates: Vec<_> = (0..).zip(replicas).map(candidate).collect();
             let threshold = 1_000;
-            victim(&candidates, Shortage { missing, threshold }).map(|one| one.id.0)
+            victim(&candidates, Shortage { missing, threshold }).map(|chosen| chosen.id.0)
         };
         assert_eq!(choose(1, &[(0, 500, 500), (9, 100, 0)]), Some(1));
         assert_eq!(choose(1, &[(1, 500, 0), (0, 100, 0)]), Some(1));

@@ -93,7 +93,7 @@ pub(super) async fn prepare_container(
         .template
         .init_containers
         .iter()
-        .any(|one| one.has_volumes_of(&target.name))
+        .any(|init_container| init_container.has_volumes_of(&target.name))
     {
         mounts.iter_mut().for_each(disable_copy);
     }
@@ -228,8 +228,13 @@ fn new_project_volumes(shared: &Shared, item: &ReplicaAssignment, container: &Co
 /// Sets or removes the size limits of a container's named volumes. The replica also starts if that fails.
 async fn limit_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec, mounts: &[ReadyMount]) {
     for name in volumes::named(Some(&item.namespace), container) {
-        let size = item.spec.volume_policy(&item.namespace, &name).and_then(|one| one.size);
-        let mount = mounts.iter().find(|one| volumes::name_of(one).as_ref() == Some(&name));
+        let size = item
+            .spec
+            .volume_policy(&item.namespace, &name)
+            .and_then(|policy| policy.size);
+        let mount = mounts
+            .iter()
+            .find(|mount| volumes::name_of(mount).as_ref() == Some(&name));
         let reason = match mount.map(|mount| &mount.source) {
             Some(ReadySource::Volume { path, .. }) => {
                 let data = path.clone();
@@ -326,7 +331,10 @@ async fn inherit(
                 node,
             )
             .await?;
-            let first = template.init_containers.iter().find(|one| one.has_volumes_of(name));
+            let first = template
+                .init_containers
+                .iter()
+                .find(|init_container| init_container.has_volumes_of(name));
             if first.is_some_and(|first| first.name == target.name) {
                 populate_volumes(shared, &other).await?;
             }
@@ -335,7 +343,7 @@ async fn inherit(
                 (&mut spec.secrets, other.container.secrets),
             ] {
                 for mount in inherited {
-                    if own.iter().all(|one| one.target != mount.target) {
+                    if own.iter().all(|existing| existing.target != mount.target) {
                         own.push(mount);
                     }
                 }
@@ -355,7 +363,7 @@ async fn inherit(
                 other
                     .shared_mounts
                     .iter()
-                    .any(|one| Path::new(&one.target) == Path::new(path))
+                    .any(|mount| Path::new(&mount.target) == Path::new(path))
             };
             config.volumes.retain(|path| !spec.mounts_at(path) && !is_shared(path));
             spec.mounts.retain(|mount| {
@@ -438,7 +446,7 @@ async fn mount_shared_volumes(
 ) -> Result<(), Failure> {
     let template = &item.spec.template;
     for mount in container.shared_mounts.iter() {
-        let Some(volume) = template.volumes.iter().find(|one| one.name == mount.volume) else {
+        let Some(volume) = template.volumes.iter().find(|volume| volume.name == mount.volume) else {
             return Err(Failure {
                 reason: format!("shared volume '{}' is not declared", mount.volume),
                 retryable: false,

@@ -23,7 +23,9 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
     let declared = item.spec.template.pod.iter().flat_map(|pod| &pod.ports);
-    let declared = declared.filter(|one| one.protocol == Protocol::Tcp).map(|one| one.port);
+    let declared = declared
+        .filter(|port| port.protocol == Protocol::Tcp)
+        .map(|port| port.port);
     tcp.map(|port| port.target).chain(ingress).chain(declared).collect()
 }
 
@@ -94,7 +96,7 @@ pub(super) fn has_no_successor(view: &ClusterView, item: &ReplicaAssignment) -> 
     let mut frontends = view.services.values();
     own.is_some_and(|own| own.endpoints.is_empty() && own.ingress.is_none())
         && item.spec.ingress.is_empty()
-        && !frontends.any(|one| one.has_selector && one.namespace == item.namespace)
+        && !frontends.any(|frontend| frontend.has_selector && frontend.namespace == item.namespace)
 }
 
 /// Returns whether the replica has no connection at all, not even an idle one.

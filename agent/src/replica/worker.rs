@@ -678,10 +678,10 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let containers = self.record.machine.containers().iter().enumerate();
         let wanted: Vec<(ReplicaId, Attempt, bool)> = containers
-            .map(|(index, one)| {
+            .map(|(index, container)| {
                 (
                     self.record.container(index).1,
-                    one.attempt(),
+                    container.attempt(),
                     self.reruns_after_reboot(index),
                 )
             })
@@ -692,12 +692,12 @@ impl Worker {
             }
             let mut found = Vec::new();
             for (id, attempt, reruns) in wanted {
-                let one = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
-                let has_succeeded = matches!(one, RecoveredContainer::Exited(exit) if exit.code == 0);
+                let process = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
+                let has_succeeded = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0);
                 let shared = Arc::clone(&shared);
                 let is_stale =
                     reruns && has_succeeded && blocking(move || shared.disk.has_rebooted_since_start(id)).await;
-                found.push(if is_stale { RecoveredContainer::Missing } else { one });
+                found.push(if is_stale { RecoveredContainer::Missing } else { process });
             }
             Some(Event::Recovered(found))
         }));

@@ -41,7 +41,12 @@ async fn init_containers_run_first_and_sidecars_live_as_long_as_the_replica() {
     let fixture = Fixture::new();
     let mut agent = fixture.start();
     let (item, migrate, proxy) = with_auxiliaries();
-    let is_running = |id: u64| fixture.machine.container(id).is_some_and(|one| one.exit.is_none());
+    let is_running = |id: u64| {
+        fixture
+            .machine
+            .container(id)
+            .is_some_and(|container| container.exit.is_none())
+    };
     agent.begin_session().await;
     agent.send_full(vec![Assignment::Replica(item.clone())]).await;
     until("the init container runs", || is_running(migrate)).await;
@@ -195,7 +200,10 @@ async fn colocated_container_starts_after_main_is_ready_and_both_are_required() 
         agent.shared.outbox.phase(ReplicaId(1)).is_some() && agent.observed(1).ready
     })
     .await;
-    assert_eq!(fixture.machine.container(app).map(|one| one.pid), Some(before));
+    assert_eq!(
+        fixture.machine.container(app).map(|container| container.pid),
+        Some(before)
+    );
     agent.stop().await;
 }
 
@@ -300,7 +308,12 @@ async fn init_container_runs_again_after_a_reboot_but_not_after_an_agent_restart
     for is_reboot in [false, true] {
         let fixture = Fixture::new();
         let (item, migrate, proxy) = with_auxiliaries();
-        let is_running = |id: u64| fixture.machine.container(id).is_some_and(|one| one.exit.is_none());
+        let is_running = |id: u64| {
+            fixture
+                .machine
+                .container(id)
+                .is_some_and(|container| container.exit.is_none())
+        };
         initialize(&fixture, item, migrate).await;
         fixture.machine.exit(1, 255);
         fixture.machine.exit(proxy, 255);

@@ -50,7 +50,10 @@ async fn a_replica_unknown_to_a_recovered_cluster_keeps_its_volumes_and_stops_be
     agent.send_full(vec![item(1)]).await;
     agent.until_acknowledged().await;
     until("it is signalled and its volumes are retained", || {
-        let is_signalled = fixture.machine.container(2).is_some_and(|one| !one.signals.is_empty());
+        let is_signalled = fixture
+            .machine
+            .container(2)
+            .is_some_and(|container| !container.signals.is_empty());
         is_signalled && fixture.machine.state().volumes_kept.contains(&ReplicaId(2))
     })
     .await;
@@ -332,7 +335,12 @@ async fn a_late_connection_is_awaited_only_if_another_replica_takes_over() {
         agent
             .send_delta(vec![own, other, wanted(1, Desired::Stop)], vec![])
             .await;
-        let is_signalled = || fixture.machine.container(1).is_none_or(|one| !one.signals.is_empty());
+        let is_signalled = || {
+            fixture
+                .machine
+                .container(1)
+                .is_none_or(|container| !container.signals.is_empty())
+        };
         until("it stops or waits", || {
             is_signalled() || agent.observed(1).message.contains("in use")
         })

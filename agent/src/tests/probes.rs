@@ -130,7 +130,12 @@ async fn equal_containers_restart_separately_and_complete_together() {
     agent.until_phase(1, Phase::Running).await;
     until("the next agent restarts the one that exited", || {
         let observed = agent.observed(1);
-        observed.ready && observed.containers.iter().map(|one| one.restarts).eq([0, 1])
+        observed.ready
+            && observed
+                .containers
+                .iter()
+                .map(|container| container.restarts)
+                .eq([0, 1])
     })
     .await;
     assert_eq!(fixture.machine.state().launches, 3);

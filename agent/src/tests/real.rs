@@ -631,7 +631,7 @@ fn exits_and_failed_checks_cause_restarts_and_missing_programs_are_rejected() {
         until("it is reported as unhealthy with the check's output", || {
             host.server.statuses().iter().any(|status| {
                 let observed = status.decode_observed().expect("a valid status");
-                observed.is_some_and(|one| one.health == Health::Unhealthy && one.message.contains("sick"))
+                observed.is_some_and(|status| status.health == Health::Unhealthy && status.message.contains("sick"))
             })
         })
         .await;

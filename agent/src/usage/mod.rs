@@ -144,7 +144,7 @@ impl Recorder {
         let replica = replica.map_err(|_| invalid("has an invalid replica id"))?;
         let is_named = |namespace: &str, name: &str| {
             (query.namespace.is_empty() || query.namespace == namespace)
-                && (query.names.is_empty() || query.names.iter().any(|one| one == name))
+                && (query.names.is_empty() || query.names.iter().any(|wanted| wanted == name))
         };
         let is_replica = |key: &ReplicaKey| {
             is_named(key.namespace.as_str(), key.service.as_str()) && replica.is_none_or(|id| id == key.id)
@@ -203,7 +203,8 @@ fn by_service(rows: Vec<(ReplicaKey, Values)>) -> MeasuredNode {
             ..service
         });
     }
-    node.services.sort_by_key(|one| std::cmp::Reverse(one.memory_bytes));
+    node.services
+        .sort_by_key(|service| std::cmp::Reverse(service.memory_bytes));
     node.services.truncate(SERVICES_MAX);
     node
 }

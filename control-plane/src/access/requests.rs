@@ -76,8 +76,8 @@ impl Requirement {
         let own = self.impersonation.iter().flat_map(|other| &other.permissions);
         let acting = self.acting(caller);
         let needed = self.permissions.iter().filter(move |_| !self.is_self_service);
-        own.map(move |one| (caller, one))
-            .chain(needed.map(move |one| (acting, one)))
+        own.map(move |permission| (caller, permission))
+            .chain(needed.map(move |permission| (acting, permission)))
     }
 
     pub fn new(verb: &str, resource: &str, scope: Scope) -> Self {
@@ -557,7 +557,7 @@ fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) 
 fn add_pod(requirement: &mut Requirement, namespace: &str, pod: Option<&PodSettings>) {
     let Some(pod) = pod else { return };
     let token = pod.mounts_token().then_some(DataKind::Secret);
-    let kinds: BTreeSet<DataKind> = pod.references().map(|one| one.kind).chain(token).collect();
+    let kinds: BTreeSet<DataKind> = pod.references().map(|reference| reference.kind).chain(token).collect();
     for kind in kinds {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(namespace));
     }
@@ -569,7 +569,7 @@ fn write_route(verb: &str, metadata: &api::ObjectMeta, route: api::Route) -> Der
     add_certificates(
         &mut requirement,
         &metadata.namespace,
-        spec.rules.iter().map(|one| &one.rule),
+        spec.rules.iter().map(|frontend_rule| &frontend_rule.rule),
     );
     Ok(requirement)
 }

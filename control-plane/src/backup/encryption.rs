@@ -44,7 +44,9 @@ pub fn encrypt(plain: &[u8], encryption: Encryption<'_>) -> Result<Vec<u8>, ApiE
         Encryptor::with_recipients(std::iter::once(&recipient as &dyn age::Recipient))
     };
     let encryptor = match encryption {
-        Encryption::Recipients(all) => Encryptor::with_recipients(all.iter().map(|one| one as &dyn age::Recipient)),
+        Encryption::Recipients(all) => {
+            Encryptor::with_recipients(all.iter().map(|recipient| recipient as &dyn age::Recipient))
+        }
         Encryption::Passphrase(passphrase) => for_passphrase(passphrase, WORK_FACTOR),
         Encryption::RandomKey(key) => for_passphrase(key, WORK_FACTOR_RANDOM_KEY),
     };
@@ -83,7 +85,7 @@ fn decrypt_with(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
         )
     } else {
         let identities: Vec<x25519::Identity> = secret.lines().filter_map(|line| line.trim().parse().ok()).collect();
-        let opened = decryptor.decrypt(identities.iter().map(|one| one as &dyn age::Identity));
+        let opened = decryptor.decrypt(identities.iter().map(|identity| identity as &dyn age::Identity));
         (opened, "specify the identity file of one of its recipients")
     };
     let mut reader = opened.map_err(|error| match error {

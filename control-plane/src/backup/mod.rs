@@ -51,7 +51,11 @@ pub(crate) async fn take(context: &Context, protection: Protection) -> Result<Ta
     let backup = Backup {
         taken_at,
         term: members.term,
-        servers: members.servers.into_iter().map(|one| (one.id, one.address)).collect(),
+        servers: members
+            .servers
+            .into_iter()
+            .map(|server| (server.id, server.address))
+            .collect(),
         state,
     };
     let encoding = spawn_blocking(move || {

@@ -97,7 +97,7 @@ fn estimate_cost(context: &Context, application: &Application, bytes: usize, pru
         let mut containers = spec.containers();
         spec.ports.is_empty()
             && spec.ingress.is_empty()
-            && containers.all(|one| one.mounts.is_empty() && one.project_mounts.is_empty())
+            && containers.all(|container| container.mounts.is_empty() && container.project_mounts.is_empty())
     };
     let is_small = || {
         let state = context.raft.state();

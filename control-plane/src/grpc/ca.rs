@@ -101,8 +101,11 @@ fn retire(cluster: &mut ClusterRecord, status: &CaStatus, request: &RotateCaRequ
     let rotation = cluster.keys.ca_rotation.take();
     let rotation = rotation.filter(|rotation| rotation.signs_members);
     let rotation = rotation.ok_or_else(|| conflict("does not sign for servers and agents yet"))?;
-    let name = |one: &PendingIdentity| format!("{} ({})", one.name, one.id);
-    let blocking = status.pending.iter().filter(|one| one.required || !request.force);
+    let name = |identity: &PendingIdentity| format!("{} ({})", identity.name, identity.id);
+    let blocking = status
+        .pending
+        .iter()
+        .filter(|identity| identity.required || !request.force);
     let blocking: Vec<String> = blocking.map(name).collect();
     if !blocking.is_empty() {
         let reason = format!("these identities still depend on the old root: {}", some_of(blocking));

@@ -150,7 +150,7 @@ async fn probe_nodes(context: Arc<Context>, nodes: Vec<MemberTarget>) -> Vec<Mem
     let targets = stream::iter(nodes).take_until(tokio::time::sleep(NODES_TIME_MAX));
     let probes = targets.map(move |target| probe(context.clone(), target)).boxed();
     let mut probed: Vec<MemberProbe> = probes.buffer_unordered(PROBES_MAX).collect().await;
-    probed.sort_by(|one, other| one.name.cmp(&other.name));
+    probed.sort_by(|first, other| first.name.cmp(&other.name));
     probed
 }
 
@@ -195,7 +195,7 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
     let services = state.services().take(WORKLOADS_MAX);
     let replicas = state.replicas().filter(is_of_interest).take(WORKLOADS_MAX);
     (
-        services.map(|one| describe_service(state, one)).collect(),
+        services.map(|service| describe_service(state, service)).collect(),
         replicas.map(describe_replica).collect(),
     )
 }
@@ -217,7 +217,9 @@ fn volumes(state: &State, now: Timestamp) -> Vec<VolumeDiagnosis> {
     let described = protected.map(|(record, protection)| VolumeDiagnosis {
         name: format!("{}/{}", record.user.namespace, record.name),
         protection: Some(protection),
-        has_standby_failure: state.standby_of(&record.key).is_some_and(|one| one.failure.is_some()),
+        has_standby_failure: state
+            .standby_of(&record.key)
+            .is_some_and(|standby| standby.failure.is_some()),
     });
     described.collect()
 }
@@ -232,7 +234,7 @@ fn describe_service(state: &State, service: &Service) -> ServiceDiagnosis {
         desired: counts.desired,
         ready: counts.ready,
         conditions: conditions
-            .map(|one| format!("{:?}={} ({:?})", one.kind, one.holds, one.reason))
+            .map(|condition| format!("{:?}={} ({:?})", condition.kind, condition.holds, condition.reason))
             .collect(),
     }
 }

@@ -140,12 +140,12 @@ fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -
 /// Returns the scheduling request to evaluate nodes against: the pending replica, or else one additional replica of the
 /// service.
 fn probe_request(state: &State, target: Target, now: Timestamp) -> Option<Request> {
-    let is_pending = |one: &&Replica| one.node.is_none();
+    let is_pending = |replica: &&Replica| replica.node.is_none();
     let (service, pending) = match target {
         Target::Service(id) => (id, state.replicas_of(id).find(is_pending)),
         Target::Replica(id) => (state.replica(id)?.service, state.replica(id).filter(is_pending)),
     };
-    let waiting = pending.and_then(|one| request_for(state, one, now));
+    let waiting = pending.and_then(|replica| request_for(state, replica, now));
     waiting.or_else(|| {
         state
             .service(service)
@@ -237,22 +237,23 @@ fn explain_drain(state: &State, node: &Node, now: Timestamp) -> ExplainReply {
         count => format!("{} remaining", plural(count, "replica")),
     };
     let volumes = gantry_reconcile::moves::left_to_drain(state, node.id);
-    let count = |stays| u32::try_from(volumes.iter().filter(|one| one.stays == stays).count()).unwrap_or(u32::MAX);
-    let with_hint = left.iter().find(|one| !one.hint.is_empty());
+    let count =
+        |stays| u32::try_from(volumes.iter().filter(|volume| volume.stays == stays).count()).unwrap_or(u32::MAX);
+    let with_hint = left.iter().find(|remaining| !remaining.hint.is_empty());
     // A drain is complete when only pinned replicas are left.
-    let leaving = left.iter().filter(|one| !one.stays);
-    let replicas = leaving.filter_map(|one| state.replica(one.replica));
+    let leaving = left.iter().filter(|remaining| !remaining.stays);
+    let replicas = leaving.filter_map(|remaining| state.replica(remaining.replica));
     ExplainReply {
         object: format!("node {}", node.name),
         summary: format!("{}, {}: {summary}", node.status, node.availability),
         replicas: replicas.map(Convert::to_proto).collect(),
-        hint: with_hint.map(|one| one.hint.clone()).unwrap_or_default(),
+        hint: with_hint.map(|remaining| remaining.hint.clone()).unwrap_or_default(),
         moving_volumes: count(false),
         staying_volumes: count(true),
         reasons: left
             .iter()
-            .map(|one| &one.reason)
-            .chain(volumes.iter().map(|one| &one.reason))
+            .map(|remaining| &remaining.reason)
+            .chain(volumes.iter().map(|volume| &volume.reason))
             .cloned()
             .collect(),
         nodes: Vec::new(),

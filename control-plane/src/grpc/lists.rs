@@ -20,7 +20,9 @@ use crate::find;
 pub fn namespace_names<'a>(state: &'a State, only: &str) -> BTreeSet<&'a Name> {
     let configured = state.resources(Kind::Namespace).map(|resource| &resource.metadata.name);
     let with_rbac = state.rbac().filter_map(|resource| resource.metadata.namespace.as_ref());
-    let with_services = find::services_within(state, only).into_iter().map(|one| &one.namespace);
+    let with_services = find::services_within(state, only)
+        .into_iter()
+        .map(|service| &service.namespace);
     let all = configured.chain(with_rbac).chain(with_services);
     all.filter(|name| find::is_within(name, only)).collect()
 }

@@ -116,7 +116,7 @@ impl Selection {
         for service in state.services_in(namespace) {
             let owner = service.owner.and_then(|id| state.service(id)).unwrap_or(service);
             let further = service.spec.template.containers.iter().skip(1);
-            let further = further.map(|one| (one.name.as_str(), one.name.as_str()));
+            let further = further.map(|container| (container.name.as_str(), container.name.as_str()));
             for (name, container) in std::iter::once((owner.name.as_str(), "")).chain(further) {
                 if wanted.contains(name) || (wanted.is_empty() && !service.spec.is_one_off()) {
                     sources.extend(state.replicas_of(service.id).map(|replica| (replica, container)));
@@ -162,7 +162,7 @@ async fn removed(
     }
     let mut opened = open_all(opening).await;
     // A node that fails for any reason may have had the logs.
-    for failure in opened.iter_mut().filter_map(|one| one.as_mut().err()) {
+    for failure in opened.iter_mut().filter_map(|result| result.as_mut().err()) {
         failure.problem.code = ErrorCode::Unavailable;
     }
     merge(opened)
@@ -224,8 +224,8 @@ fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
     let mut streams = Vec::new();
     let mut warnings = BTreeMap::new();
     let mut last_error = None;
-    for one in opened {
-        match one {
+    for result in opened {
+        match result {
             Ok(stream) => streams.push(stream),
             Err(failure) => {
                 warnings.extend(failure.warning().map(|record| (failure.node.clone(), record)));
@@ -475,8 +475,8 @@ impl LogFollower {
         }
         let opened = open_all(opening).await;
         let mut last_error = None;
-        for (id, one) in ids.into_iter().zip(opened) {
-            match one {
+        for (id, result) in ids.into_iter().zip(opened) {
+            match result {
                 Ok(stream) => {
                     self.active.push(id.0);
                     self.opened.insert(id);
@@ -499,7 +499,7 @@ impl LogFollower {
     fn new_sources(&mut self, state: &State) -> Vec<(ReplicaId, String)> {
         let is_terminal = |replica: &Replica| replica.observed.phase.is_terminal();
         self.active
-            .retain(|id| state.replica(*id).is_some_and(|one| !is_terminal(one)));
+            .retain(|id| state.replica(*id).is_some_and(|replica| !is_terminal(replica)));
         let room = limit::of(&self.request).saturating_sub(self.active.len());
         if room == 0 && self.has_omitted {
             return Vec::new();
@@ -524,7 +524,9 @@ impl LogFollower {
             return false;
         };
         let is_done = state.service(id).is_none_or(|service| {
-            let is_idle = state.replicas_of(id).all(|one| one.observed.phase.is_terminal());
+            let is_idle = state
+                .replicas_of(id)
+                .all(|replica| replica.observed.phase.is_terminal());
             service.spec.mode.is_job() && service.job.ended.is_some() && is_idle
         });
         is_done && self.streams.is_empty()

@@ -265,7 +265,7 @@ fn find(context: &Context, name: &str) -> Result<ServerId, ApiError> {
         .map(|member| member.id)
         .collect();
     match found.as_slice() {
-        [one] => Ok(*one),
+        [only] => Ok(*only),
         [] => Err(ApiError::new(
             ErrorCode::NotFound,
             format!("server {name}"),

@@ -196,8 +196,8 @@ fn recovery_hint(state: &State, node: &Node) -> Option<String> {
     let volumes: Vec<_> = volumes
         .filter_map(|record| volume_backups::protection(state, record))
         .collect();
-    let has_standby = volumes.iter().any(|one| one.standby_taken_at_ms.is_some());
-    let has_backup = volumes.iter().any(|one| one.has_backup_policy);
+    let has_standby = volumes.iter().any(|volume| volume.standby_taken_at_ms.is_some());
+    let has_backup = volumes.iter().any(|volume| volume.has_backup_policy);
     let commands = [
         has_standby.then_some("`gantry volume promote NAME` to use a standby copy"),
         has_backup.then_some("`gantry volume restore NAME` to use a backup"),

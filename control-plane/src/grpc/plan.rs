@@ -129,8 +129,8 @@ impl DryRun {
             let waits = || gantry_reconcile::drain_blocker(&self.state, service?, nodes);
             let reason = impact.why.map(|why| why.to_string());
             NodeRemovalImpact {
-                namespace: service.map(|one| one.namespace.to_string()).unwrap_or_default(),
-                service: service.map_or_else(|| impact.service.to_string(), |one| one.name.to_string()),
+                namespace: service.map(|service| service.namespace.to_string()).unwrap_or_default(),
+                service: service.map_or_else(|| impact.service.to_string(), |service| service.name.to_string()),
                 moved: impact.moved,
                 unschedulable: impact.unschedulable,
                 losing_volumes: impact.losing_volumes,

@@ -250,7 +250,7 @@ impl Selection {
             (Topic::Table(Table::Replica), Some(node)) => {
                 let replicas = state.replicas_on(node);
                 sorted(Box::new(
-                    replicas.filter_map(move |one| state.get(&Key::Replica(one.id))),
+                    replicas.filter_map(move |replica| state.get(&Key::Replica(replica.id))),
                 ))
             }
             (Topic::Table(table), _) if is_by_service(&source) => {
@@ -278,12 +278,14 @@ fn keys_of<'a>(state: &'a State, service: &Service, table: Table, from: &Place) 
     let first = if is_started { from.ordinal } else { 0 };
     match table {
         Table::Replica => {
-            let replicas = state.replicas_of(service.id).skip_while(move |one| one.id.0 < first);
-            Box::new(replicas.map(|one| Key::Replica(one.id)))
+            let replicas = state
+                .replicas_of(service.id)
+                .skip_while(move |replica| replica.id.0 < first);
+            Box::new(replicas.map(|replica| Key::Replica(replica.id)))
         }
         Table::Revision => {
             let revisions = state.revisions_of(service.id);
-            Box::new(revisions.map(|one| Key::Revision(one.service, one.number)))
+            Box::new(revisions.map(|revision| Key::Revision(revision.service, revision.number)))
         }
         _ => Box::new(std::iter::once(Key::Service(service.id))),
     }

@@ -134,11 +134,14 @@ impl View {
             (api::Kind::Service, Object::Service(service)) => vec![self.service(service)],
             (api::Kind::Frontend, Object::Service(service)) => {
                 let frontend = service.frontend_resource();
-                frontend.iter().map(|one| api::Resource::new(one, 0)).collect()
+                frontend
+                    .iter()
+                    .map(|frontend| api::Resource::new(frontend, 0))
+                    .collect()
             }
             (api::Kind::Route, Object::Service(service)) => {
                 let route = service.route_resource();
-                route.iter().map(|one| api::Resource::new(one, 0)).collect()
+                route.iter().map(|route| api::Resource::new(route, 0)).collect()
             }
             (api::Kind::Replica, Object::Replica(replica)) => vec![self.replica(replica)],
             (api::Kind::Revision, Object::Revision(revision)) => self.revision(revision).into_iter().collect(),

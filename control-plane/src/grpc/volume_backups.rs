@@ -36,7 +36,7 @@ pub async fn back_up(
     let state = context.raft.linearizable().await?;
     let record = find_volume(&state, &request.namespace, &request.volume)?;
     volume_backups::policy(&state, record)?;
-    let phase = state.move_of(&record.key).map(|one| one.phase);
+    let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
     if phase.is_some_and(|phase| !phase.has_outcome() && phase != MovePhase::Copying) {
         let problem = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
         return Err(problem.hint("try again when `gantry volume ls` shows it as bound"));
@@ -202,10 +202,10 @@ fn restored_volumes(state: &State, plan: &RestorePlan, snapshot: &str) -> Result
 }
 
 /// Returns whether a node that was prepared for one plan can carry out the other.
-fn is_same(one: &RestorePlan, other: &RestorePlan) -> bool {
+fn is_same(first: &RestorePlan, other: &RestorePlan) -> bool {
     let [one_volumes, other_volumes] =
-        [one, other].map(|plan| plan.volumes.iter().map(|record| (&record.key, record.node)));
-    one.target == other.target && one_volumes.eq(other_volumes)
+        [first, other].map(|plan| plan.volumes.iter().map(|record| (&record.key, record.node)));
+    first.target == other.target && one_volumes.eq(other_volumes)
 }
 
 /// Serves `Cluster.PromoteVolume`.

@@ -51,7 +51,9 @@ pub async fn cancel(
     let mut id = MoveId(0);
     let decide = |state: &State| {
         let record = find_volume(state, &request.namespace, &request.volume)?;
-        let unfinished = state.move_of(&record.key).filter(|one| !one.phase.has_outcome());
+        let unfinished = state
+            .move_of(&record.key)
+            .filter(|volume_move| !volume_move.phase.has_outcome());
         let idle = || ApiError::new(ErrorCode::Conflict, record.describe(), "is not moving");
         id = unfinished.ok_or_else(idle)?.id();
         volume_moves::cancel(state, context.env.now(), id)
@@ -80,14 +82,14 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
                 .or_else(|error| find_successor(state, &request.namespace, &request.volume).ok_or(error))?,
         };
         let now = context.env.now();
-        let summary = |one: &Located<'_>| api::CopySummary {
-            name: one.name.to_string(),
-            node: one.node.name.clone(),
-            copy: Some(one.copy.to_proto()),
-            used_at_ms: one.used_at().0,
-            size_bytes: one.size().map(|size| size.0),
-            is_bound: unconfirmed.is_none() && one.is_bound(record),
-            is_unreachable: !state.is_ready(one.node.id),
+        let summary = |located: &Located<'_>| api::CopySummary {
+            name: located.name.to_string(),
+            node: located.node.name.clone(),
+            copy: Some(located.copy.to_proto()),
+            used_at_ms: located.used_at().0,
+            size_bytes: located.size().map(|size| size.0),
+            is_bound: unconfirmed.is_none() && located.is_bound(record),
+            is_unreachable: !state.is_ready(located.node.id),
         };
         reply.copies = copies::of(state, record).iter().map(summary).collect();
         reply.dispute = copies::dispute(state, record).unwrap_or_default();
@@ -171,17 +173,20 @@ pub async fn get(context: &Context, id: MoveId) -> Result<api::VolumeMoveReply, 
     Ok(reply(&state, state.volume_move(id).ok_or_else(missing)?))
 }
 
-fn reply(state: &State, one: &VolumeMove) -> api::VolumeMoveReply {
-    let (copied, total) = state.move_progress(one);
-    let mut message: api::VolumeMove = one.to_proto();
-    message.taken_at_ms = one.taken_at.or_else(|| state.standby_taken_at(one)).map(|at| at.0);
+fn reply(state: &State, volume_move: &VolumeMove) -> api::VolumeMoveReply {
+    let (copied, total) = state.move_progress(volume_move);
+    let mut message: api::VolumeMove = volume_move.to_proto();
+    message.taken_at_ms = volume_move
+        .taken_at
+        .or_else(|| state.standby_taken_at(volume_move))
+        .map(|at| at.0);
     api::VolumeMoveReply {
         volume_move: Some(message),
-        source: node_name(state, one.transfer.source),
-        target: node_name(state, one.transfer.target),
+        source: node_name(state, volume_move.transfer.source),
+        target: node_name(state, volume_move.transfer.target),
         copied_bytes: copied.0,
         total_bytes: total.0,
-        description: moves::describe(state, one),
+        description: moves::describe(state, volume_move),
     }
 }
 
@@ -266,16 +271,16 @@ pub(super) fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> 
         _ => format!("volume {namespace}/{name}"),
     };
     match found[..] {
-        [one] => Ok(one),
+        [only] => Ok(only),
         [] => Err(
             ApiError::new(ErrorCode::NotFound, object, "not found among the volumes of services")
                 .hint("use a name that `gantry volume ls` shows with a status; that of a slot or a claim differs from the manifest"),
         ),
         _ => {
-            let describe = |one: &&VolumeRecord| {
-                let namespace = &one.user.namespace;
-                let node = node_name(state, one.node);
-                format!("{namespace}/{} on node {node}", unique_name(one))
+            let describe = |record: &&VolumeRecord| {
+                let namespace = &record.user.namespace;
+                let node = node_name(state, record.node);
+                format!("{namespace}/{} on node {node}", unique_name(record))
             };
             let candidates: Vec<String> = found.iter().take(CANDIDATES_MAX).map(describe).collect();
             let reason = format!("matches {} volumes: {}", found.len(), candidates.join(", "));

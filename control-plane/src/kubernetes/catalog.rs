@@ -63,8 +63,8 @@ impl Served {
 impl Catalog {
     /// Returns the type at a URL. It is only reported missing on a linearizable view.
     pub async fn resolve(&self, context: &Context, target: &Target) -> Result<Arc<Served>, Status> {
-        let is_match = |one: &&Arc<Served>| {
-            let resource = &one.resource;
+        let is_match = |served: &&Arc<Served>| {
+            let resource = &served.resource;
             resource.plural == target.plural && resource.group == target.group && resource.version == target.version
         };
         if let Some(built_in) = BUILT_IN.iter().find(is_match) {
@@ -85,7 +85,7 @@ impl Catalog {
         let entries = document::list(state, definitions(), None);
         let custom = entries.iter().flat_map(|entry| self.defined(state, &entry.key.name));
         let all = BUILT_IN.iter().cloned().chain(custom);
-        all.map(|one| one.resource.clone()).collect()
+        all.map(|served| served.resource.clone()).collect()
     }
 
     fn defined(&self, state: &State, name: &str) -> Vec<Arc<Served>> {

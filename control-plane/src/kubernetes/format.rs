@@ -77,7 +77,7 @@ impl Format {
                 let declared = resource
                     .definition
                     .as_deref()
-                    .and_then(|one| one.at("spec.names.listKind").as_str());
+                    .and_then(|definition| definition.at("spec.names.listKind").as_str());
                 let kind = declared.map_or_else(|| format!("{}List", resource.kind), String::from);
                 (json!({"kind": kind, "apiVersion": resource.api_version()}), "items")
             }

@@ -102,7 +102,7 @@ fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
         } else {
             let node = *nodes.get(entry.key.name.as_str())?;
             let replicas = state.replicas_on(node);
-            (node, replicas.flat_map(|one| running(state, one)).collect())
+            (node, replicas.flat_map(|replica| running(state, replica)).collect())
         };
         (!is_pod || !containers.is_empty()).then_some(Subject {
             metadata,
@@ -120,11 +120,11 @@ fn running(state: &State, replica: &Replica) -> Vec<Container> {
     };
     let template = &revision.spec.template;
     let statuses = replica.observed.container_statuses(template).into_iter();
-    let containers = statuses.filter(|one| one.state == RunState::Running);
-    let containers = containers.map(|one| Container {
-        id: template.container_id(replica.id, &one.name),
-        reference: format!("{}/{}/{}", replica.namespace, replica.id, one.name),
-        name: one.name,
+    let containers = statuses.filter(|status| status.state == RunState::Running);
+    let containers = containers.map(|status| Container {
+        id: template.container_id(replica.id, &status.name),
+        reference: format!("{}/{}/{}", replica.namespace, replica.id, status.name),
+        name: status.name,
     });
     containers.collect()
 }
@@ -133,7 +133,7 @@ fn running(state: &State, replica: &Replica) -> Vec<Container> {
 async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTreeMap<NodeId, Measured> {
     let mut wanted: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for subject in subjects {
-        let references = subject.containers.iter().map(|one| one.reference.clone());
+        let references = subject.containers.iter().map(|container| container.reference.clone());
         wanted.entry(subject.node).or_default().extend(references);
     }
     let mut sampling = Vec::new();
@@ -174,7 +174,7 @@ async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Resu
     let mut samples = client.stats_containers(request).await?.into_inner();
     let first = samples.message().await?.unwrap_or_default().items;
     let second = samples.message().await?.unwrap_or_default().items;
-    let first: BTreeMap<&str, &ContainerStats> = first.iter().map(|one| (one.id.as_str(), one)).collect();
+    let first: BTreeMap<&str, &ContainerStats> = first.iter().map(|stats| (stats.id.as_str(), stats)).collect();
     let usage = |now: &ContainerStats| {
         let before = first.get(now.id.as_str())?;
         let used_us = now.cpu_usage_us.saturating_sub(before.cpu_usage_us);
@@ -198,7 +198,8 @@ fn render(resource: &ResourceType, subject: Subject, measured: &Measured, now_ms
     });
     object.set("metadata.creationTimestamp", format_time(now_ms));
     let containers = subject.containers.iter();
-    let used = containers.filter_map(|one| Some((one.name.as_str(), *measured.get(&one.id.to_string())?)));
+    let used =
+        containers.filter_map(|container| Some((container.name.as_str(), *measured.get(&container.id.to_string())?)));
     if resource.is_namespaced {
         let containers = used.map(|(name, usage)| json!({"name": name, "usage": usage.to_json()}));
         object.set("containers", containers.collect::<Value>());

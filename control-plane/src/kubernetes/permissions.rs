@@ -67,7 +67,9 @@ pub fn with_subresource(plural: &str, subresource: &str) -> String {
 pub fn permission(verb: &str, group: &str, resource: &str, namespace: &str, name: &str) -> Attributes {
     let plural = resource.split_once('/').map_or(resource, |(plural, _)| plural);
     let mut types = ResourceType::built_in().iter();
-    let is_cluster_scoped = types.any(|one| !one.is_namespaced && one.plural == plural && one.group == group);
+    let is_cluster_scoped = types.any(|resource_type| {
+        !resource_type.is_namespaced && resource_type.plural == plural && resource_type.group == group
+    });
     let namespace = match (group, plural, verb) {
         ("", "namespaces", verb::GET) => name,
         _ if is_cluster_scoped => "",

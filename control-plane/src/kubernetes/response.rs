@@ -64,7 +64,9 @@ pub fn error(status: &Status) -> Response {
 pub fn with_warnings(mut response: Response, warnings: &[String]) -> Response {
     let omitted = (warnings.len() > WARNINGS_MAX).then_some("further warnings are omitted");
     for warning in warnings.iter().take(WARNINGS_MAX).map(String::as_str).chain(omitted) {
-        let printable = warning.chars().map(|one| if one.is_control() { ' ' } else { one });
+        let printable = warning
+            .chars()
+            .map(|character| if character.is_control() { ' ' } else { character });
         let text: String = printable.take(WARNING_CHARS_MAX).collect();
         let quoted = format!("299 - \"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""));
         if let Ok(value) = HeaderValue::from_bytes(quoted.as_bytes()) {

@@ -81,7 +81,10 @@ impl Target {
             .map(decode)
             .collect::<Result<_, _>>()?;
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-        if segments.iter().any(|one| one.is_empty() || one.contains('/')) {
+        if segments
+            .iter()
+            .any(|segment| segment.is_empty() || segment.contains('/'))
+        {
             return Err(no_such_path());
         }
         let (group, version, rest) = match segments.as_slice() {
@@ -201,13 +204,13 @@ mod tests {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
         let query = Query::parse(query).expect("a valid query");
         match Target::parse(&method.parse().expect("a method"), path, &query) {
-            Ok(Some(one)) => [
-                one.verb.as_str(),
-                &one.group,
-                &one.namespace,
-                &one.plural,
-                &one.name,
-                &one.subresource,
+            Ok(Some(target)) => [
+                target.verb.as_str(),
+                &target.group,
+                &target.namespace,
+                &target.plural,
+                &target.name,
+                &target.subresource,
             ]
             .join("|"),
             Ok(None) => "discovery".to_string(),

@@ -12,10 +12,11 @@ pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility, now
     let mut volumes = volume_backups::protected(state, now);
     volumes.retain(|(record, _)| visibility.includes(record.user.namespace.as_str()));
     if *visibility == Visibility::Cluster {
-        let rows = scrape.rows(VolumeProblem::ALL.map(|one| (vec![("problem", one.as_str().to_string())], one)));
+        let rows =
+            scrape.rows(VolumeProblem::ALL.map(|problem| (vec![("problem", problem.as_str().to_string())], problem)));
         let help = "Volumes whose backups or standby copy have a problem";
         scrape.gauges("volumes_at_risk", help, &rows, |wanted| {
-            let problems = volumes.iter().flat_map(|(_, one)| VolumeProblem::of(one, now));
+            let problems = volumes.iter().flat_map(|(_, volume)| VolumeProblem::of(volume, now));
             Some(problems.filter(|problem| problem == wanted).count() as f64)
         });
     }
@@ -28,29 +29,30 @@ pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility, now
         )
     }));
     let help = "When the last successful backup of a volume was taken; 0 if there was none";
-    scrape.gauges("volume_backup_last_success_timestamp_seconds", help, &rows, |one| {
-        let at = Timestamp(one.backed_up_at_ms.unwrap_or_default());
-        one.has_backup_policy.then(|| seconds(at))
+    scrape.gauges("volume_backup_last_success_timestamp_seconds", help, &rows, |volume| {
+        let at = Timestamp(volume.backed_up_at_ms.unwrap_or_default());
+        volume.has_backup_policy.then(|| seconds(at))
     });
     scrape.gauges(
         "volume_backup_failed",
         "Whether the last backup of a volume failed",
         &rows,
-        |one| {
-            one.has_backup_policy
-                .then(|| f64::from(one.backup_failed_at_ms.is_some()))
+        |volume| {
+            volume
+                .has_backup_policy
+                .then(|| f64::from(volume.backup_failed_at_ms.is_some()))
         },
     );
     scrape.gauges(
         "volume_backup_overdue",
         "Whether a scheduled backup of a volume is overdue",
         &rows,
-        |one| one.has_backup_policy.then(|| f64::from(one.is_backup_overdue)),
+        |volume| volume.has_backup_policy.then(|| f64::from(volume.is_backup_overdue)),
     );
     scrape.gauges(
         "volume_standby_age_seconds",
         "The age of the standby copy of a volume",
         &rows,
-        |one| Some(now.since(Timestamp(one.standby_taken_at_ms?)).to_std().as_secs_f64()),
+        |volume| Some(now.since(Timestamp(volume.standby_taken_at_ms?)).to_std().as_secs_f64()),
     );
 }

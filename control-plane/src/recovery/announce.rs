@@ -29,7 +29,9 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Returns whether a member may still return that does not know of the last recovery, because its certificate is still valid.
 pub(crate) fn is_recent(state: &State, now: Timestamp) -> bool {
     let lifetime = state.cluster().map(|cluster| cluster.config.certificate_lifetime);
-    state.recovery().is_some_and(|one| Some(now.since(one.at)) < lifetime)
+    state
+        .recovery()
+        .is_some_and(|recovery| Some(now.since(recovery.at)) < lifetime)
 }
 
 /// Announces a recent recovery to the former servers and to the nodes that are down, until the term ends.

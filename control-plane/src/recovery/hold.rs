@@ -207,15 +207,21 @@ impl Findings {
                 continue;
             }
             let known: BTreeSet<u64> = state.replicas_on(*id).map(|replica| replica.id.0).collect();
-            let wanted = reply.replicas.iter().filter(|one| one.is_running || one.is_leased);
-            for one in wanted.filter(|one| !known.contains(&one.id)) {
-                let name = truncate(&one.name, NAME_BYTES_MAX).escape_debug().to_string();
+            let wanted = reply
+                .replicas
+                .iter()
+                .filter(|replica| replica.is_running || replica.is_leased);
+            for replica in wanted.filter(|replica| !known.contains(&replica.id)) {
+                let name = truncate(&replica.name, NAME_BYTES_MAX).escape_debug().to_string();
                 findings.unknown.insert(format!("{name} on {}", node.name));
-                findings.is_unknown_running |= one.is_running;
+                findings.is_unknown_running |= replica.is_running;
             }
             // The node has removed these since. Assigning them again would start them under their old status, or repeat a finished job.
-            let present: BTreeSet<u64> = reply.replicas.iter().map(|one| one.id).collect();
-            for gone in state.replicas_on(*id).filter(|one| !present.contains(&one.id.0)) {
+            let present: BTreeSet<u64> = reply.replicas.iter().map(|replica| replica.id).collect();
+            for gone in state
+                .replicas_on(*id)
+                .filter(|replica| !present.contains(&replica.id.0))
+            {
                 findings.corrections.extend(match gone.observed.phase {
                     phase if phase.is_terminal() => (gone.desired < Desired::Stop).then(|| Op::SetDesiredState {
                         replica: gone.id,

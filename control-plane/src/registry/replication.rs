@@ -99,7 +99,7 @@ pub(crate) fn plan(state: &State, now: Timestamp) -> Plan {
             }
             if state
                 .recovery()
-                .is_some_and(|one| now.since(one.at) < RECOVERY_RETENTION)
+                .is_some_and(|recovery| now.since(recovery.at) < RECOVERY_RETENTION)
             {
                 continue;
             }

@@ -60,7 +60,10 @@ async fn register_new(context: &Context, batcher: &RegistrationBatcher, node_inf
 
 async fn commit_batch(context: &Context, batcher: &RegistrationBatcher) {
     let batch = batcher.take_batch();
-    let node_infos: Vec<NodeInfo> = batch.iter().map(|one| one.node_info.clone()).collect();
+    let node_infos: Vec<NodeInfo> = batch
+        .iter()
+        .map(|registration| registration.node_info.clone())
+        .collect();
     let mut results = Vec::new();
     let now = context.env.now();
     let committed = context.commit(|state| {

@@ -23,7 +23,10 @@ const WARNINGS_MAX: usize = 64;
 pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
     let mut ops = Vec::new();
     let mut rejected = Vec::new();
-    let warnings = statuses.warnings.iter().filter_map(|one| warning(state, node, one));
+    let warnings = statuses
+        .warnings
+        .iter()
+        .filter_map(|reported| warning(state, node, reported));
     ops.extend(warnings.take(WARNINGS_MAX));
     for status in &statuses.items {
         let id = ReplicaId(status.replica);

@@ -115,8 +115,8 @@ struct Running {
 
 impl Queue {
     fn resync(&mut self, state: &State) {
-        let waiting = state.services().filter(|one| one.next_pull().is_some());
-        self.waiting.extend(waiting.map(|one| one.id));
+        let waiting = state.services().filter(|service| service.next_pull().is_some());
+        self.waiting.extend(waiting.map(|service| service.id));
     }
 
     /// Notes the written services that wait for a pull. Returns whether there were any.

@@ -66,8 +66,8 @@ impl EncodingCache {
             message.peers.push(HashedPeers { hashes, peers });
         }
         // A delta is computed from a single state, in which each revision has one spec.
-        replicas.sort_unstable_by_key(|(one, _)| (revision_of(one), one.id));
-        let groups = replicas.chunk_by(|one, other| revision_of(one.0) == revision_of(other.0));
+        replicas.sort_unstable_by_key(|(replica, _)| (revision_of(replica), replica.id));
+        let groups = replicas.chunk_by(|first, other| revision_of(first.0) == revision_of(other.0));
         message.replicas.extend(groups.map(|group| caches.replicas(group)));
         for (change, hash) in &delta.change {
             let delta = get_or_encode(&mut caches.changes, change.id, change, || encode_delta(change));
@@ -110,7 +110,7 @@ impl Caches {
     /// Encodes the replicas of one revision, with their hashes.
     fn replicas(&mut self, group: &[(&ReplicaAssignment, u64)]) -> ReplicaGroup {
         let (first, _) = group[0];
-        let replicas = group.iter().map(|(one, hash)| AssignedReplica::new(one, *hash));
+        let replicas = group.iter().map(|(replica, hash)| AssignedReplica::new(replica, *hash));
         ReplicaGroup {
             revision: get_or_encode(&mut self.revisions, revision_of(first), &first.spec, || {
                 encode_revision(first)

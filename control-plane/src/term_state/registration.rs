@@ -45,10 +45,10 @@ impl RegistrationBatcher {
     /// Takes the next batch of pending registrations, skipping cancelled ones.
     pub fn take_batch(&self) -> Vec<PendingRegistration> {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.retain(|one| !one.stored.is_closed());
+        pending.retain(|registration| !registration.stored.is_closed());
         let mut bytes = 0;
-        let fits = |one: &&PendingRegistration| {
-            bytes += serde_json::to_vec(&one.node_info.facts).map_or(0, |json| json.len());
+        let fits = |registration: &&PendingRegistration| {
+            bytes += serde_json::to_vec(&registration.node_info.facts).map_or(0, |json| json.len());
             bytes <= BATCH_BYTES_MAX
         };
         let count = pending.iter().take(BATCH_NODES_MAX).take_while(fits).count();
@@ -79,7 +79,12 @@ mod tests {
             .map(|id| batcher.enqueue(&node_info(id)))
             .collect();
         drop(receivers.remove(1));
-        let ids = |taken: &[PendingRegistration]| taken.iter().map(|one| one.node_info.id.0).collect::<Vec<_>>();
+        let ids = |taken: &[PendingRegistration]| {
+            taken
+                .iter()
+                .map(|registration| registration.node_info.id.0)
+                .collect::<Vec<_>>()
+        };
         let first = batcher.take_batch();
         assert_eq!((first.len(), &ids(&first)[..3]), (BATCH_NODES_MAX, &[0, 2, 3][..]));
         let last = BATCH_NODES_MAX as u64;

@@ -333,7 +333,7 @@ async fn short_names_and_ids_are_recorded_with_their_namespace() {
         ..Default::default()
     };
     eve.cluster().scale_service(scale).await.expect("scaled");
-    let replica = cluster.ready(1).await.into_iter().find(|one| one.is_endpoint());
+    let replica = cluster.ready(1).await.into_iter().find(|replica| replica.is_endpoint());
     let replica = replica.expect("one is ready");
     let start = ExecStart {
         replica: replica.id.to_string(),
@@ -350,7 +350,10 @@ async fn short_names_and_ids_are_recorded_with_their_namespace() {
         ("/ScaleService", "shop/web"),
         ("/Exec", exec.as_str()),
     ] {
-        let record = records.iter().find(|one| one.method.ends_with(method)).expect(method);
+        let record = records
+            .iter()
+            .find(|record| record.method.ends_with(method))
+            .expect(method);
         assert_eq!(format!("{}/{}", record.namespace, record.name), expected, "{method}");
     }
 }

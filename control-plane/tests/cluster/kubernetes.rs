@@ -51,7 +51,9 @@ impl Client {
         let warnings = head.headers.get_all("warning").into_iter();
         Reply {
             code: head.status.as_u16(),
-            warnings: warnings.map(|one| one.to_str().expect("ASCII").to_string()).collect(),
+            warnings: warnings
+                .map(|header| header.to_str().expect("ASCII").to_string())
+                .collect(),
             body: serde_json::from_slice(&bytes).expect("a JSON body"),
         }
     }

@@ -53,7 +53,10 @@ fn changes(reply: &ManifestReply) -> Vec<(Action, &str)> {
 /// Returns the line of the error that contains `text`.
 #[track_caller]
 fn error_line(reply: &ManifestReply, text: &str) -> Option<u32> {
-    let found = reply.diagnostics.iter().find(|one| one.message.contains(text));
+    let found = reply
+        .diagnostics
+        .iter()
+        .find(|diagnostic| diagnostic.message.contains(text));
     assert!(!reply.ok && found.is_some(), "{reply:#?}");
     Some(found?.range?.line)
 }

@@ -124,7 +124,11 @@ async fn generic_objects_are_keyed_and_authorized_by_their_type() {
         request.generic_type = generic_type("widgets")
     })
     .await;
-    let specs: Vec<_> = widgets.expect("allowed").into_iter().map(|one| one.spec).collect();
+    let specs: Vec<_> = widgets
+        .expect("allowed")
+        .into_iter()
+        .map(|widget| widget.spec)
+        .collect();
     assert_eq!(specs, [generic("widgets", &name).spec]);
     let gadgets = list(&alice, Kind::Generic, |request| {
         request.generic_type = generic_type("gadgets")

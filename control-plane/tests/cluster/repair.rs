@@ -27,7 +27,7 @@ async fn until_whole(cluster: &Cluster) -> ClusterStatusReply {
     let is_whole = |status: &ClusterStatusReply| {
         let mut servers = status.servers.iter();
         servers.len() == expected.len()
-            && servers.all(|one| one.voter && one.reachable && expected.contains(&one.address))
+            && servers.all(|server| server.voter && server.reachable && expected.contains(&server.address))
     };
     cluster.until(is_whole).await
 }

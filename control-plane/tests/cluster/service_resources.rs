@@ -48,7 +48,7 @@ async fn names(client: &Client, kind: Kind, fields: FieldSelector) -> Vec<String
             .await
             .expect("a page")
             .into_inner();
-        names.extend(page.resources.iter().map(|one| metadata(one).name.clone()));
+        names.extend(page.resources.iter().map(|resource| metadata(resource).name.clone()));
         if page.next_page_token.is_empty() {
             return names;
         }
@@ -72,7 +72,10 @@ async fn a_change_of_the_status_is_an_event_but_no_conflict() {
     let ready = async {
         loop {
             let event = events.message().await.expect("an event").expect("the watch is open");
-            let status = event.resource.as_ref().and_then(|one| one.service_status.as_ref());
+            let status = event
+                .resource
+                .as_ref()
+                .and_then(|resource| resource.service_status.as_ref());
             if status
                 .and_then(|status| status.replicas)
                 .is_some_and(|counts| counts.ready == 1)

@@ -414,8 +414,8 @@ async fn plan_shows_placements_without_changing_state() {
     let on = |node: &str| {
         plan.placements
             .iter()
-            .filter(|one| one.node == node)
-            .map(|one| one.count)
+            .filter(|placement| placement.node == node)
+            .map(|placement| placement.count)
             .sum::<u32>()
     };
     let [impact] = plan.removal_impacts.as_slice() else {
@@ -440,13 +440,13 @@ async fn only_one_concurrent_apply_gets_the_port() {
         ..application(1, "app:v1")
     };
     let rivals: Vec<Application> = (0..8).map(rival).collect();
-    let results = futures::future::join_all(rivals.iter().map(|one| cluster.apply(one))).await;
+    let results = futures::future::join_all(rivals.iter().map(|rival| cluster.apply(rival))).await;
     let errors: Vec<ApiError> = results.into_iter().filter_map(Result::err).collect();
     assert_eq!(errors.len(), 7, "{errors:?}");
     assert!(
         errors
             .iter()
-            .all(|one| one.reason.contains("port 8080/tcp is already published by")),
+            .all(|error| error.reason.contains("port 8080/tcp is already published by")),
         "{errors:?}"
     );
 }

@@ -29,8 +29,13 @@ async fn until<T: Debug>(stream: &mut Streaming<T>, predicate: impl Fn(&T) -> bo
 
 /// Returns each application as `NAMESPACE:READY`.
 fn describe(list: &api::ApplicationSummaries) -> Vec<String> {
-    let describe =
-        |one: &api::ApplicationSummary| format!("{}:{}", one.namespace, one.replicas.unwrap_or_default().ready);
+    let describe = |application: &api::ApplicationSummary| {
+        format!(
+            "{}:{}",
+            application.namespace,
+            application.replicas.unwrap_or_default().ready
+        )
+    };
     list.applications.iter().map(describe).collect()
 }
 
@@ -50,7 +55,7 @@ async fn streams_follow_changes_within_the_namespaces_of_the_caller() {
         spec.ports.clear();
         spec.networks
             .values_mut()
-            .for_each(|one| one.network = "bank_default".into());
+            .for_each(|attachment| attachment.network = "bank_default".into());
     }
     cluster.apply(&bank).await.expect("apply succeeds");
     until(&mut all, |list| describe(list) == ["bank:1"]).await;
@@ -112,7 +117,7 @@ async fn a_stream_loses_the_namespaces_of_a_group_that_its_user_leaves() {
 async fn overview_reports_a_lost_quorum() {
     let mut cluster = Cluster::start(3).await;
     cluster
-        .until(|status| status.servers.iter().filter(|one| one.voter).count() == 3)
+        .until(|status| status.servers.iter().filter(|server| server.voter).count() == 3)
         .await;
     let stream = cluster
         .admin()

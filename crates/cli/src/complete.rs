@@ -48,7 +48,9 @@ pub fn registration(args: &CompletionArgs) -> Outcome {
 pub fn services(current: &OsStr) -> Vec<CompletionCandidate> {
     names(current, async |client: &Client| {
         let services = client.services("").await?.into_iter();
-        Ok(services.map(|one| format!("{}/{}", one.namespace, one.name)).collect())
+        Ok(services
+            .map(|service| format!("{}/{}", service.namespace, service.name))
+            .collect())
     })
 }
 
@@ -56,9 +58,9 @@ pub fn services(current: &OsStr) -> Vec<CompletionCandidate> {
 pub fn replicas(current: &OsStr) -> Vec<CompletionCandidate> {
     let mut found = names(current, async |client: &Client| {
         let replicas = client.replicas("", "").await?.into_iter();
-        let numbered = replicas.filter(|one| one.slot.index().is_some());
+        let numbered = replicas.filter(|replica| replica.slot.index().is_some());
         Ok(numbered
-            .map(|one| format!("{}/{}", one.namespace, one.name()))
+            .map(|replica| format!("{}/{}", replica.namespace, replica.name()))
             .collect())
     });
     found.extend(services(current));
@@ -75,7 +77,12 @@ pub fn nodes(current: &OsStr) -> Vec<CompletionCandidate> {
 /// Completes namespace names.
 pub fn namespaces(current: &OsStr) -> Vec<CompletionCandidate> {
     names(current, async |client: &Client| {
-        Ok(client.namespaces("").await?.into_iter().map(|one| one.name).collect())
+        Ok(client
+            .namespaces("")
+            .await?
+            .into_iter()
+            .map(|namespace| namespace.name)
+            .collect())
     })
 }
 

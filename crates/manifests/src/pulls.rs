@@ -85,7 +85,7 @@ impl Pulls {
 
     /// Gives each service the options of its images.
     pub fn store(mut self, application: &mut Application) {
-        self.0.retain(|_, one| *one != PullOptions::default());
+        self.0.retain(|_, options| *options != PullOptions::default());
         for spec in application.services.values_mut() {
             let mut own = self.0.clone();
             own.retain(|image, _| spec.uses_image(image));
@@ -158,7 +158,7 @@ pub async fn name_secrets(
 
 /// Returns the registries that the cluster may ask for the images of a service.
 pub fn registries_to_pull_from(spec: &ServiceSpec, cluster_images: &ClusterImages) -> BTreeSet<String> {
-    let may_pull = |image: &&String| match spec.image_pull.images.get(*image).map(|one| one.policy) {
+    let may_pull = |image: &&String| match spec.image_pull.images.get(*image).map(|options| options.policy) {
         None | Some(PullPolicy::Missing) => !cluster_images.has(image),
         Some(PullPolicy::Always | PullPolicy::Every(_)) => true,
         Some(PullPolicy::Never | PullPolicy::Build) => false,

@@ -50,7 +50,7 @@ fn containers_survive_their_agent_and_are_adopted_after_its_restart() {
     assert_eq!(cluster.containers("h2"), running, "the same build restarts nothing");
     let replicas = cluster.until_ready("web", 3);
     assert!(
-        replicas.iter().all(|one| one["observed"]["restarts"] == 0),
+        replicas.iter().all(|replica| replica["observed"]["restarts"] == 0),
         "{replicas:?}"
     );
 }
@@ -92,8 +92,8 @@ fn another_build_adopts_the_containers_and_reports_an_exit_that_it_missed() {
     let mut expected = running;
     expected.remove(&once);
     assert_eq!(cluster.containers("h2"), expected, "a different build restarts nothing");
-    for (one, other) in before.iter().zip(&after) {
-        assert_eq!(one["id"], other["id"]);
+    for (earlier, other) in before.iter().zip(&after) {
+        assert_eq!(earlier["id"], other["id"]);
         assert_eq!(other["observed"]["restarts"], 0, "{other}");
     }
 }

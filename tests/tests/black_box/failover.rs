@@ -347,7 +347,7 @@ fn services_survive_the_loss_of_all_servers() {
             .filter(|replica| replica["observed"]["restarts"] == 1)
             .collect();
         match restarted.as_slice() {
-            [one] if one["id"] == *victim.replica && one["observed"]["last_exit"]["code"] == 137 => Ok(()),
+            [replica] if replica["id"] == *victim.replica && replica["observed"]["last_exit"]["code"] == 137 => Ok(()),
             _ => Err(format!("{replicas:?}")),
         }
     });

@@ -87,7 +87,9 @@ fn selected_replicas_change_without_a_failed_request() {
 
     let client = cluster.until_ready("client", 1).remove(0);
     let mut containers = cluster.all_containers().into_iter();
-    let client = containers.find(|one| client["id"] == one.replica).expect("it runs");
+    let client = containers
+        .find(|container| client["id"] == container.replica)
+        .expect("it runs");
     let stream = |target: String| Stream {
         name: target.clone(),
         host: "h1",

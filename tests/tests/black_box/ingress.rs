@@ -176,7 +176,11 @@ fn certificates_are_served_and_renewed() {
     for node in &nodes {
         until("the new certificate is served", || by_https(node));
     }
-    let ids = |list: &[serde_json::Value]| list.iter().map(|one| one["id"].to_string()).collect::<BTreeSet<_>>();
+    let ids = |list: &[serde_json::Value]| {
+        list.iter()
+            .map(|replica| replica["id"].to_string())
+            .collect::<BTreeSet<_>>()
+    };
     let after = site.cluster.replicas("web").expect("replicas can be listed");
     assert_eq!(
         ids(&before),
@@ -482,9 +486,9 @@ impl Site {
         let version = "canary";
         self.send_as(&manifest, ManifestVars { version, ..vars }, &["--wait"]);
         let replicas = self.cluster.replicas("web").expect("replicas can be listed");
-        let newest = replicas.iter().filter_map(|one| one["revision"].as_u64()).max();
-        let canaries = replicas.iter().filter(|one| one["revision"].as_u64() == newest);
-        let canaries: Vec<&str> = canaries.filter_map(|one| one["address"].as_str()).collect();
+        let newest = replicas.iter().filter_map(|replica| replica["revision"].as_u64()).max();
+        let canaries = replicas.iter().filter(|replica| replica["revision"].as_u64() == newest);
+        let canaries: Vec<&str> = canaries.filter_map(|replica| replica["address"].as_str()).collect();
         assert_eq!((replicas.len(), canaries.len()), (REPLICAS, 1), "{replicas:?}");
         let nodes = self.cluster.agents();
         let pages = (0..REQUESTS).map(|turn| self.page(&nodes[turn % nodes.len()], "http://shop.test/", &[]).text);

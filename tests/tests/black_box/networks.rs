@@ -132,7 +132,7 @@ fn policy_change_applies_to_running_replicas() {
         _ => from == to || SHARED.contains(&(from, to)) || SHARED.contains(&(to, from)),
     });
     let now = cluster.until_ready("api", SHAPE.agents);
-    let ids = |list: &[Value]| list.iter().map(|one| one["id"].to_string()).collect::<Vec<_>>();
+    let ids = |list: &[Value]| list.iter().map(|replica| replica["id"].to_string()).collect::<Vec<_>>();
     assert_eq!(ids(&now), ids(&replicas["api"]), "a policy must not replace replicas");
 }
 
@@ -393,7 +393,7 @@ fn assert_restored(remove: &str, check: &str) {
     let cluster = start(SHAPE);
     apply(&cluster, "alone", SINGLE_SERVICE, "{}");
     let web = cluster.until_ready("web", SHAPE.agents);
-    let addresses: Vec<&str> = web.iter().filter_map(|one| one["address"].as_str()).collect();
+    let addresses: Vec<&str> = web.iter().filter_map(|replica| replica["address"].as_str()).collect();
     until_responses(&cluster, &web[0], &addresses, &["web", "web"]);
     let node = cluster.host_of(&web[0]);
     let on_node = |line: &str| cluster.lab.exec(&node, &["sh", "-c", line]);

@@ -26,7 +26,7 @@ fn shell(cluster: &Cluster, container: &str, line: &str) -> String {
 /// Waits until the status of the only replica of `web` satisfies `check`, and returns it.
 fn until_observed(cluster: &Cluster, what: &str, check: impl Fn(&Value) -> bool) -> Value {
     until(what, || match &cluster.replicas("web")?[..] {
-        [one] if check(&one["observed"]) => Ok(one["observed"].clone()),
+        [replica] if check(&replica["observed"]) => Ok(replica["observed"].clone()),
         other => Err(format!("{other:?}")),
     })
 }
@@ -118,7 +118,9 @@ fn probes_gate_traffic_and_restart_the_container() {
         observed["restarts"] == 1 && observed["ready"] == true
     });
     let containers = observed["containers"].as_array().expect("the status of each container");
-    let shown = |one: &Value| format!("{} {} {}", one["name"], one["state"], one["restarts"]).replace('"', "");
+    let shown = |container: &Value| {
+        format!("{} {} {}", container["name"], container["state"], container["restarts"]).replace('"', "")
+    };
     assert_eq!(
         containers.iter().map(shown).collect::<Vec<_>>(),
         ["fill terminated 0", "rpc running 0", "web running 1"]

@@ -158,7 +158,7 @@ fn replicas_rebalance_to_a_returning_node() {
     let _ = apply(cluster, "balance", services);
     let hosts = || {
         let replicas = cluster.replicas("even")?;
-        let mut hosts: Vec<String> = replicas.iter().map(|one| cluster.host_of(one)).collect();
+        let mut hosts: Vec<String> = replicas.iter().map(|replica| cluster.host_of(replica)).collect();
         hosts.sort();
         Ok::<_, String>(hosts)
     };

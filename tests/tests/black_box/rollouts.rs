@@ -38,7 +38,9 @@ fn apply(cluster: &Cluster, services: &str) -> CommandOutput {
 fn history(cluster: &Cluster, service: &str) -> Vec<Value> {
     let all = cluster.json(&["ps", "-a"]).expect("replicas");
     let all = all.as_array().into_iter().flatten();
-    all.filter(|one| one["service_name"] == service).cloned().collect()
+    all.filter(|replica| replica["service_name"] == service)
+        .cloned()
+        .collect()
 }
 
 fn stream<'a>(target: &str) -> Stream<'a> {
@@ -85,8 +87,8 @@ services:
     let app = cluster.until_ready("app", 1).remove(0);
     let migration = history(&cluster, "migrate")
         .into_iter()
-        .find(|one| one["revision"] == 2);
-    let exited_at = migration.and_then(|one| one["observed"]["last_exit"]["at"].as_u64());
+        .find(|replica| replica["revision"] == 2);
+    let exited_at = migration.and_then(|replica| replica["observed"]["last_exit"]["at"].as_u64());
     assert!(
         exited_at.is_some() && exited_at <= app["observed"]["started_at"].as_u64(),
         "{exited_at:?} {app}"
@@ -149,7 +151,7 @@ services:
     let shippers = cluster.until_ready("shipper", 2);
     let shipper = shippers
         .iter()
-        .find(|one| one["node"] == app["node"])
+        .find(|shipper| shipper["node"] == app["node"])
         .expect("one per node");
     let _ = cluster.gantry(&["node", "drain", &host]).ok();
     within(DEADLINE, "the node is empty", || {
@@ -240,7 +242,9 @@ services:
     let automatic = ports.find_map(|port| port["published"].as_u64().filter(|number| *number != 8080));
     let client = cluster.until_ready("client", 1).remove(0);
     let mut containers = cluster.all_containers().into_iter();
-    let client: Container = containers.find(|one| client["id"] == one.replica).expect("it runs");
+    let client: Container = containers
+        .find(|container| client["id"] == container.replica)
+        .expect("it runs");
     let published = [8080, automatic.expect("a number"), 80];
     let mut streams: Vec<Stream<'_>> = Vec::new();
     for number in published {
@@ -304,8 +308,8 @@ services:
     let _ = cluster.gantry(&["node", "drain", "h2", "--timeout", TIMEOUT]).ok();
     let all = cluster.gantry(&["logs", "shipper"]).ok();
     assert_eq!(all.matches("shipping").count(), 2, "{all}");
-    let one = cluster.gantry(&["logs", "shipper.h2"]).ok();
-    assert_eq!(one.matches("shipping").count(), 1, "{one}");
+    let single = cluster.gantry(&["logs", "shipper.h2"]).ok();
+    assert_eq!(single.matches("shipping").count(), 1, "{single}");
 }
 
 #[test]

@@ -131,7 +131,7 @@ secrets: { password: { file: ./password.txt } }
     let manifest = apply(cluster, "files", text("password-two"));
     until("the changed secret rolled the service", || {
         match cluster.replicas("files")?.as_slice() {
-            [one] if one["id"] != before["id"] && one["observed"]["ready"] == true => Ok(()),
+            [replica] if replica["id"] != before["id"] && replica["observed"]["ready"] == true => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
@@ -141,7 +141,7 @@ secrets: { password: { file: ./password.txt } }
     let _ = apply(cluster, "files", &text("password-two").replace("welcome", "goodbye"));
     until("the changed config rolled the service", || {
         match cluster.replicas("files")?.as_slice() {
-            [one] if one["id"] != before["id"] && one["observed"]["ready"] == true => Ok(()),
+            [replica] if replica["id"] != before["id"] && replica["observed"]["ready"] == true => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });

@@ -145,7 +145,7 @@ impl Site {
     fn clients(&self) -> Vec<Container> {
         let clients = self.cluster.until_ready("client", SHAPE.agents);
         let everywhere = self.cluster.all_containers();
-        let is_client = |one: &Container| clients.iter().any(|client| client["id"] == *one.replica);
+        let is_client = |container: &Container| clients.iter().any(|client| client["id"] == *container.replica);
         let clients: Vec<_> = everywhere.into_iter().filter(is_client).collect();
         assert_eq!(clients.len(), SHAPE.agents);
         clients
@@ -620,7 +620,7 @@ fn kill_replica(site: &Site) -> u64 {
     let victim = cluster
         .all_containers()
         .into_iter()
-        .find(|one| web.contains(&one.replica));
+        .find(|container| web.contains(&container.replica));
     let victim = victim.expect("replicas of the service run");
     let _ = cluster
         .lab

@@ -597,7 +597,7 @@ fn grpcurl_discovers_and_calls_the_api() {
     let listed = parse(call(r#"-d {"kind":"KIND_NAMESPACE"}"#, "gantry.api.v1.Resources/List"));
     let mut namespaces = listed["resources"].as_array().into_iter().flatten();
     let team = namespaces
-        .find(|one| one["metadata"]["name"] == "team")
+        .find(|namespace| namespace["metadata"]["name"] == "team")
         .expect("it is listed");
     assert_eq!(team["namespace"]["quota"]["replicas"], "4");
     assert_fails(

@@ -116,9 +116,8 @@ fn blue_green_rollout_is_aborted_before_the_switch() {
     assert!(list.contains("rolled back to 1"), "{list}");
     let after = cluster.replicas("web").expect("replicas");
     assert!(
-        after
-            .iter()
-            .all(|one| one["observed"]["restarts"] == 0 && replicas.iter().any(|before| before["id"] == one["id"])),
+        after.iter().all(|replica| replica["observed"]["restarts"] == 0
+            && replicas.iter().any(|before| before["id"] == replica["id"])),
         "the serving replicas must be untouched: {after:?}"
     );
     delete(cluster, "green");
@@ -249,7 +248,7 @@ volumes:
     };
     let replicas = cluster.until_ready("db", 2);
     let started = |slot: u64| {
-        let replica = replicas.iter().find(|one| one["slot"]["index"] == slot);
+        let replica = replicas.iter().find(|replica| replica["slot"]["index"] == slot);
         let observed = &replica.expect("the slot is filled")["observed"];
         (
             observed["started_at"].as_u64().expect("it started"),
@@ -337,7 +336,7 @@ fn gpus_are_exclusive_and_preempted_by_priority() {
         cluster
             .until_ready("train", 2)
             .iter()
-            .all(|one| cluster.host_of(one) == "h3")
+            .all(|replica| cluster.host_of(replica) == "h3")
     );
     assert_ne!(gpu_of("train.1"), gpu_of("train.2"));
 
@@ -345,7 +344,10 @@ fn gpus_are_exclusive_and_preempted_by_priority() {
     let _ = apply(cluster, "gpu", &format!("{train}{serve}"), &[]).ok();
     let _ = cluster.until_ready("serve", 1);
     let replicas = cluster.replicas("train").expect("its replicas");
-    let left: Vec<&Value> = replicas.iter().filter(|one| one["observed"]["ready"] == true).collect();
+    let left: Vec<&Value> = replicas
+        .iter()
+        .filter(|replica| replica["observed"]["ready"] == true)
+        .collect();
     let [left] = left[..] else {
         panic!("one replica should be preempted: {replicas:?}")
     };

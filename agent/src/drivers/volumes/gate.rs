@@ -40,7 +40,7 @@ impl MoveGate {
     /// Registers a backup or a removal. It and any other activity of the volume cancel each other.
     pub(crate) fn begin(&self, volume: &str) -> Arc<Activity> {
         let mut activities = self.activities.lock().unwrap_or_else(PoisonError::into_inner);
-        activities.retain(|one| one.strong_count() > 0);
+        activities.retain(|activity| activity.strong_count() > 0);
         let activity = Arc::new(Activity {
             volume: volume.to_string(),
             is_cancelled: cancel(&activities, |other| other == volume).into(),
@@ -88,7 +88,7 @@ fn cancel(activities: &[Weak<Activity>], is_selected: impl Fn(&str) -> bool) -> 
     for activity in activities
         .iter()
         .filter_map(Weak::upgrade)
-        .filter(|one| is_selected(&one.volume))
+        .filter(|activity| is_selected(&activity.volume))
     {
         activity.is_cancelled.store(true, Ordering::SeqCst);
         has_any = true;

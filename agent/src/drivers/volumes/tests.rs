@@ -120,7 +120,10 @@ fn a_shared_volume_is_found_by_its_owner_and_outlives_it() {
     volumes.promote_anonymous(owner).expect("kept");
     assert!(!volumes.owned(owner).exists());
     let listed = volumes.list(true);
-    let names: Vec<(&str, Option<u64>)> = listed.iter().map(|one| (one.name.as_str(), one.size)).collect();
+    let names: Vec<(&str, Option<u64>)> = listed
+        .iter()
+        .map(|volume| (volume.name.as_str(), volume.size))
+        .collect();
     let other = format!("{owner}-1");
     assert_eq!(names, [(name.as_str(), Some(4)), (other.as_str(), Some(0))]);
 }
@@ -139,7 +142,7 @@ fn named_volumes_are_listed_labelled_and_deleted() {
     let listed = volumes.list(true);
     let shown: Vec<_> = listed
         .iter()
-        .map(|one| (one.name.as_str(), one.size, one.anonymous))
+        .map(|volume| (volume.name.as_str(), volume.size, volume.anonymous))
         .collect();
     let anonymous = format!("{}-0", ReplicaId(7));
     assert_eq!(shown.len(), 2);
@@ -148,7 +151,10 @@ fn named_volumes_are_listed_labelled_and_deleted() {
         "{shown:?}"
     );
     assert_eq!(
-        listed.iter().find(|one| one.name == "db").map(|one| &one.labels),
+        listed
+            .iter()
+            .find(|volume| volume.name == "db")
+            .map(|volume| &volume.labels),
         Some(&labels)
     );
     let copy = volumes.delete_named("db").expect("deleted").expect("it existed");

@@ -75,9 +75,9 @@ pub(crate) fn emit_image_events(service: &NodeService, action: &str, images: &[I
 /// Emits events for removed references and deleted images.
 pub(crate) fn emit_removal_events(service: &NodeService, untagged: &[String], deleted: &[String]) {
     for (action, removed) in [("untag", untagged), ("delete", deleted)] {
-        for one in removed {
+        for image in removed {
             let journal = &service.engine.context().journal;
-            journal.emit(Subject::Image, one, action, Attributes::new());
+            journal.emit(Subject::Image, image, action, Attributes::new());
         }
     }
 }

@@ -29,18 +29,18 @@ use crate::shared::Shared;
 /// Lists all volumes with their users.
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {
     let named = service.engine.context().volumes.named(sizes).await;
-    let names: Vec<&str> = named.iter().map(|one| one.name.as_str()).collect();
+    let names: Vec<&str> = named.iter().map(|volume| volume.name.as_str()).collect();
     let mut users = users(&service.shared, &service.engine, &names, true)?;
-    let volume = |one: crate::drivers::NamedVolume| Volume {
-        users: users.remove(&one.name).unwrap_or_default(),
+    let volume = |named_volume: crate::drivers::NamedVolume| Volume {
+        users: users.remove(&named_volume.name).unwrap_or_default(),
         node: service.node.clone(),
-        path: one.path.display().to_string(),
-        created_at: one.created_at,
-        size: one.size.map(ByteSize),
-        labels: one.labels,
-        device: one.device,
-        anonymous: one.anonymous,
-        name: one.name,
+        path: named_volume.path.display().to_string(),
+        created_at: named_volume.created_at,
+        size: named_volume.size.map(ByteSize),
+        labels: named_volume.labels,
+        device: named_volume.device,
+        anonymous: named_volume.anonymous,
+        name: named_volume.name,
     };
     Ok(named.into_iter().map(volume).collect())
 }

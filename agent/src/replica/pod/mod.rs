@@ -125,7 +125,7 @@ impl<'a> Pod<'a> {
         let mut steps = Vec::new();
         for mount in &mounts {
             let subpath = settings.sub_paths.get(&mount.target);
-            let subpath = subpath.map(|one| expand_subpath(one, spec)).transpose();
+            let subpath = subpath.map(|path| expand_subpath(path, spec)).transpose();
             steps.push(self.steps(container, &mount.target, subpath.map_err(PrepareError::Blocked)?));
         }
         let group = self.settings.fs_group;
@@ -135,8 +135,8 @@ impl<'a> Pod<'a> {
     }
 
     fn steps(&self, container: &Container, target: &str, subpath: Option<PathBuf>) -> MountSteps {
-        let own = container.spec.mounts.iter().find(|one| one.target == target);
-        let shared = container.shared_mounts.iter().find(|one| one.target == target);
+        let own = container.spec.mounts.iter().find(|mount| mount.target == target);
+        let shared = container.shared_mounts.iter().find(|mount| mount.target == target);
         // An external volume may be a directory of the host.
         let is_claim = self.item.spec.external_volumes.is_empty()
             && own.is_some_and(|mount| matches!(mount.kind, MountKind::Volume { device: None, .. }));
@@ -158,7 +158,13 @@ impl<'a> Pod<'a> {
     }
 
     async fn shared_volume(&self, name: &Name) -> Result<PathBuf, Failure> {
-        let declared = self.item.spec.template.volumes.iter().find(|one| one.name == *name);
+        let declared = self
+            .item
+            .spec
+            .template
+            .volumes
+            .iter()
+            .find(|volume| volume.name == *name);
         let volume = declared.ok_or_else(|| failure(format!("shared volume '{name}' is not declared")))?;
         let volumes = &self.shared.drivers.volumes;
         volumes.ensure_shared(self.item.id, volume.clone()).await

@@ -99,7 +99,12 @@ impl<'a> Values<'a> {
     pub(super) fn check_size(&self) -> Result<(), String> {
         let mut size = MountedSize::default();
         let empty = Bytes64::default();
-        for file in self.pod.projections.values().flat_map(|one| one.files.iter()) {
+        for file in self
+            .pod
+            .projections
+            .values()
+            .flat_map(|projection| projection.files.iter())
+        {
             for (path, content) in self.contents(file).unwrap_or_default() {
                 // A directory takes as much kernel memory as a file.
                 let mut entries = vec![(String::new(), &empty); path.matches('/').count()];
@@ -248,7 +253,7 @@ impl<'a> Values<'a> {
             return Ok(());
         }
         let frontends = self.view.services.values();
-        for frontend in frontends.filter(|one| one.namespace == self.item.namespace) {
+        for frontend in frontends.filter(|frontend| frontend.namespace == self.item.namespace) {
             if let Some(address) = frontend.networks.get(POD_NETWORK).and_then(|network| network.vip) {
                 variables.link(frontend.name.as_str(), address, &frontend.vip_ports)?;
             }

@@ -121,7 +121,7 @@ impl Project {
             self.reply.placements = plan.placements;
             plan.changes
         };
-        self.reply.changes = changes.into_iter().map(|one| change(&namespace, one)).collect();
+        self.reply.changes = changes.into_iter().map(|planned| change(&namespace, planned)).collect();
         Ok(())
     }
 }

@@ -47,11 +47,13 @@ impl Reply {
     }
 
     pub(super) fn is_ok(&self) -> bool {
-        self.diagnostics.iter().all(|one| one.severity != Severity::Error)
+        self.diagnostics
+            .iter()
+            .all(|diagnostic| diagnostic.severity != Severity::Error)
     }
 
     pub(super) fn finish(mut self) -> ManifestReply {
-        self.diagnostics.sort_by_key(|one| one.span);
+        self.diagnostics.sort_by_key(|diagnostic| diagnostic.span);
         for change in &mut self.changes {
             if let Some(more @ 1..) = change.details.len().checked_sub(DETAILS_MAX) {
                 change.details.truncate(DETAILS_MAX);

@@ -36,7 +36,7 @@ impl<'a> Exposure<'a> {
         let mut frontends = Vec::from_iter(
             Claimant::from(service)
                 .frontend()
-                .filter(|one| one.endpoint_mode != EndpointMode::None || !one.published.is_empty()),
+                .filter(|frontend| frontend.endpoint_mode != EndpointMode::None || !frontend.published.is_empty()),
         );
         if self.with_frontends.contains(service.namespace.as_str()) {
             frontends.extend(self.state.frontends_selecting(service.id));

@@ -75,9 +75,9 @@ fn searched(node: &Node, status: &Status<'_>) -> String {
 }
 
 fn summary(state: &State, node: &Node, namespaces: &Namespaces, shares_max: usize) -> NodeSummary {
-    let is_counted = |one: &&Replica| one.holds_resources() && namespaces.contains(one.namespace.as_str());
+    let is_counted = |replica: &&Replica| replica.holds_resources() && namespaces.contains(replica.namespace.as_str());
     let mut replicas: Vec<&Replica> = state.replicas_on(node.id).filter(is_counted).collect();
-    replicas.sort_unstable_by_key(|one| (one.service, one.revision));
+    replicas.sort_unstable_by_key(|replica| (replica.service, replica.revision));
     let by_service = replicas.chunk_by(|left, right| left.service == right.service);
     let mut shares: Vec<(&[&Replica], ComputeAmount)> = by_service.map(|own| (own, reserved_by(state, own))).collect();
     let mut reserved = ComputeAmount::default();
@@ -117,7 +117,7 @@ fn reserved_by(state: &State, replicas: &[&Replica]) -> ComputeAmount {
     for same in replicas.chunk_by(|left, right| left.revision == right.revision) {
         if let Some(revision) = same
             .first()
-            .and_then(|one| state.revision_of(one.service, one.revision))
+            .and_then(|replica| state.revision_of(replica.service, replica.revision))
         {
             add_amount(&mut sum, reservation(&revision.spec), count(same.len()));
         }

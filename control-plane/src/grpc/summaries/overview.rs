@@ -29,7 +29,11 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     let state = reader.state;
     let namespaces = reader.namespaces(&[SERVICES], "");
     let applications = reader.applications(&namespaces);
-    let services = || applications.iter().flat_map(|(_, one)| one.services.iter().copied());
+    let services = || {
+        applications
+            .iter()
+            .flat_map(|(_, application)| application.services.iter().copied())
+    };
     let may_see_nodes = reader.may(WATCH, NODES, Scope::Shared);
     let nodes = state.nodes().take_while(|_| may_see_nodes);
     let nodes: Vec<_> = nodes
@@ -55,7 +59,7 @@ pub fn summarize(reader: &Reader<'_>, _: &api::OverviewRequest) -> Result<Overvi
     }
     Ok(Overview {
         nodes: Some(tally(nodes.iter().map(|(_, condition)| *condition))),
-        applications: Some(tally(applications.iter().map(|(_, one)| one.worst.1))),
+        applications: Some(tally(applications.iter().map(|(_, application)| application.worst.1))),
         services: Some(tally(services().map(|(_, condition)| condition))),
         replicas: Some(replicas),
         capacity: Some(total),
@@ -116,7 +120,9 @@ fn node_problem(state: &State, node: &Node) -> Problem {
 
 fn service_problem(state: &State, service: &Service) -> Problem {
     let since = state.status_of(service.id).and_then(|status| {
-        let unconverged = status.condition(ConditionKind::Converged).filter(|one| !one.holds);
+        let unconverged = status
+            .condition(ConditionKind::Converged)
+            .filter(|condition| !condition.holds);
         unconverged.or(status.condition(ConditionKind::RolledBack))
     });
     let diagnosis = gantry_reconcile::explain(state, Target::Service(service.id));

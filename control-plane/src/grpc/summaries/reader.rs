@@ -48,7 +48,11 @@ impl<'a> Reader<'a> {
 
     /// Returns the namespaces in which the caller may watch all of the resources. Unless `only` is empty, that is at most this one.
     pub fn namespaces(&self, resources: &[&str], only: &str) -> Namespaces {
-        let is_allowed = |namespace: &str| resources.iter().all(|one| self.may(WATCH, one, Scope::of(namespace)));
+        let is_allowed = |namespace: &str| {
+            resources
+                .iter()
+                .all(|resource| self.may(WATCH, resource, Scope::of(namespace)))
+        };
         let mut candidates: BTreeSet<Name> = match only {
             "" if is_allowed("") => return Namespaces::All,
             "" => self

@@ -69,7 +69,15 @@ pub fn receives_traffic(state: &State, replica: &Replica) -> bool {
 }
 
 fn sort(replicas: &mut [&Replica]) {
-    replicas.sort_unstable_by_key(|&one| (&one.namespace, &one.service_name, one.slot, one.created_at, one.id));
+    replicas.sort_unstable_by_key(|&replica| {
+        (
+            &replica.namespace,
+            &replica.service_name,
+            replica.slot,
+            replica.created_at,
+            replica.id,
+        )
+    });
 }
 
 fn is_same_slot(left: &&Replica, right: &&Replica) -> bool {
@@ -93,8 +101,8 @@ fn summary(state: &State, replica: &Replica) -> ReplicaSummary {
     let observed = &replica.observed;
     let revision = state.revision_of(replica.service, replica.revision);
     let template = revision
-        .map(|one| &one.spec.template)
-        .filter(|one| one.all().count() > 1);
+        .map(|revision| &revision.spec.template)
+        .filter(|template| template.all().count() > 1);
     let containers = template.into_iter().flat_map(|template| template.all());
     let stopping_at = replica.desired_since.get().filter(|_| replica.desired != Desired::Run);
     let ended_at = observed.phase.is_terminal().then_some(observed.at);

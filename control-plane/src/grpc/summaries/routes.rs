@@ -82,7 +82,7 @@ pub fn summarizer<'a>(state: &'a State, now: Timestamp) -> impl FnMut(Rule<'a>) 
 }
 
 fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {
-    let (ready, problem) = endpoints.map_or((0, None), |one| (one.ready, one.problem.as_deref()));
+    let (ready, problem) = endpoints.map_or((0, None), |status| (status.ready, status.problem.as_deref()));
     let serving = match problem {
         Some(problem) => Status::new(Failed, "broken", problem),
         None if row.ingress.port.is_none() => Status::new(Healthy, "redirecting", ""),

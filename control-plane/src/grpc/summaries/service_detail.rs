@@ -98,10 +98,10 @@ fn add_actions(detail: &mut ServiceDetail, reader: &Reader<'_>, service: &Servic
     };
     let mut others = state
         .revisions_of(service.id)
-        .filter(|one| one.number != service.revision);
+        .filter(|revision| revision.number != service.revision);
     let replicas = service.spec.mode.slots().unwrap_or(0);
     detail.rollout_actions = ROLLOUT_ACTIONS.into_iter().filter(applies).map(i32::from).collect();
-    detail.can_roll_back = others.any(|one| admission::rollback(state, env, service, one.number).is_ok());
+    detail.can_roll_back = others.any(|revision| admission::rollback(state, env, service, revision.number).is_ok());
     detail.can_scale = admission::scale(state, env, service, replicas).is_ok();
     detail.can_restart = admission::edit_service(state, env, service, &restart).is_ok();
     if let Some(object) = services::kubernetes_object(service) {

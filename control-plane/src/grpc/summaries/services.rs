@@ -22,9 +22,9 @@ use crate::find;
 pub fn applications(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ApplicationSummaries, ApiError> {
     let window = Window::new(request.window.as_ref())?;
     let mut rows = reader.applications(&reader.namespaces(&[SERVICES], &request.namespace));
-    rows.retain(|(name, one)| window.admits(one.worst.1, || name.to_string()));
-    rows.sort_by_key(|(_, one)| problems_first(one.worst.1));
-    let (applications, total) = window.page(rows, |(name, one)| application(reader.state, name, one));
+    rows.retain(|(name, application)| window.admits(application.worst.1, || name.to_string()));
+    rows.sort_by_key(|(_, application)| problems_first(application.worst.1));
+    let (applications, total) = window.page(rows, |(name, group)| application(reader.state, name, group));
     Ok(ApplicationSummaries {
         freshness: None,
         applications,
@@ -38,7 +38,7 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ServiceSu
     let applications = reader.applications(&reader.namespaces(&[SERVICES], &request.namespace));
     let mut rows: Vec<_> = applications
         .iter()
-        .flat_map(|(_, one)| one.services.iter().copied())
+        .flat_map(|(_, application)| application.services.iter().copied())
         .collect();
     let counts = tally(rows.iter().map(|(_, condition)| *condition));
     rows.retain(|&(id, condition)| window.admits(condition, || state.service(id).map(searched).unwrap_or_default()));

@@ -116,7 +116,8 @@ impl<'a> Status<'a> {
     /// Visits the service's replicas only while it waits for them.
     pub fn of_service(state: &'a State, service: &Service) -> Self {
         let stored = state.status_of(service.id);
-        let Some((status, converged)) = stored.and_then(|one| Some((one, one.condition(ConditionKind::Converged)?)))
+        let Some((status, converged)) =
+            stored.and_then(|status| Some((status, status.condition(ConditionKind::Converged)?)))
         else {
             return Self::new(Progressing, "starting", "");
         };
@@ -140,7 +141,9 @@ impl<'a> Status<'a> {
             ConditionReason::Deleting => summary(Progressing, "deleting"),
             ConditionReason::Stopped if converged.holds => Self::new(Inactive, "stopped", ""),
             ConditionReason::Stopped => summary(Progressing, "stopping"),
-            ConditionReason::RolloutPaused if service.rollout.as_ref().is_some_and(|one| one.paused_by_user) => {
+            ConditionReason::RolloutPaused
+                if service.rollout.as_ref().is_some_and(|rollout| rollout.paused_by_user) =>
+            {
                 Self::new(Degraded, "paused", converged.message.as_str())
             }
             ConditionReason::RolloutPaused => failure("rollout failed"),
@@ -155,7 +158,7 @@ impl<'a> Status<'a> {
 
     fn of_converged(service: &Service, status: &'a ServiceStatus) -> Self {
         let rolled_back = status.condition(ConditionKind::RolledBack);
-        if let Some(failure) = rolled_back.filter(|one| one.reason == ConditionReason::UpdateFailed) {
+        if let Some(failure) = rolled_back.filter(|condition| condition.reason == ConditionReason::UpdateFailed) {
             return Self::new(Degraded, "rolled back", failure.message.as_str());
         }
         let (condition, label) = match (service.spec.cron.as_deref(), status.replicas) {
@@ -177,10 +180,10 @@ fn impairment(
     converged: &ServiceCondition,
 ) -> Option<&'static str> {
     let is_blocked = status.replicas.active == 0 && !converged.message.is_empty();
-    let active = state.replicas_of(service.id).filter(|one| one.is_active());
-    let mut statuses = active.map(|one| Status::of_replica(state, one));
-    let problem = statuses.find(|one| is_problem(one.condition));
-    problem.map(|one| one.label).or(is_blocked.then_some("blocked"))
+    let active = state.replicas_of(service.id).filter(|replica| replica.is_active());
+    let mut statuses = active.map(|replica| Status::of_replica(state, replica));
+    let problem = statuses.find(|status| is_problem(status.condition));
+    problem.map(|status| status.label).or(is_blocked.then_some("blocked"))
 }
 
 /// Returns whether an object in this condition needs attention.

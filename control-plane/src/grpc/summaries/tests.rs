@@ -105,7 +105,7 @@ fn cluster() -> State {
     let later = Timestamp(60_000);
     let statuses = state
         .services()
-        .map(|one| gantry_reconcile::assess(&state, one, later).status);
+        .map(|service| gantry_reconcile::assess(&state, service, later).status);
     let ops = statuses.map(|status| Op::put(Object::Status(status))).collect();
     commit(&mut state, ops);
     state
@@ -144,7 +144,7 @@ fn window(offset: u32, limit: u32, search: &str) -> SummariesRequest {
 #[test]
 fn overview_lists_failed_objects_before_degraded_ones() {
     let overview = read(&cluster(), "", overview::summarize, api::OverviewRequest {}).unwrap();
-    let describe = |one: &api::Problem| format!("{} {}", one.name, one.status.as_ref().unwrap().label);
+    let describe = |problem: &api::Problem| format!("{} {}", problem.name, problem.status.as_ref().unwrap().label);
     let problems: Vec<String> = overview.problems.iter().map(describe).collect();
     assert_eq!(problems, ["beta down", "api unschedulable"]);
     assert_eq!(overview.capacity.unwrap().cpu_millis, 4_000);
@@ -158,7 +158,7 @@ fn windows_put_problems_first_and_count_all_matches() {
     let state = cluster();
     let names = |request| {
         let list = read(&state, "", services::list, request).unwrap();
-        let names: Vec<String> = list.services.into_iter().map(|one| one.name).collect();
+        let names: Vec<String> = list.services.into_iter().map(|service| service.name).collect();
         format!("{} of {}", names.join(" "), list.total)
     };
     assert_eq!(names(window(0, 0, "")), "api web of 2");

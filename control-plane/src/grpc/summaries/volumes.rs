@@ -60,14 +60,16 @@ fn select<'a>(
 }
 
 fn status<'a>(state: &State, record: &'a VolumeRecord) -> Status<'a> {
-    let current = state.move_of(&record.key).filter(|one| !one.phase.has_outcome());
+    let current = state
+        .move_of(&record.key)
+        .filter(|volume_move| !volume_move.phase.has_outcome());
     if record.deleted_at.is_some() {
         Status::new(Progressing, "deleting", "its node has yet to remove the data")
     } else if let Some(reason) = gantry_reconcile::copies::dispute(state, record).filter(|_| current.is_none()) {
         Status::new(Failed, "disputed", reason)
     } else if let Some(reason) = &record.lost {
         Status::new(Failed, "lost", reason.as_str())
-    } else if let Some(current) = current.filter(|one| one.transfer.origin != Origin::Source) {
+    } else if let Some(current) = current.filter(|volume_move| volume_move.transfer.origin != Origin::Source) {
         Status::new(
             Progressing,
             "restoring",

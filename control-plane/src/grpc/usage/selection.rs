@@ -35,7 +35,7 @@ impl Selection {
         if !request.node.is_empty() {
             if [&request.namespace, &request.service, &request.replica]
                 .iter()
-                .any(|one| !one.is_empty())
+                .any(|field| !field.is_empty())
             {
                 return Err(invalid(
                     "node",
@@ -59,7 +59,7 @@ impl Selection {
             (None, _) => Vec::new(),
         };
         if service.is_some() {
-            query.names = services.iter().map(|one| one.name.to_string()).collect();
+            query.names = services.iter().map(|service| service.name.to_string()).collect();
         }
         if !request.replica.is_empty() {
             let id: ReplicaId = request
@@ -69,7 +69,7 @@ impl Selection {
             service.ok_or_else(|| invalid("replica", "requires a service"))?;
             let replica = state
                 .replica(id)
-                .filter(|one| one.namespace.as_str() == request.namespace);
+                .filter(|replica| replica.namespace.as_str() == request.namespace);
             if let Some(replica) = replica {
                 return Ok(Self::among(
                     replica.node.and_then(|id| state.node(id)).into_iter().collect(),
@@ -86,7 +86,9 @@ impl Selection {
     /// Returns `None` if no ingress rule leads to the selection.
     pub(super) fn of_traffic(state: &State, request: &TrafficHistoryRequest) -> Result<Option<Self>, ApiError> {
         let (namespace, service) = resolve(state, &request.namespace, &request.service)?;
-        let names = service.map(|one| routed_frontends(state, one)).unwrap_or_default();
+        let names = service
+            .map(|service| routed_frontends(state, service))
+            .unwrap_or_default();
         let has_rules = |service: &Service| !service.spec.ingress.is_empty();
         let is_routed = match (&namespace, service) {
             (_, Some(_)) => !names.is_empty(),
@@ -135,11 +137,11 @@ impl Selection {
 
     /// Selects the nodes of the recorded replicas, including terminated ones.
     fn by_replicas(state: &State, services: &[&Service], query: UsageQuery) -> Self {
-        let mut replicas = services.iter().flat_map(|one| state.replicas_of(one.id));
+        let mut replicas = services.iter().flat_map(|service| state.replicas_of(service.id));
         let ids: BTreeSet<NodeId> = replicas
             .by_ref()
             .take(REPLICAS_MAX)
-            .filter_map(|one| one.node)
+            .filter_map(|replica| replica.node)
             .collect();
         let mut selection = Self::among(ids.into_iter().filter_map(|id| state.node(id)).collect(), query);
         if replicas.next().is_some() {

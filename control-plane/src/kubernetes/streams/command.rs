@@ -98,7 +98,9 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
         (Purpose::Error, true),
         (Purpose::Resize, tty),
     ];
-    let wanted = wanted.into_iter().filter_map(|(one, is_set)| is_set.then_some(one));
+    let wanted = wanted
+        .into_iter()
+        .filter_map(|(purpose, is_set)| is_set.then_some(purpose));
     let wanted = wanted.collect();
     let channel = entrance.channel;
     let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
@@ -131,12 +133,12 @@ async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start):
 async fn open_streams(connection: &mut Connection, wanted: &[Purpose]) -> Option<Streams> {
     if connection.writer.framing == Framing::Channels {
         // Clients in browsers wait for a first message.
-        let first = wanted.iter().find(|one| **one != Purpose::Stdin)?;
+        let first = wanted.iter().find(|purpose| **purpose != Purpose::Stdin)?;
         connection.writer.write(*first as u32, &[]).await;
-        return Some(wanted.iter().map(|one| (*one, *one as u32)).collect());
+        return Some(wanted.iter().map(|purpose| (*purpose, *purpose as u32)).collect());
     }
     let mut streams = Streams::new();
-    while !wanted.iter().all(|one| streams.contains_key(one)) {
+    while !wanted.iter().all(|purpose| streams.contains_key(purpose)) {
         let Event::Open(stream, headers) = connection.next().await? else {
             continue;
         };

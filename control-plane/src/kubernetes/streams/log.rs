@@ -127,14 +127,14 @@ fn observed(state: &State, replica: ReplicaId, container: &str) -> Option<Observ
     let replica = state.replica(replica)?;
     let template = &state.revision_of(replica.service, replica.revision)?.spec.template;
     let mut all = replica.observed.container_statuses(template).into_iter();
-    all.find(|one| one.name.as_str() == container && (one.started_at.is_some() || one.last_exit.is_some()))
+    all.find(|status| status.name.as_str() == container && (status.started_at.is_some() || status.last_exit.is_some()))
 }
 
 fn not_started(pod: &Pod<'_>, container: &str) -> Status {
     let lists = ["status.initContainerStatuses", "status.containerStatuses"];
     let mut statuses = lists.into_iter().flat_map(|path| pod.object.items(path));
-    let status = statuses.find(|one| one.text("name") == container);
-    let state = match status.map_or("", |one| one.text("state.waiting.reason")) {
+    let status = statuses.find(|status| status.text("name") == container);
+    let state = match status.map_or("", |status| status.text("state.waiting.reason")) {
         "" => "is not available".to_string(),
         reason => format!("is waiting to start: {reason}"),
     };

@@ -117,12 +117,15 @@ impl<'a> Pod<'a> {
         match (self.request.query.text("container"), containers) {
             ("", [only]) => Ok(only),
             ("", _) => {
-                let names = all.map(|one| one.text("name")).collect::<Vec<_>>().join(" ");
+                let names = all
+                    .map(|container| container.text("name"))
+                    .collect::<Vec<_>>()
+                    .join(" ");
                 let message = format!("a container name must be specified for pod {pod}, choose one of: [{names}]");
                 Err(Status::bad_request(message))
             }
             (name, _) => all
-                .find(|one| one.text("name") == name)
+                .find(|container| container.text("name") == name)
                 .ok_or_else(|| Status::bad_request(format!("container {name} is not valid for pod {pod}"))),
         }
     }

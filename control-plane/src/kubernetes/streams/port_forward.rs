@@ -119,7 +119,7 @@ impl Session {
     /// Clients open the error stream of a connection first.
     async fn open(&mut self, stream: u32, headers: &BTreeMap<String, String>) {
         while self.tasks.try_join_next().is_some() {}
-        self.connections.retain(|_, one| !one.task.is_finished());
+        self.connections.retain(|_, connection| !connection.task.is_finished());
         let header = |name: &str| headers.get(name).map_or("", String::as_str);
         let id = header("requestid");
         match (header("streamtype"), self.incomplete.remove(id)) {

@@ -84,7 +84,8 @@ impl Sessions {
         let required = || Status::bad_request("Upgrade request required");
         let upgraded = http.extensions_mut().remove::<OnUpgrade>().ok_or_else(required)?;
         let headers = http.headers();
-        let asks_for = |name: &str| listed(headers, UPGRADE.as_str()).any(|one| one.eq_ignore_ascii_case(name));
+        let asks_for =
+            |name: &str| listed(headers, UPGRADE.as_str()).any(|protocol| protocol.eq_ignore_ascii_case(name));
         let is_websocket = asks_for("websocket");
         let (framing, response) = match headers.get(SEC_WEBSOCKET_KEY) {
             Some(key) if is_websocket => {

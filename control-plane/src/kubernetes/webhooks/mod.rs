@@ -76,8 +76,9 @@ impl<'a> Admission<'a> {
         let target = &request.target;
         let principal = &request.call.principal;
         let mut clients = request.webhooks.load(state).clients.clone();
-        clients.retain(|one| {
-            one.webhook
+        clients.retain(|client| {
+            client
+                .webhook
                 .matching_type(operation, resource, &target.subresource)
                 .is_some()
         });

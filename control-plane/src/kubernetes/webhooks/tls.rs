@@ -74,7 +74,7 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if self.bundle.iter().any(|one| one[..] == leaf[..]) {
+        if self.bundle.iter().any(|certificate| certificate[..] == leaf[..]) {
             verify_period(leaf, now)?;
             return verify_server_name(&ParsedCertificate::try_from(leaf)?, name)
                 .map(|()| ServerCertVerified::assertion());

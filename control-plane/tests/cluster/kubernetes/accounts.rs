@@ -65,7 +65,7 @@ async fn a_token_has_the_roles_of_its_account_while_its_claims_hold() {
     assert!(
         records
             .iter()
-            .any(|one| one.name == "a" && one.outcome() == AuditOutcome::Allowed)
+            .any(|record| record.name == "a" && record.outcome() == AuditOutcome::Allowed)
     );
 
     let foreign = token(&admin, json!({"audiences": ["vault"]})).await;

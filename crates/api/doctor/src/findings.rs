@@ -131,7 +131,7 @@ pub fn render(checks: &[Check]) -> String {
             check.summary
         ));
         let (shown, hidden) = check.findings.split_at(check.findings.len().min(SHOWN_MAX));
-        for group in shown.chunk_by(|one, next| one.remedy == next.remedy) {
+        for group in shown.chunk_by(|finding, next| finding.remedy == next.remedy) {
             for finding in group {
                 text.push_str(&format!("         - {}: {}\n", finding.object, finding.reason));
             }

@@ -394,10 +394,13 @@ fn a_volume_needs_its_backups_and_a_recent_standby_copy() {
         })
     };
     assert_eq!(with(|_| {}), "");
-    assert_eq!(with(|one| one.backup_failed_at_ms = Some(NOW_MS)), "volumes warning");
+    assert_eq!(
+        with(|volume| volume.backup_failed_at_ms = Some(NOW_MS)),
+        "volumes warning"
+    );
     assert_eq!(with(|volume| volume.backup_obstacle = 1), "volumes warning");
     assert_eq!(with(|volume| volume.has_check_failed = true), "volumes warning");
-    assert_eq!(with(|one| one.is_backup_overdue = true), "volumes warning");
-    assert_eq!(with(|one| one.standby_taken_at_ms = None), "volumes warning");
-    assert_eq!(with(|one| one.standby_every_ms = 29_000), "volumes warning");
+    assert_eq!(with(|volume| volume.is_backup_overdue = true), "volumes warning");
+    assert_eq!(with(|volume| volume.standby_taken_at_ms = None), "volumes warning");
+    assert_eq!(with(|volume| volume.standby_every_ms = 29_000), "volumes warning");
 }

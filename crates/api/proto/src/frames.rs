@@ -89,8 +89,13 @@ mod tests {
             }))
         };
         let sent = [hello(300), None, hello(1), None].map(|message| AgentMessage { message });
-        let frame =
-            |one: &AgentMessage| [&(one.encoded_len() as u64).to_be_bytes()[3..], &one.encode_to_vec()].concat();
+        let frame = |message: &AgentMessage| {
+            [
+                &(message.encoded_len() as u64).to_be_bytes()[3..],
+                &message.encode_to_vec(),
+            ]
+            .concat()
+        };
         let body: Vec<u8> = sent.iter().flat_map(frame).collect();
         for size in 1..=body.len() {
             let mut frames = FrameDecoder::default();

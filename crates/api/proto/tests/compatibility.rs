@@ -9,9 +9,14 @@ use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 
 fn add_enums(lines: &mut BTreeSet<String>, scope: &str, enums: &[EnumDescriptorProto]) {
-    for one in enums {
-        for value in &one.value {
-            lines.insert(format!("{scope}.{} {} {}", one.name(), value.number(), value.name()));
+    for enumeration in enums {
+        for value in &enumeration.value {
+            lines.insert(format!(
+                "{scope}.{} {} {}",
+                enumeration.name(),
+                value.number(),
+                value.name()
+            ));
         }
     }
 }

@@ -78,7 +78,8 @@ impl Rejection {
     pub fn of(status: &Status) -> Option<Self> {
         let value = status.metadata().get(REJECTION_TRAILER)?;
         let all = [Self::Revoked, Self::Duplicate, Self::Contested];
-        all.into_iter().find(|one| value.as_bytes() == one.as_str().as_bytes())
+        all.into_iter()
+            .find(|variant| value.as_bytes() == variant.as_str().as_bytes())
     }
 }
 

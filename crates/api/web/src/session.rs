@@ -48,7 +48,7 @@ impl Cookie {
         let mut cookies = listed(headers, COOKIE, ';').filter_map(|pair| pair.split_once('='));
         let (_, value) = cookies.find(|(name, _)| *name == self.name)?;
         let key = headers.get(KEY_HEADER).and_then(|key| key.to_str().ok());
-        let key = key.or_else(|| protocols(headers).find_map(|one| one.strip_prefix(KEY_PROTOCOL_PREFIX)))?;
+        let key = key.or_else(|| protocols(headers).find_map(|protocol| protocol.strip_prefix(KEY_PROTOCOL_PREFIX)))?;
         let value = BASE64.decode(value).ok()?;
         let key = BASE64.decode(key).ok()?;
         let secret = String::from_utf8(xor(&value, &key)).ok()?;

@@ -75,7 +75,7 @@ pub(crate) struct Upgrade {
 impl Terminals {
     /// Checks the handshake and the limits.
     pub(crate) fn accept(&self, head: &mut Parts, user: &str) -> Result<Upgrade, Status> {
-        let is_offered = session::protocols(&head.headers).any(|one| one == PROTOCOL);
+        let is_offered = session::protocols(&head.headers).any(|protocol| protocol == PROTOCOL);
         let key = head.headers.get(SEC_WEBSOCKET_KEY).filter(|_| is_offered);
         let Some((key, upgraded)) = key.zip(head.extensions.remove::<OnUpgrade>()) else {
             return Err(invalid(&format!(

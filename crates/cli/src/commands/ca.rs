@@ -83,7 +83,10 @@ async fn wait_for_renewals(client: &Client, args: &RotateArgs, deadline: Duratio
     let mut printed = String::new();
     loop {
         let status = status(client).await?;
-        let blocking = status.pending.iter().filter(|one| one.required || !args.force);
+        let blocking = status
+            .pending
+            .iter()
+            .filter(|identity| identity.required || !args.force);
         let mut names: Vec<String> = blocking.map(name).collect();
         if names.is_empty() {
             return Ok(status);
@@ -146,10 +149,16 @@ fn remedy(status: &CaStatus, identity: &PendingIdentity) -> &'static str {
 fn show(global: &Global, status: &CaStatus) -> Outcome {
     let mut table = Table::new(["ID", "WAITING FOR", "REMEDY"].map(Column::new).into());
     let mut pending = Vec::new();
-    for one in &status.pending {
-        let cells = [one.id.clone(), name(one), remedy(status, one).to_string()];
-        table.push(one.id.as_str(), cells, serde_json::Value::Null);
-        pending.push(json!({ "id": one.id, "role": role(one), "name": one.name, "required": one.required }));
+    for identity in &status.pending {
+        let cells = [
+            identity.id.clone(),
+            name(identity),
+            remedy(status, identity).to_string(),
+        ];
+        table.push(identity.id.as_str(), cells, serde_json::Value::Null);
+        pending.push(
+            json!({ "id": identity.id, "role": role(identity), "name": identity.name, "required": identity.required }),
+        );
     }
     let rotation = (!status.new_root.is_empty()).then(|| {
         json!({

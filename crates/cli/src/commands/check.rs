@@ -92,8 +92,7 @@ fn add_containers(application: &mut Value) {
         service["container"] = own["spec"].clone();
         service["resources"] = own["resources"].clone();
         if !others.is_empty() {
-            let companion =
-                |one: &Value| json!({"name": one["name"], "container": one["spec"], "resources": one["resources"]});
+            let companion = |container: &Value| json!({"name": container["name"], "container": container["spec"], "resources": container["resources"]});
             service["companions"] = others.iter().map(companion).collect();
         }
     }

@@ -230,7 +230,7 @@ fn matches_filters(event: &Event, filters: &[String], subjects: &[String]) -> bo
     let is_subject = matches!(kind, "service" | "replica")
         && subjects
             .iter()
-            .any(|one| names::belongs_to(name, one) || names::belongs_to(unqualified, one));
+            .any(|subject| names::belongs_to(name, subject) || names::belongs_to(unqualified, subject));
     let pairs = filters.iter().filter_map(|filter| filter.split_once('='));
     let matches_key = |key: &str, found: &str| {
         let mut requested = pairs.clone().filter(|(of, _)| *of == key).peekable();

@@ -73,7 +73,7 @@ async fn explain_endpoints(client: &Client, request: &ExplainRequest) -> Option<
         let [(resource, endpoints)] = found.as_slice() else {
             continue;
         };
-        let ready = endpoints.iter().map(|one| one.ready).min()?;
+        let ready = endpoints.iter().map(|status| status.ready).min()?;
         let reasons: Vec<String> = problems(endpoints).into_iter().map(String::from).collect();
         let hint = match (reasons.is_empty(), ready) {
             (false, _) => format!("run `gantry {kind} inspect` to check its settings"),

@@ -202,7 +202,10 @@ impl Follower {
         match update {
             Update::Synced => return true,
             // The services that still exist follow.
-            Update::Reset => self.services.values_mut().for_each(|one| one.is_deleted = true),
+            Update::Reset => self
+                .services
+                .values_mut()
+                .for_each(|followed| followed.is_deleted = true),
             Update::Deleted((service, _)) if self.is_followed(&service) => {
                 let followed = Followed {
                     service,
@@ -233,17 +236,18 @@ impl Follower {
 
     /// Updates the progress display and returns the outcome once there is one.
     fn evaluate(&mut self) -> Option<Outcome> {
-        let existing: Vec<&Followed> = self.services.values().filter(|one| !one.is_deleted).collect();
+        let existing: Vec<&Followed> = self.services.values().filter(|followed| !followed.is_deleted).collect();
         // A service without a current status keeps its last line.
-        if existing.iter().all(|one| one.status.is_some()) {
-            let line = |one: &Followed| format!("{}/{}: {}", self.namespace, one.service.name, one.summary());
+        if existing.iter().all(|followed| followed.status.is_some()) {
+            let line =
+                |followed: &Followed| format!("{}/{}: {}", self.namespace, followed.service.name, followed.summary());
             let lines: Vec<String> = existing.iter().copied().map(line).collect();
             self.progress.show(&lines);
         }
         if self.goal == Goal::Deleted {
             return existing.is_empty().then_some(Ok(()));
         }
-        let problem = |one: &Followed| Some(failure(&one.service, self.failure_reason(one)?));
+        let problem = |followed: &Followed| Some(failure(&followed.service, self.failure_reason(followed)?));
         let failed: Vec<ApiError> = self
             .services
             .values()
@@ -286,7 +290,8 @@ impl Follower {
 
     /// Returns the services to explain after the timeout, or an error if the watch has not delivered their state.
     fn unfinished(&self, timeout: DurationMs) -> Result<Vec<&Followed>, ApiError> {
-        let is_unfinished = |one: &&Followed| !one.is_deleted && (self.goal == Goal::Deleted || !one.is_converged());
+        let is_unfinished =
+            |followed: &&Followed| !followed.is_deleted && (self.goal == Goal::Deleted || !followed.is_converged());
         let unfinished: Vec<&Followed> = self.services.values().filter(is_unfinished).collect();
         if !unfinished.is_empty() {
             return Ok(unfinished);
@@ -342,7 +347,10 @@ fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, 
     }
     let replica_prefix = format!("{service}.");
     let is_new = |reason: &&String| reason.split_once(": ").is_some_and(|(_, why)| !status.contains(why));
-    let of_replica = explained.reasons.iter().find(|one| one.starts_with(&replica_prefix));
+    let of_replica = explained
+        .reasons
+        .iter()
+        .find(|reason| reason.starts_with(&replica_prefix));
     let detail = of_replica.filter(is_new).map(|reason| format!("; {reason}"));
     format!(
         "did not reach its desired state within {timeout}: {status}{}",

@@ -175,7 +175,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             namespace_of(resource).to_string(),
             cell(spec.selector.iter().map(|(key, value)| format!("{key}={value}"))),
             cell(vips.map(|vip| vip.to_string())),
-            cell(ports.map(|one| format!("{}->{}/{}", one.port, one.target, one.protocol))),
+            cell(ports.map(|mapping| format!("{}->{}/{}", mapping.port, mapping.target, mapping.protocol))),
             cell(spec.status.published.iter().map(PortSpec::to_string)),
             ready(endpoints.first()),
             owner(resource),
@@ -189,12 +189,18 @@ async fn list(global: &Global, client: &Client) -> Outcome {
 
 /// Returns the number of endpoints as a table cell.
 pub(super) fn ready(status: Option<&EndpointStatus>) -> String {
-    cell(status.into_iter().map(|one| one.ready.to_string()))
+    cell(
+        status
+            .into_iter()
+            .map(|endpoint_status| endpoint_status.ready.to_string()),
+    )
 }
 
 /// Returns the distinct reasons why frontends or rules lead nowhere.
 pub(super) fn problems<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatus>) -> BTreeSet<&'a str> {
-    let all = endpoints.into_iter().map(|one| one.problem.as_str());
+    let all = endpoints
+        .into_iter()
+        .map(|endpoint_status| endpoint_status.problem.as_str());
     all.filter(|problem| !problem.is_empty()).collect()
 }
 
@@ -216,8 +222,8 @@ pub(super) fn owner(resource: &Resource) -> String {
         .metadata
         .owners
         .iter()
-        .filter(|one| one.kind == OwnerKind::Service);
-    cell(services.map(|one| format!("service {}", one.name)))
+        .filter(|owner| owner.kind == OwnerKind::Service);
+    cell(services.map(|owner| format!("service {}", owner.name)))
 }
 
 /// Returns the fields of a frontend or route, with its metadata and endpoints.
@@ -228,7 +234,7 @@ pub(super) fn to_json(resource: &Resource, endpoints: &[EndpointStatus]) -> Valu
         _ => json!({}),
     };
     json["metadata"] = json!(resource.metadata);
-    let status = |one: &EndpointStatus| json!({ "ready": one.ready, "problem": one.problem });
+    let status = |endpoint_status: &EndpointStatus| json!({ "ready": endpoint_status.ready, "problem": endpoint_status.problem });
     json["endpoints"] = endpoints.iter().map(status).collect();
     json
 }

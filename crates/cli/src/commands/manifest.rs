@@ -158,7 +158,7 @@ fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Mani
         let is_missing = |name: &String| {
             defined
                 .as_ref()
-                .is_some_and(|all| all.iter().all(|one| one.as_str() != name))
+                .is_some_and(|all| all.iter().all(|defined_name| defined_name.as_str() != name))
         };
         !args.services.iter().any(is_missing)
     };

@@ -209,7 +209,14 @@ impl Target {
 }
 
 fn current(replicas: Vec<Replica>) -> Option<Replica> {
-    let rank = |one: &Replica| (one.is_endpoint(), one.is_active(), one.created_at, one.id);
+    let rank = |replica: &Replica| {
+        (
+            replica.is_endpoint(),
+            replica.is_active(),
+            replica.created_at,
+            replica.id,
+        )
+    };
     replicas.into_iter().max_by_key(rank)
 }
 
@@ -262,7 +269,7 @@ async fn docker_readings(client: &Client, only: &str, text: &str) -> Result<Vec<
 async fn aliased(client: &Client, namespace: &str, alias: &str) -> Result<Vec<(String, String)>, ApiError> {
     let has_alias = |service: &&Service| {
         let mut aliases = service.spec.networks.values().flat_map(|network| &network.aliases);
-        !service.spec.is_one_off() && aliases.any(|one| one == alias)
+        !service.spec.is_one_off() && aliases.any(|declared| declared == alias)
     };
     let services = visible(client.services(namespace).await)?.unwrap_or_default();
     let names = |service: &Service| (service.namespace.to_string(), service.name.to_string());

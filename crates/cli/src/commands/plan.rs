@@ -141,10 +141,14 @@ pub(super) async fn drain_notes(
 
 /// Returns how much a drain copies and how long that takes; `None` if no volume moves.
 fn estimate(moves: &[PlannedVolumeMove]) -> Option<String> {
-    let moved = moves.iter().filter(|one| !one.target.is_empty());
-    let count: usize = moved.clone().map(|one| one.volumes.len()).sum();
-    let is_measured = moved.clone().all(|one| one.size_bytes > 0);
-    let size = ByteSize(moved.map(|one| one.size_bytes).fold(0, u64::saturating_add));
+    let moved = moves.iter().filter(|volume_move| !volume_move.target.is_empty());
+    let count: usize = moved.clone().map(|volume_move| volume_move.volumes.len()).sum();
+    let is_measured = moved.clone().all(|volume_move| volume_move.size_bytes > 0);
+    let size = ByteSize(
+        moved
+            .map(|volume_move| volume_move.size_bytes)
+            .fold(0, u64::saturating_add),
+    );
     let time = output::age::short(DurationMs::secs(size.0.div_ceil(ASSUMED_RATE.0).max(1)));
     let volumes = plural(count, "volume");
     (count > 0).then(|| match is_measured {
@@ -154,7 +158,7 @@ fn estimate(moves: &[PlannedVolumeMove]) -> Option<String> {
 }
 
 fn moves_json(moves: &[PlannedVolumeMove]) -> Vec<Value> {
-    let json = |one: &PlannedVolumeMove| json!({ "volumes": one.volumes, "source": one.source, "target": one.target, "size": one.size_bytes, "reason": one.reason });
+    let json = |volume_move: &PlannedVolumeMove| json!({ "volumes": volume_move.volumes, "source": volume_move.source, "target": volume_move.target, "size": volume_move.size_bytes, "reason": volume_move.reason });
     moves.iter().map(json).collect()
 }
 
@@ -167,13 +171,19 @@ fn moves_text(moves: &[PlannedVolumeMove]) -> String {
             .map(Column::new)
             .into(),
     );
-    for one in moves {
-        let size = (one.size_bytes > 0).then(|| ByteSize(one.size_bytes).to_string());
-        let names = one.volumes.join(", ");
+    for volume_move in moves {
+        let size = (volume_move.size_bytes > 0).then(|| ByteSize(volume_move.size_bytes).to_string());
+        let names = volume_move.volumes.join(", ");
         let size = size.unwrap_or_default();
         table.push(
             &names,
-            [&names, &size, &one.source, &one.target, &one.reason],
+            [
+                &names,
+                &size,
+                &volume_move.source,
+                &volume_move.target,
+                &volume_move.reason,
+            ],
             Value::Null,
         );
     }

@@ -278,8 +278,8 @@ fn status(replica: &Replica, now: Timestamp) -> String {
     let awaited = observed
         .containers
         .iter()
-        .filter(|one| replica.is_active() && one.is_awaited());
-    let awaited: Vec<&str> = awaited.map(|one| one.name.as_str()).collect();
+        .filter(|container| replica.is_active() && container.is_awaited());
+    let awaited: Vec<&str> = awaited.map(|container| container.name.as_str()).collect();
     let detail = match (observed.phase, observed.health) {
         (Phase::Running, Health::None | Health::Healthy) if !awaited.is_empty() => {
             format!(" (not ready: {})", awaited.join(", "))

@@ -206,7 +206,7 @@ fn fill_missing_key(json: &mut Json, key: &str, is_user_keyed: bool) -> bool {
         }
         Json::Array(items) => {
             let filled = items.iter_mut().map(|item| fill_missing_key(item, key, false));
-            filled.fold(false, |any, one| any | one)
+            filled.fold(false, |any, is_filled| any | is_filled)
         }
         Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_) => false,
     }

@@ -95,8 +95,8 @@ impl Autoscaler {
     /// Returns each autoscaled service with the average usage of its serving replicas; `None` without fresh metrics.
     pub(crate) fn average_usage(&self, state: &State, now: DurationMs) -> Vec<(ServiceId, Option<Usage>)> {
         let average = |service: ServiceId| {
-            let serving = state.replicas_of(service).filter(|one| one.is_endpoint());
-            let samples = serving.filter_map(|one| self.usage.get(&one.id));
+            let serving = state.replicas_of(service).filter(|replica| replica.is_endpoint());
+            let samples = serving.filter_map(|replica| self.usage.get(&replica.id));
             let fresh: Vec<_> = samples
                 .filter(|(at, _)| now.saturating_sub(*at) <= USAGE_AGE_MAX)
                 .collect();
@@ -105,8 +105,8 @@ impl Autoscaler {
                 total.checked_div(fresh.len() as u64)
             };
             Some(Usage {
-                cpu: MilliCpu(mean(|one| one.cpu.0)?),
-                memory: ByteSize(mean(|one| one.memory.0)?),
+                cpu: MilliCpu(mean(|sample| sample.cpu.0)?),
+                memory: ByteSize(mean(|sample| sample.memory.0)?),
             })
         };
         self.services.iter().map(|id| (*id, average(*id))).collect()

@@ -195,7 +195,10 @@ impl Controller {
     pub fn with_cache(term: u64, state: State, cache: SchedulerCache) -> Self {
         debug_assert_eq!(state.violations(), [], "a term must start from a valid state");
         debug_assert_eq!(
-            state.services().flat_map(|one| state.claim_violations(one)).next(),
+            state
+                .services()
+                .flat_map(|service| state.claim_violations(service))
+                .next(),
             None
         );
         let mut autoscaler = Autoscaler::default();
@@ -659,7 +662,7 @@ impl Controller {
     /// services. Unschedulable replicas may preempt others.
     fn place(&mut self, unscheduled: &[Request], transaction: &mut Transaction) {
         // Needed only if a replica is unschedulable.
-        let by_replica = || unscheduled.iter().map(|one| (one.replica, one));
+        let by_replica = || unscheduled.iter().map(|entry| (entry.replica, entry));
         let requests = LazyCell::new(|| by_replica().collect::<BTreeMap<ReplicaId, &Request>>());
         transaction.ops.reserve(unscheduled.len() + self.in_flight.len());
         let mut reasons = ExplanationCache::default();
@@ -700,8 +703,9 @@ impl Controller {
         let mut plan = self.quarantine.plan(&view, service, fault, &mut || ids(service));
         let mut records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
         records.extend(disrupted_budget_members(&self.state, service, &plan.ops));
-        let is_claimed =
-            |one: &Precondition| matches!(one, Precondition::Unclaimed { .. }) && transaction.require.contains(one);
+        let is_claimed = |precondition: &Precondition| {
+            matches!(precondition, Precondition::Unclaimed { .. }) && transaction.require.contains(precondition)
+        };
         if !records.is_disjoint(written) || plan.require.iter().any(is_claimed) {
             return None;
         }
@@ -732,8 +736,10 @@ impl Controller {
 
 /// Returns the state revision at which the service's oldest ongoing drain began.
 fn draining_since(state: &State, service: ServiceId) -> Option<u64> {
-    let draining = state.replicas_of(service).filter(|one| one.desired == Desired::Drain);
-    draining.map(|one| state.modified(&Key::Replica(one.id))).min()
+    let draining = state
+        .replicas_of(service)
+        .filter(|replica| replica.desired == Desired::Drain);
+    draining.map(|replica| state.modified(&Key::Replica(replica.id))).min()
 }
 
 fn ready(state: &State) -> impl Iterator<Item = NodeId> + '_ {

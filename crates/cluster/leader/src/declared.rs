@@ -41,8 +41,8 @@ pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<St
     let declared = std::mem::take(&mut node.facts.attached);
     let (accepted, refused): (Vec<_>, Vec<_>) = declared
         .into_iter()
-        .partition(|one| may_attach(state, node, known, one));
-    let refused: BTreeSet<String> = refused.into_iter().map(|one| one.network).collect();
+        .partition(|container| may_attach(state, node, known, container));
+    let refused: BTreeSet<String> = refused.into_iter().map(|container| container.network).collect();
     node.facts.attached = accepted;
     node.facts.refused_networks = refused.into_iter().collect();
     warnings
@@ -89,7 +89,8 @@ fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
 /// stays valid when the network's services change.
 fn may_attach(state: &State, node: &Node, known: Option<&NodeFacts>, attached: &AttachedContainer) -> bool {
     let network = &attached.network;
-    let is_same = |one: &AttachedContainer| one.network == *network && one.address == attached.address;
+    let is_same =
+        |container: &AttachedContainer| container.network == *network && container.address == attached.address;
     let is_attachable = || {
         let mut attachments = state
             .network_users(network)

@@ -308,26 +308,26 @@ mod tests {
     #[test]
     fn later_lease_may_expire_first() {
         let mut leases = Leases::default();
-        let one = NodeId(1);
+        let first_node = NodeId(1);
         let other = NodeId(2);
-        leases.extend(one, DurationMs(300));
+        leases.extend(first_node, DurationMs(300));
         assert!(leases.take_expired(DurationMs(10)).is_empty());
         leases.grant(other, DurationMs(20));
         assert_eq!(leases.take_expired(DurationMs(20)), [other]);
         leases.extend(other, DurationMs(200));
         assert_eq!(leases.take_expired(DurationMs(299)), [other]);
-        assert_eq!(leases.take_expired(DurationMs(300)), [one]);
+        assert_eq!(leases.take_expired(DurationMs(300)), [first_node]);
     }
 
     #[test]
     fn grant_does_not_change_an_existing_lease() {
         let mut leases = Leases::default();
-        let one = NodeId(1);
+        let first_node = NodeId(1);
         let other = NodeId(2);
-        leases.extend(one, DurationMs(100));
-        leases.grant(one, DurationMs(200));
+        leases.extend(first_node, DurationMs(100));
+        leases.grant(first_node, DurationMs(200));
         leases.grant(other, DurationMs(200));
-        assert_eq!(leases.take_expired(DurationMs(199)), [one]);
+        assert_eq!(leases.take_expired(DurationMs(199)), [first_node]);
         assert_eq!(leases.take_expired(DurationMs(200)), [other]);
     }
 

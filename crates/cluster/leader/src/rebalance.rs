@@ -82,7 +82,7 @@ impl Rebalancer {
     pub(crate) fn begin(state: &State) -> Self {
         let moves = state
             .replicas_in_transition()
-            .filter_map(|one| Some(one.relocation.as_ref()?.since));
+            .filter_map(|replica| Some(replica.relocation.as_ref()?.since));
         Self {
             needs_rescan: true,
             arrived_at: DurationMs::ZERO,
@@ -172,7 +172,9 @@ impl Rebalancer {
     }
 
     fn check_service(&self, state: &State, service: &Service, cache: &mut SchedulerCache, clocks: Clocks) -> Finding {
-        let cluster = state.cluster().map_or(Rebalance::Off, |one| one.config.rebalance);
+        let cluster = state
+            .cluster()
+            .map_or(Rebalance::Off, |cluster| cluster.config.rebalance);
         let mode = service.spec.placement.rebalance.unwrap_or(cluster);
         let Mode::Replicated { replicas } = service.spec.mode else {
             return Finding::Settled;
@@ -219,7 +221,7 @@ fn is_stable(state: &State, service: &Service, wanted: u32) -> bool {
 /// twice, nor away from its data. While a rollout is paused, its own revision may differ from the service's.
 fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
     let mut nodes: std::collections::BTreeMap<NodeId, (usize, Option<&Replica>)> = std::collections::BTreeMap::new();
-    for replica in state.replicas_of(service).filter(|one| one.is_endpoint()) {
+    for replica in state.replicas_of(service).filter(|replica| replica.is_endpoint()) {
         let Some(node) = replica.node else { continue };
         let (count, chosen) = nodes.entry(node).or_default();
         *count += 1;
@@ -361,7 +363,7 @@ mod tests {
         let moving = fixture
             .state
             .replicas()
-            .find(|one| one.relocation_reason().is_some())
+            .find(|replica| replica.relocation_reason().is_some())
             .expect("a relocation is requested");
         assert_eq!(moving.relocation_reason(), Some("n2 runs 0 of its replicas, n1 2"));
         let event = fixture.state.events().next_back().expect("an event");
@@ -380,7 +382,7 @@ mod tests {
         // The next leader has a different arrival time for the node, but sees the moves already started.
         fixture.rebalancer = Rebalancer::begin(&fixture.state);
         fixture.rebalancer.needs_rescan = false;
-        fixture.rebalancer.unchecked = fixture.state.services().map(|one| one.id).collect();
+        fixture.rebalancer.unchecked = fixture.state.services().map(|service| service.id).collect();
         assert_eq!(fixture.run(201, 219), 0);
         assert_eq!(fixture.run(219, 240), 3);
     }

@@ -22,7 +22,10 @@ const NAME_BYTES_MAX: usize = 253;
 /// Returns whether a node or an identity may have this name: 1 to 253 bytes without whitespace or control characters.
 #[must_use]
 pub fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.chars().any(|one| one.is_control() || one.is_whitespace())
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name
+            .chars()
+            .any(|character| character.is_control() || character.is_whitespace())
 }
 
 /// The information that an agent sends when it opens a session.
@@ -87,7 +90,7 @@ pub fn register_all(
     node_infos: &[NodeInfo],
 ) -> (Transaction, Vec<Result<(), ApiError>>) {
     let mut registration = Registration::new(state, now);
-    let results = node_infos.iter().map(|one| registration.add(one)).collect();
+    let results = node_infos.iter().map(|node_info| registration.add(node_info)).collect();
     (registration.finish(), results)
 }
 
@@ -532,7 +535,7 @@ mod tests {
         let (transaction, results) = register_all(&state, Timestamp(2), &batch);
         let classes: Vec<Option<ErrorCode>> = results
             .iter()
-            .map(|one| one.as_ref().err().map(|why| why.code))
+            .map(|result| result.as_ref().err().map(|why| why.code))
             .collect();
         let accepted = None;
         let named = Some(ErrorCode::Conflict);

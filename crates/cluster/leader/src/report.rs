@@ -29,8 +29,8 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
             }
             if !observed.containers.is_empty() {
                 observed.containers.truncate(2 * CONTAINERS_MAX);
-                for one in observed.containers.iter_mut() {
-                    one.message = truncate(&one.message, CONTAINER_MESSAGE_BYTES_MAX).into();
+                for container in observed.containers.iter_mut() {
+                    container.message = truncate(&container.message, CONTAINER_MESSAGE_BYTES_MAX).into();
                 }
             }
             replica.observed.is_superseded_by(&observed).then_some(Op::Observe {

@@ -20,7 +20,9 @@ pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transactio
         let Some(address) = container.static_address else {
             continue;
         };
-        let is_held = |one: &AttachedContainer| one.static_address == Some(address) && one.network == container.network;
+        let is_held = |attached: &AttachedContainer| {
+            attached.static_address == Some(address) && attached.network == container.network
+        };
         if known.iter().any(is_held) {
             continue;
         }
@@ -39,7 +41,7 @@ pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transactio
 
 /// Returns why a container cannot have the address.
 fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv4Addr) -> Option<String> {
-    let Some(subnet) = state.network(network).and_then(|one| one.subnet) else {
+    let Some(subnet) = state.network(network).and_then(|record| record.subnet) else {
         return Some("the network was not created with --subnet".to_string());
     };
     let edges = [Some(subnet.base()), subnet.address(subnet.size() - 1)];
@@ -54,7 +56,7 @@ fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv
             return Some(format!("it is the address of node {}", node.name));
         }
         let mut attached = node.facts.attached.iter();
-        let container = attached.find(|one| one.static_address == Some(address))?;
+        let container = attached.find(|attached_container| attached_container.static_address == Some(address))?;
         Some(format!(
             "already used by container {} on node {}",
             container.name, node.name

@@ -47,8 +47,8 @@ impl Work {
             unreconciled: state.services().map(|service| service.id).collect(),
             per_node: state
                 .services()
-                .filter(|one| is_per_node(one))
-                .map(|one| one.id)
+                .filter(|service| is_per_node(service))
+                .map(|service| service.id)
                 .collect(),
             ..Self::default()
         };
@@ -105,7 +105,7 @@ impl Work {
             progressed.extend(progress(change));
             if let (Some(Object::Service(gone)), None) = (change.before.as_deref(), change.after.as_deref()) {
                 self.dirty
-                    .extend(gantry_reconcile::dependencies(state, gone).map(|one| one.id));
+                    .extend(gantry_reconcile::dependencies(state, gone).map(|dependency| dependency.id));
             }
             if frees_resources(change) {
                 // Global services leave a drained node last.
@@ -174,7 +174,8 @@ impl Work {
         }
         if change.before.is_some() && state.volume_node(&volume.key) != Some(volume.node) {
             self.dirty.extend(std::mem::take(&mut self.unschedulable));
-            self.dirty.extend(state.replicas_on(volume.node).map(|one| one.service));
+            self.dirty
+                .extend(state.replicas_on(volume.node).map(|replica| replica.service));
         }
     }
 
@@ -183,10 +184,10 @@ impl Work {
         for volume in record.keys.iter().filter_map(|key| state.volume(key)) {
             let last = state.service_named(&volume.user.namespace, &volume.user.name);
             self.dirty
-                .extend(state.volume_users(&volume.name).chain(last).map(|one| one.id));
+                .extend(state.volume_users(&volume.name).chain(last).map(|service| service.id));
         }
         self.dirty
-            .extend(state.replicas_on(record.transfer.source).map(|one| one.service));
+            .extend(state.replicas_on(record.transfer.source).map(|replica| replica.service));
     }
 
     /// Queues the unschedulable and global services after a change to the nodes or images.
@@ -281,7 +282,7 @@ impl Work {
         let requested = (left > 0)
             .then(|| state.service(service))
             .flatten()
-            .map(|one| Backlog::of(&one.spec, left));
+            .map(|service| Backlog::of(&service.spec, left));
         self.growth.set(service, left, requested.unwrap_or_default());
     }
 

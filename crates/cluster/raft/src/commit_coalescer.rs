@@ -86,10 +86,17 @@ mod tests {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(id(committed)),
             leader_commit: Some(id(committed)),
-            entries: (1..=count).map(|one| Entry::new_blank(id(committed + one))).collect(),
+            entries: (1..=count)
+                .map(|offset| Entry::new_blank(id(committed + offset)))
+                .collect(),
         });
         let sent = coalesce_commits(requests.chain(stream::pending()), awaited_index, linger);
-        sent.map(|one| (one.leader_commit.expect("commit index is set").index, one.entries.len()))
+        sent.map(|request| {
+            (
+                request.leader_commit.expect("commit index is set").index,
+                request.entries.len(),
+            )
+        })
     }
 
     #[tokio::test]

@@ -161,15 +161,15 @@ fn assert_complete(entries: &[Entry]) {
             }
         })
     };
-    let registry = objects().filter_map(|one| {
-        if let Object::Registry(object) = one {
+    let registry = objects().filter_map(|stored| {
+        if let Object::Registry(object) = stored {
             Some(object)
         } else {
             None
         }
     });
-    let specs = objects().filter_map(|one| {
-        if let Object::Resource(resource) = one {
+    let specs = objects().filter_map(|stored| {
+        if let Object::Resource(resource) = stored {
             Some(&resource.spec)
         } else {
             None

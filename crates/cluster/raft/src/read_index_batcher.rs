@@ -74,10 +74,10 @@ mod tests {
         let round = || async {
             let number = count.fetch_add(1, Ordering::Relaxed) + 1;
             if number == 1 {
-                let one = batcher.join();
+                let first = batcher.join();
                 let another = batcher.join();
-                assert!(!one.1 && !another.1, "a round is in progress");
-                late.lock().expect("no reader panics").extend([one.0, another.0]);
+                assert!(!first.1 && !another.1, "a round is in progress");
+                late.lock().expect("no reader panics").extend([first.0, another.0]);
             }
             number
         };

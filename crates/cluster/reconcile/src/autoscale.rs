@@ -147,9 +147,12 @@ fn bounds(autoscale: &Autoscale, now: Timestamp) -> (u32, u32, String) {
         cron.time_zone.clone_from(&bounds.time_zone);
         latest_run(&cron, Timestamp::default(), now)
     };
-    let began = autoscale.schedule.iter().filter_map(|one| Some((since(one)?, one)));
+    let began = autoscale
+        .schedule
+        .iter()
+        .filter_map(|window| Some((since(window)?, window)));
     match began.max_by_key(|(at, _)| *at) {
-        Some((_, one)) => (one.min, one.max, format!(" since '{}'", one.from)),
+        Some((_, window)) => (window.min, window.max, format!(" since '{}'", window.from)),
         None => (autoscale.min, autoscale.max, String::new()),
     }
 }
@@ -221,9 +224,11 @@ fn desired(
     used: &dyn Fn(ReplicaId) -> Option<u64>,
 ) -> Option<(u32, u64)> {
     // Held replicas take no load.
-    let own = state.replicas_of(service.id).filter(|one| one.is_active() && !one.held);
-    let (serving, waiting): (Vec<&Replica>, Vec<&Replica>) = own.partition(|one| one.is_endpoint());
-    let samples: Vec<u64> = serving.iter().filter_map(|one| used(one.id)).collect();
+    let own = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.is_active() && !replica.held);
+    let (serving, waiting): (Vec<&Replica>, Vec<&Replica>) = own.partition(|replica| replica.is_endpoint());
+    let samples: Vec<u64> = serving.iter().filter_map(|replica| used(replica.id)).collect();
     if samples.is_empty() || target == 0 {
         return None;
     }

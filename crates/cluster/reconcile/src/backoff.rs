@@ -21,7 +21,7 @@ pub(crate) fn job_retry_at(replicas: &[&Replica]) -> Option<Timestamp> {
     let last = replicas.last()?;
     let failed = replicas
         .iter()
-        .filter(|one| one.observed.phase == Phase::Failed && one.revision == last.revision)
+        .filter(|replica| replica.observed.phase == Phase::Failed && replica.revision == last.revision)
         .count();
     let doublings = u32::try_from(failed.saturating_sub(1)).unwrap_or(u32::MAX).min(16);
     let wait = DurationMs(JOB_BACKOFF_FIRST.0 << doublings).min(JOB_BACKOFF_MAX);
@@ -33,7 +33,7 @@ pub(crate) fn retry_at(replicas: &[&Replica]) -> Option<Timestamp> {
     let (last, earlier) = replicas.split_last()?;
     let before = earlier
         .last()
-        .filter(|one| one.observed.phase == Phase::Rejected && one.revision == last.revision);
+        .filter(|replica| replica.observed.phase == Phase::Rejected && replica.revision == last.revision);
     let wait = before.map_or(BACKOFF_FIRST, |before| {
         let between = last.created_at.since(before.created_at);
         DurationMs(between.0.saturating_mul(2)).clamp(BACKOFF_FIRST, BACKOFF_MAX)

@@ -28,7 +28,7 @@ impl Blocker {
     pub fn of(explanation: &Explanation) -> Option<Self> {
         let filter = &explanation.rejections.first()?.filter;
         let all = [Self::Pending, Self::Promotion, Self::Failed];
-        all.into_iter().find(|one| one.filter() == filter)
+        all.into_iter().find(|blocker| blocker.filter() == filter)
     }
 }
 
@@ -41,9 +41,10 @@ pub fn blocked<'a>(
         return None;
     }
     let rollout = service.rollout.as_deref().filter(|rollout| rollout.is_running());
-    let is_pending = |one: &&Replica| one.revision == service.revision && one.is_active() && one.node.is_none();
+    let is_pending =
+        |replica: &&Replica| replica.revision == service.revision && replica.is_active() && replica.node.is_none();
     let of_replicas = replicas.into_iter().filter(is_pending);
-    let of_replicas = of_replicas.filter_map(|one| one.explanation.as_deref());
+    let of_replicas = of_replicas.filter_map(|replica| replica.explanation.as_deref());
     let of_rollout = rollout.and_then(|rollout| rollout.blocked.as_deref());
     let mut explanations = of_rollout.into_iter().chain(of_replicas);
     explanations.find_map(|why| Some((Blocker::of(why)?, why)))

@@ -54,9 +54,9 @@ impl Budget {
             return None;
         }
         let DesiredSlots { slots, .. } = wanted(state, service);
-        let serves = |one: &&Replica| slots.contains(&one.slot) && serves(state, one);
+        let serves = |replica: &&Replica| slots.contains(&replica.slot) && serves(state, replica);
         let own = state.replicas_of(service.id).filter(serves);
-        let serving: BTreeSet<Slot> = own.map(|one| one.slot).collect();
+        let serving: BTreeSet<Slot> = own.map(|replica| replica.slot).collect();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let wanted = count(slots.len());
         Some(Self {
@@ -173,7 +173,8 @@ pub fn drain_blocker(state: &State, service: &Service, nodes: &[NodeId]) -> Opti
 /// Describes the disruption budget if it forbids stopping the replica now.
 #[must_use]
 pub fn eviction_blocker(state: &State, replica: &Replica) -> Option<String> {
-    let is_other_serving = |one: &Replica| one.slot == replica.slot && one.id != replica.id && serves(state, one);
+    let is_other_serving =
+        |other: &Replica| other.slot == replica.slot && other.id != replica.id && serves(state, other);
     if !serves(state, replica) || state.replicas_of(replica.service).any(is_other_serving) {
         return None;
     }

@@ -102,7 +102,7 @@ impl<'a> PlanBuilder<'a> {
             holding_moves: view
                 .state
                 .volume_moves()
-                .filter(|one| view.state.holds_users(one))
+                .filter(|volume_move| view.state.holds_users(volume_move))
                 .collect(),
             current_spec: stored_spec(view, service, service.revision),
             ids,
@@ -208,7 +208,7 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn may_disrupt(&mut self, replica: &Replica, disruption: Disruption) -> bool {
         let state = self.view.state;
         let is_other_serving =
-            |one: &&&Replica| one.id != replica.id && budget::serves(state, one) && !self.is_retired(one);
+            |other: &&&Replica| other.id != replica.id && budget::serves(state, other) && !self.is_retired(other);
         let others = self.slot(replica.slot).iter();
         if !budget::serves(state, replica) || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
             return true;
@@ -236,7 +236,7 @@ impl<'a> PlanBuilder<'a> {
     /// rollout started. The order of replicas must survive clock jumps and a new leader whose clock is behind.
     fn next_created_at(&self, slot: Slot) -> Timestamp {
         let before = self.slot(slot).last();
-        let after = before.map_or(Timestamp::default(), |one| Timestamp(one.created_at.0 + 1));
+        let after = before.map_or(Timestamp::default(), |previous| Timestamp(previous.created_at.0 + 1));
         let service = self.changed.as_ref().unwrap_or(self.service);
         let begun = service.rollout.as_deref().map(|rollout| rollout.started_at);
         self.view.now.max(after).max(begun.unwrap_or_default())
@@ -394,7 +394,7 @@ impl<'a> PlanBuilder<'a> {
     }
 
     pub(crate) fn finish_plan(mut self) -> ServicePlan {
-        let may_leave_data = |one: &Request| !one.volumes_on.is_empty() && !one.spec.is_pinned();
+        let may_leave_data = |request: &Request| !request.volumes_on.is_empty() && !request.spec.is_pinned();
         if self.plan.place.iter().any(may_leave_data) {
             // The service may be pinned by the time this is committed.
             self.require_unchanged_service();
@@ -413,7 +413,7 @@ impl<'a> PlanBuilder<'a> {
         let slot = replica.slot;
         let predecessor = self.has_data(replica).then(|| self.last_user(slot)).flatten();
         let (mut volumes_on, mut volumes) = volumes::demand(self.view.state, (self.service, spec), slot, predecessor);
-        volumes.is_successor &= !self.slot(slot).iter().any(|one| one.holds_resources());
+        volumes.is_successor &= !self.slot(slot).iter().any(|replica| replica.holds_resources());
         if let Some(home) = self
             .stopped_for_move_on(slot)
             .filter(|home| volumes.nodes == Some(vec![*home]))
@@ -446,7 +446,7 @@ impl<'a> PlanBuilder<'a> {
 
     /// Returns the node on which a volume move has stopped the slot's last replica.
     fn stopped_for_move_on(&self, slot: Slot) -> Option<NodeId> {
-        let last = self.slot(slot).iter().rev().find(|one| one.node.is_some())?;
+        let last = self.slot(slot).iter().rev().find(|replica| replica.node.is_some())?;
         let is_stopped = last.desired_reason.is(StopCause::VolumeMoved) && !last.holds_resources();
         last.node.filter(|_| is_stopped)
     }
@@ -455,7 +455,7 @@ impl<'a> PlanBuilder<'a> {
     pub(crate) fn holding_move(&self, replica: &Replica) -> Option<&'a VolumeMove> {
         let keys = LazyCell::new(|| volumes::keys_of(self.view.state, replica));
         let mut holding = self.holding_moves.iter().copied();
-        holding.find(|one| keys.iter().any(|key| one.keys.contains(key)))
+        holding.find(|volume_move| keys.iter().any(|key| volume_move.keys.contains(key)))
     }
 
     /// Whether the slot's replica of the revision waits for the node that has its data.
@@ -477,7 +477,8 @@ impl<'a> PlanBuilder<'a> {
 
     /// Whether a replica must not be placed yet, because it could start on data that its predecessor still writes to.
     pub(crate) fn awaits_predecessor(&self, pending: &Replica) -> bool {
-        let is_blocking = |one: &&Replica| one.holds_resources() && self.would_free_node(one, pending.revision);
+        let is_blocking =
+            |replica: &&Replica| replica.holds_resources() && self.would_free_node(replica, pending.revision);
         pending.node.is_none()
             && self.is_single_writer(pending.slot, pending.revision)
             && self.slot(pending.slot).iter().any(is_blocking)
@@ -493,12 +494,16 @@ impl<'a> PlanBuilder<'a> {
     /// started, falls back to one that may have. Replicas on removed nodes are ignored.
     fn last_user(&self, slot: Slot) -> Option<&'a Replica> {
         let replicas = self.slot(slot);
-        let has_node = |one: &Replica| one.node.is_some_and(|node| self.view.state.node(node).is_some());
+        let has_node = |replica: &Replica| replica.node.is_some_and(|node| self.view.state.node(node).is_some());
         let latest = |used: fn(&Replica) -> bool| {
-            let users = replicas.iter().rev().filter(|one| used(one) && has_node(one));
-            users.copied().find(|one| self.has_data(one))
+            let users = replicas
+                .iter()
+                .rev()
+                .filter(|replica| used(replica) && has_node(replica));
+            users.copied().find(|replica| self.has_data(replica))
         };
-        latest(|one| one.observed.started_at.is_some()).or_else(|| latest(|one| !one.observed.phase.is_terminal()))
+        latest(|replica| replica.observed.started_at.is_some())
+            .or_else(|| latest(|replica| !replica.observed.phase.is_terminal()))
     }
 
     /// Whether it is the last user of its slot's volumes. It is kept, so that `gantry volume prune` regards them as in use.
@@ -515,26 +520,28 @@ impl<'a> PlanBuilder<'a> {
     /// Whether the slot's previous replica was preempted, in which case this one waits instead of preempting.
     fn was_preempted(&self, replica: &Replica) -> bool {
         let others = self.slot(replica.slot).iter().rev();
-        let mut before = others.filter(|one| one.id != replica.id);
+        let mut before = others.filter(|other| other.id != replica.id);
         before
             .next()
-            .is_some_and(|one| one.desired_reason.is(StopCause::Preempted))
+            .is_some_and(|previous| previous.desired_reason.is(StopCause::Preempted))
     }
 
     /// Returns the nodes that rejected the slot's earlier replicas of this revision, and the node it is relocating
     /// from. After many rejections, also includes the nodes that rejected other slots, because the slot's own history
     /// is truncated.
     fn avoided_nodes(&self, slot: Slot, revision: u32) -> Vec<NodeId> {
-        let leaves = |one: &Replica| one.is_active() && one.relocation_reason().is_some();
+        let leaves = |replica: &Replica| replica.is_active() && replica.relocation_reason().is_some();
         let replicas = || self.slot(slot).iter();
-        let by_slot = replicas().filter(|one| is_rejected(one) && one.revision == revision);
-        let by_slot: BTreeSet<NodeId> = by_slot.filter_map(|one| one.node).collect();
+        let by_slot = replicas().filter(|replica| is_rejected(replica) && replica.revision == revision);
+        let by_slot: BTreeSet<NodeId> = by_slot.filter_map(|replica| replica.node).collect();
         let by_service = self
             .rejected
             .get(&revision)
             .filter(|_| by_slot.len() >= HISTORY_PER_SLOT);
         let by_service = by_service.into_iter().flatten().map(|(node, _)| *node);
-        let left = replicas().filter(|one| leaves(one)).filter_map(|one| one.node);
+        let left = replicas()
+            .filter(|replica| leaves(replica))
+            .filter_map(|replica| replica.node);
         let nodes: BTreeSet<NodeId> = left.chain(by_service).chain(by_slot).collect();
         nodes.into_iter().collect()
     }
@@ -557,12 +564,12 @@ fn is_rejected(replica: &Replica) -> bool {
 }
 
 fn rejected(by_slot: &ReplicasBySlot<'_>) -> BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> {
-    let mut all: Vec<&&Replica> = by_slot.all().iter().filter(|one| is_rejected(one)).collect();
-    all.sort_by_key(|one| (one.created_at, one.id));
+    let mut all: Vec<&&Replica> = by_slot.all().iter().filter(|replica| is_rejected(replica)).collect();
+    all.sort_by_key(|replica| (replica.created_at, replica.id));
     let mut rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>> = BTreeMap::new();
-    for one in all {
-        if let Some(node) = one.node {
-            rejected.entry(one.revision).or_default().insert(node, one.id);
+    for replica in all {
+        if let Some(node) = replica.node {
+            rejected.entry(replica.revision).or_default().insert(node, replica.id);
         }
     }
     rejected

@@ -106,13 +106,20 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     if let Some(failure) = job_failure(service) {
         return format!("the job failed: {failure}");
     }
-    let mut newest_first: Vec<&&Replica> = replicas.iter().filter(|one| one.desired == Desired::Run).collect();
-    newest_first.sort_by_key(|one| std::cmp::Reverse((one.created_at, one.id)));
-    let mut seen = BTreeSet::new();
-    newest_first.retain(|one| seen.insert(one.slot));
-    let first_problem = newest_first
+    let mut newest_first: Vec<&&Replica> = replicas
         .iter()
-        .find_map(|one| Some(format!("{}: {}", display_name(state, one), not_serving_reason(one)?)));
+        .filter(|replica| replica.desired == Desired::Run)
+        .collect();
+    newest_first.sort_by_key(|replica| std::cmp::Reverse((replica.created_at, replica.id)));
+    let mut seen = BTreeSet::new();
+    newest_first.retain(|replica| seen.insert(replica.slot));
+    let first_problem = newest_first.iter().find_map(|replica| {
+        Some(format!(
+            "{}: {}",
+            display_name(state, replica),
+            not_serving_reason(replica)?
+        ))
+    });
     let count = match ready.saturating_sub(updated) {
         _ if service.spec.mode.is_job() => format!("{updated} of {wanted} completed"),
         0 => format!("{ready} of {wanted} ready"),
@@ -120,7 +127,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     };
     let done = newest_first
         .iter()
-        .filter(|one| one.observed.phase == Phase::Completed)
+        .filter(|replica| replica.observed.phase == Phase::Completed)
         .count();
     let count = match done {
         0 => count,
@@ -131,7 +138,7 @@ fn message(state: &State, service: &Service, replicas: &[&Replica], wanted: u32,
     let failed = service.rollout.as_deref().filter(|rollout| rolled_back(Some(rollout)));
     let first_warning = newest_first
         .iter()
-        .find_map(|one| Some(format!("{}: {}", display_name(state, one), warning(one)?)));
+        .find_map(|replica| Some(format!("{}: {}", display_name(state, replica), warning(replica)?)));
     match (first_problem.filter(|_| updated < wanted).or(first_warning), failed) {
         (Some(first_problem), _) => format!("{count}; {first_problem}"),
         (_, Some(rollout)) => format!("{count}; the last update failed: {}", rollout.message),

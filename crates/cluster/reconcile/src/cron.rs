@@ -24,7 +24,7 @@ const LABELS_JOB_NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
 /// Returns the retained runs of a cron job, oldest first.
 pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
-    let own = |one: &&Service| one.owner == Some(service.id) && !one.deleting;
+    let own = |run: &&Service| run.owner == Some(service.id) && !run.deleting;
     let mut runs: Vec<Service> = state.services_in(&service.namespace).filter(own).cloned().collect();
     runs.sort_by_key(|run| (run.created_at, run.id));
     runs
@@ -93,7 +93,7 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
 fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Name> {
     let quota = state
         .namespace(&service.namespace)
-        .map(|one| one.quota)
+        .map(|namespace| namespace.quota)
         .unwrap_or_default();
     let has_limit = quota.replicas.is_some() || quota.cpu.is_some() || quota.memory.is_some();
     if !has_limit && resource_quotas(state, &service.namespace).next().is_none() {

@@ -41,7 +41,7 @@ pub(crate) fn crash_loop(state: &State, service: &Service, tally: &Tally<'_>, no
     let crashes = tally
         .replicas
         .iter()
-        .filter_map(|one| Some((last_crash(spec, one)?, *one)));
+        .filter_map(|replica| Some((last_crash(spec, replica)?, *replica)));
     let ((at, restarts), replica) = crashes.max_by_key(|((at, _), _)| *at)?;
     if at < crash_loop_due(state, service, now) {
         return None;
@@ -70,17 +70,18 @@ fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)>
     if observed.containers.is_empty() {
         return crash(observed.started_at.get(), *observed.last_exit, observed.restarts).filter(|_| !is_limited);
     }
-    let is_watched = |one: &&Container| {
-        if one.is_auxiliary() {
+    let is_watched = |container: &&Container| {
+        if container.is_auxiliary() {
             !spec.mode.is_job()
         } else {
             !is_limited
         }
     };
     let watched = spec.template.long_running().filter(is_watched);
-    let statuses = watched.filter_map(|container| observed.containers.iter().find(|one| one.name == container.name));
-    let down = statuses.filter(|one| one.is_awaited());
-    down.filter_map(|one| crash(one.started_at, one.last_exit, one.restarts))
+    let statuses =
+        watched.filter_map(|container| observed.containers.iter().find(|status| status.name == container.name));
+    let down = statuses.filter(|status| status.is_awaited());
+    down.filter_map(|status| crash(status.started_at, status.last_exit, status.restarts))
         .max()
 }
 
@@ -88,18 +89,24 @@ fn last_crash(spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, u32)>
 /// or after it, so the grace period begins once those have started.
 fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp {
     let spec = &service.spec;
-    let is_recent = |one: &&Service| one.owner.is_none() && one.updated_at.after(APPLY_DURATION) >= service.updated_at;
+    let is_recent =
+        |other: &&Service| other.owner.is_none() && other.updated_at.after(APPLY_DURATION) >= service.updated_at;
     let neighbors = state.services_in(&service.namespace).take(NEIGHBORS_MAX);
-    let others: Vec<&Service> = neighbors.filter(is_recent).filter(|one| one.id != service.id).collect();
+    let others: Vec<&Service> = neighbors
+        .filter(is_recent)
+        .filter(|other| other.id != service.id)
+        .collect();
     let started = others
         .iter()
         .chain([&service])
-        .map(|one| last_starting(state, one, now));
+        .map(|service| last_starting(state, service, now));
     let minimum = match others.is_empty() && spec.depends_on.is_empty() {
         true => CRASH_LOOP_DURATION,
         false => CRASH_LOOP_DURATION_DEPENDENT,
     };
-    let checks = spec.containers().filter_map(|one| one.healthcheck.as_deref());
+    let checks = spec
+        .containers()
+        .filter_map(|container| container.healthcheck.as_deref());
     let start_period = checks.map(|check| check.start_period).max().unwrap_or_default();
     let grace = minimum.max(spec.update.monitor).max(start_period);
     started.max().unwrap_or(service.updated_at).after(grace)
@@ -108,10 +115,10 @@ fn crash_loop_due(state: &State, service: &Service, now: Timestamp) -> Timestamp
 /// Returns when the service was last starting: it had a placed replica that had neither finished starting nor exited.
 fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp {
     let must_complete = service.spec.mode.is_job() || is_migration(state, service);
-    let until = |one: &Replica| {
-        let observed = &one.observed;
-        let assigned_at = one.assigned_at.get()?;
-        let is_fresh = one.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
+    let until = |replica: &Replica| {
+        let observed = &replica.observed;
+        let assigned_at = replica.assigned_at.get()?;
+        let is_fresh = replica.is_active() && observed.last_exit.is_none() && observed.last_restarted().is_none();
         Some(match (observed.phase, is_fresh) {
             (Phase::Completed, _) => observed.at,
             (_, true) if !must_complete => observed.ready_since.get().unwrap_or(now),
@@ -121,7 +128,7 @@ fn last_starting(state: &State, service: &Service, now: Timestamp) -> Timestamp 
     };
     let current = state
         .replicas_of(service.id)
-        .filter(|one| one.revision == service.revision);
+        .filter(|replica| replica.revision == service.revision);
     current.filter_map(until).fold(service.updated_at, Timestamp::max)
 }
 
@@ -135,28 +142,29 @@ pub(crate) struct Deadline<'a> {
 impl<'a> Deadline<'a> {
     /// A job only has to be scheduled by its deadline.
     pub(crate) fn of(service: &Service, tally: &Tally<'a>) -> Option<Self> {
-        let deadline = Some(service.spec.update.progress_deadline).filter(|one| *one != DurationMs::ZERO)?;
+        let deadline = Some(service.spec.update.progress_deadline).filter(|deadline| *deadline != DurationMs::ZERO)?;
         if tally.has_no_node(service) {
             let at = service.updated_at.after(deadline);
             return Some(Self { at, late: None });
         }
-        let is_waiting =
-            |one: &&Replica| one.is_active() && (one.node.is_none() || !(one.is_ready() || service.spec.mode.is_job()));
-        let due = |one: &'a Replica| {
+        let is_waiting = |replica: &&Replica| {
+            replica.is_active() && (replica.node.is_none() || !(replica.is_ready() || service.spec.mode.is_job()))
+        };
+        let due = |replica: &'a Replica| {
             // A replica that was ready before, and now restarts, has the whole deadline again.
-            let restarted = one
+            let restarted = replica
                 .observed
                 .started_at
                 .get()
-                .filter(|_| !one.observed.ready_since.is_none());
-            let began = restarted.or(one.assigned_at.get()).unwrap_or(one.created_at);
+                .filter(|_| !replica.observed.ready_since.is_none());
+            let began = restarted.or(replica.assigned_at.get()).unwrap_or(replica.created_at);
             Self {
                 at: began.max(service.updated_at).after(deadline),
-                late: Some(one),
+                late: Some(replica),
             }
         };
         let waiting = tally.replicas.iter().copied().filter(is_waiting);
-        waiting.map(due).min_by_key(|one| one.at)
+        waiting.map(due).min_by_key(|deadline| deadline.at)
     }
 
     pub(crate) fn describe(&self, state: &State, service: &Service) -> String {
@@ -176,8 +184,8 @@ impl<'a> Deadline<'a> {
 fn is_probed(service: &Service, replica: &Replica) -> bool {
     let observed = &replica.observed;
     service.spec.template.long_running().all(|container| {
-        let status = observed.containers.iter().find(|one| one.name == container.name);
-        let health = status.map_or(observed.health, |one| one.health);
+        let status = observed.containers.iter().find(|status| status.name == container.name);
+        let health = status.map_or(observed.health, |status| status.health);
         // Without probes, a reported health is that of the image's health check.
         container.has_readiness_check() || (container.probes.is_default() && health != Health::None)
     })
@@ -188,15 +196,17 @@ fn is_probed(service: &Service, replica: &Replica) -> bool {
 pub(crate) fn unproven_until(service: &Service, tally: &Tally<'_>) -> Option<Timestamp> {
     let spec = &service.spec;
     if spec.update.limits.is_some() {
-        let ready = tally.replicas.iter().filter(|one| one.is_ready());
-        return ready.filter_map(|one| available_at(spec, one)).max();
+        let ready = tally.replicas.iter().filter(|replica| replica.is_ready());
+        return ready.filter_map(|replica| available_at(spec, replica)).max();
     }
     if !spec.ports.is_empty() || !spec.ingress.is_empty() || spec.mode.is_job() {
         return None;
     }
-    let is_unproven = |one: &&&Replica| one.is_ready() && !is_probed(service, one);
+    let is_unproven = |replica: &&&Replica| replica.is_ready() && !is_probed(service, replica);
     let unproven = tally.replicas.iter().filter(is_unproven);
-    let started_at = unproven.filter_map(|one| one.observed.last_started_at()).max()?;
+    let started_at = unproven
+        .filter_map(|replica| replica.observed.last_started_at())
+        .max()?;
     Some(started_at.after(spec.update.monitor))
 }
 
@@ -211,10 +221,12 @@ pub(crate) fn rollout_monitored_until(service: &Service, tally: &Tally<'_>) -> O
 /// Whether probes prove an update that is in its last monitor period. They do not if a failure would still roll it back,
 /// or if its completion still closes ports.
 pub(crate) fn is_proven(service: &Service, tally: &Tally<'_>) -> bool {
-    let is_plain = |one: &Rollout| one.kind == RolloutKind::Update && one.retained.is_empty() && one.failed.is_empty();
-    let mut active = tally.replicas.iter().filter(|one| one.is_active()).peekable();
+    let is_plain = |rollout: &Rollout| {
+        rollout.kind == RolloutKind::Update && rollout.retained.is_empty() && rollout.failed.is_empty()
+    };
+    let mut active = tally.replicas.iter().filter(|replica| replica.is_active()).peekable();
     service.rollout.as_deref().is_some_and(is_plain)
         && service.spec.update.failure_action != FailureAction::Rollback
         && active.peek().is_some()
-        && active.all(|one| is_probed(service, one))
+        && active.all(|replica| is_probed(service, replica))
 }

@@ -63,7 +63,7 @@ fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
     };
     let key = ResourceKey::new(Kind::Generic, service.namespace.as_str(), owner.name.as_str());
     let found = state.resource(&key.with_type(Some(generic.clone())));
-    let found = found.filter(|one| one.metadata.uid == owner.uid && one.metadata.deleted_at.is_none());
+    let found = found.filter(|object| object.metadata.uid == owner.uid && object.metadata.deleted_at.is_none());
     let Some(mut object) = found.cloned() else { return };
     let key = Key::Resource(object.key());
     builder.require(Precondition::Unchanged {
@@ -98,8 +98,8 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
     }
     let unfenced = state
         .replicas_of(service.id)
-        .filter(|one| service.deleting && is_unfenced(state, one));
-    let mut nodes = unfenced.filter_map(|one| state.node(one.node?));
+        .filter(|replica| service.deleting && is_unfenced(state, replica));
+    let mut nodes = unfenced.filter_map(|replica| state.node(replica.node?));
     let name = &nodes.find(|node| node.status == NodeStatus::Down)?.name;
     Some((
         format!("waiting for node {name}, which is down and may still run an exclusive replica"),
@@ -128,7 +128,7 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
         .view
         .state
         .revisions_of(builder.service.id)
-        .map(|one| one.number)
+        .map(|revision| revision.number)
         .collect();
     builder.require_unchanged_service();
     for number in revisions {

@@ -53,14 +53,14 @@ pub fn dependencies<'a>(state: &'a State, service: &'a Service) -> impl Iterator
 
 /// A service that is being deleted and must be gone before `service` stops. Members of a dependency cycle do not wait for each other.
 pub(crate) fn deleted_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    goes_first(state, service, |one| one.deleting)
+    goes_first(state, service, |service| service.deleting)
 }
 
 /// A stopped service whose replicas must have exited before `service` stops.
 pub(crate) fn stopped_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    let runs = |one: &Replica| one.holds_resources() && one.node.is_some_and(|node| state.is_ready(node));
-    goes_first(state, service, |one| {
-        is_stopped(one) && state.replicas_of(one.id).any(runs)
+    let runs = |replica: &Replica| replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node));
+    goes_first(state, service, |service| {
+        is_stopped(service) && state.replicas_of(service.id).any(runs)
     })
 }
 
@@ -71,26 +71,26 @@ fn is_stopped(service: &Service) -> bool {
 /// A dependant that is ending, and that `service` does not itself depend on.
 fn goes_first<'a>(state: &'a State, service: &'a Service, is_ending: impl Fn(&Service) -> bool) -> Option<&'a Service> {
     let dependants = state.dependents_of(&service.namespace, &service.name);
-    let mut dependants = dependants.filter(|one| is_ending(one)).peekable();
+    let mut dependants = dependants.filter(|dependant| is_ending(dependant)).peekable();
     dependants.peek()?;
     let mut needed = BTreeSet::from([service.id]);
     let mut queue = vec![service];
     while let Some(next) = queue.pop() {
-        queue.extend(dependencies(state, next).filter(|one| needed.insert(one.id)));
+        queue.extend(dependencies(state, next).filter(|dependency| needed.insert(dependency.id)));
     }
-    dependants.find(|one| !needed.contains(&one.id))
+    dependants.find(|dependant| !needed.contains(&dependant.id))
 }
 
 /// A service whose running update replaces the last revision that depends on `service`, as after `apply --prune`.
 pub(crate) fn updated_first<'a>(state: &'a State, service: &'a Service) -> Option<&'a Service> {
-    let drops_it = |one: &&Service| {
+    let drops_it = |dependant: &&Service| {
         let running = |rollout: &&Rollout| rollout.is_running() && rollout.blocked.is_none();
-        let from = one.rollout.as_deref().filter(running);
-        let from = from.and_then(|rollout| state.revision_of(one.id, rollout.from));
+        let from = dependant.rollout.as_deref().filter(running);
+        let from = from.and_then(|rollout| state.revision_of(dependant.id, rollout.from));
         from.is_some_and(|from| from.spec.depends_on.contains_key(&service.name))
-            && !one.spec.depends_on.contains_key(&service.name)
-            && !one.deleting
-            && strategy::awaiting_promotion(one).is_none()
+            && !dependant.spec.depends_on.contains_key(&service.name)
+            && !dependant.deleting
+            && strategy::awaiting_promotion(dependant).is_none()
     };
     state.services_in(&service.namespace).find(drops_it)
 }
@@ -114,8 +114,8 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
         return None;
     }
     let is_update = has_run(state, service.id);
-    let is_placed = |one: &Replica| one.revision == service.revision && one.node.is_some();
-    let is_rollback = service.rollout.as_deref().map(|one| one.kind) == Some(RolloutKind::Rollback);
+    let is_placed = |replica: &Replica| replica.revision == service.revision && replica.node.is_some();
+    let is_rollback = service.rollout.as_deref().map(|rollout| rollout.kind) == Some(RolloutKind::Rollback);
     if is_update && (is_rollback || state.replicas_of(service.id).any(is_placed)) {
         return None;
     }
@@ -142,8 +142,10 @@ pub(crate) fn start_gate(state: &State, service: &Service) -> Option<Explanation
 fn explain_unmet(check: &Check<'_>) -> Option<Explanation> {
     let dependencies = check.service.spec.depends_on.iter();
     let unmet: Vec<Unmet> = dependencies.filter_map(|(name, on)| check.unmet(name, on)).collect();
-    let worst = unmet.iter().min_by_key(|one| std::cmp::Reverse(one.blocker))?;
-    let reasons: Vec<&str> = unmet.iter().map(|one| one.reason.as_str()).collect();
+    let worst = unmet
+        .iter()
+        .min_by_key(|dependency| std::cmp::Reverse(dependency.blocker))?;
+    let reasons: Vec<&str> = unmet.iter().map(|dependency| dependency.reason.as_str()).collect();
     Some(Explanation {
         summary: match worst.blocker {
             Blocker::Failed => worst.reason.clone(),
@@ -188,10 +190,17 @@ fn pull_gate(service: &Service) -> Option<Explanation> {
 
 /// Returns a dependant that needs `service` for a first start still to come. Every run of a cron job is a first start.
 pub(crate) fn unstarted_dependant<'a>(state: &'a State, service: &Service) -> Option<&'a Service> {
-    let needs_it = |one: &Service| one.spec.depends_on.get(&service.name).is_some_and(|on| on.required);
-    let is_unstarted = |one: &Service| !one.deleting && one.job.ended.is_none() && !has_run(state, one.id);
+    let needs_it = |dependant: &Service| {
+        dependant
+            .spec
+            .depends_on
+            .get(&service.name)
+            .is_some_and(|on| on.required)
+    };
+    let is_unstarted =
+        |dependant: &Service| !dependant.deleting && dependant.job.ended.is_none() && !has_run(state, dependant.id);
     let mut waiting = state.dependents_of(&service.namespace, &service.name);
-    waiting.find(|one| needs_it(one) && is_unstarted(one))
+    waiting.find(|dependant| needs_it(dependant) && is_unstarted(dependant))
 }
 
 /// Whether a replica of any revision has started.
@@ -266,8 +275,8 @@ impl Check<'_> {
         // Failures of earlier revisions are irrelevant to a revision that is about to start.
         let is_about_to_start = other.rollout.as_deref().is_some_and(Rollout::is_running)
             && !self.accepts_any_revision()
-            && replicas.iter().all(|one| one.revision != other.revision);
-        let has_only_failed = !replicas.is_empty() && replicas.iter().all(|one| has_failed(one));
+            && replicas.iter().all(|replica| replica.revision != other.revision);
+        let has_only_failed = !replicas.is_empty() && replicas.iter().all(|replica| has_failed(replica));
         let is_given_up = !dependency.required && has_only_failed && !is_about_to_start;
         (!is_given_up).then(|| Unmet {
             blocker,
@@ -319,15 +328,16 @@ impl Check<'_> {
             return has_completed(self.state, other, replicas);
         }
         let needs_health = condition == DependencyCondition::Healthy;
-        let meets = |one: &&&Replica| {
-            let is_current = one.revision == other.revision || self.accepts_any_revision();
-            let runs = one.is_active() && one.observed.phase == Phase::Running && !one.held;
+        let meets = |replica: &&&Replica| {
+            let is_current = replica.revision == other.revision || self.accepts_any_revision();
+            let runs = replica.is_active() && replica.observed.phase == Phase::Running && !replica.held;
             // A replica that exited before the start is about to be replaced.
-            let is_final = !self.is_resumed || one.desired == Desired::Run;
-            let has_exited = one.observed.phase == Phase::Completed && is_final && (self.is_update || !needs_health);
-            is_current && (has_exited || if needs_health { is_healthy(one) } else { runs })
+            let is_final = !self.is_resumed || replica.desired == Desired::Run;
+            let has_exited =
+                replica.observed.phase == Phase::Completed && is_final && (self.is_update || !needs_health);
+            is_current && (has_exited || if needs_health { is_healthy(replica) } else { runs })
         };
-        let met: BTreeSet<Slot> = replicas.iter().filter(meets).map(|one| one.slot).collect();
+        let met: BTreeSet<Slot> = replicas.iter().filter(meets).map(|replica| replica.slot).collect();
         // One replica is enough, except during a rollout, which may still fail in a later slot.
         let is_rolling = other.rollout.as_deref().is_some_and(Rollout::is_running) && !self.accepts_any_revision();
         !met.is_empty() && (!is_rolling || desired::wanted(self.state, other).slots.is_subset(&met))
@@ -336,15 +346,15 @@ impl Check<'_> {
 
 /// Describes a dependency whose replicas all keep failing their health check or crashing before they pass it.
 fn never_ready(other: &Service, replicas: &[&Replica], condition: DependencyCondition) -> Option<String> {
-    let never_became_ready = |one: &Replica| {
-        let observed = &one.observed;
+    let never_became_ready = |replica: &Replica| {
+        let observed = &replica.observed;
         let fails = observed.is_unhealthy() || observed.total_restarts() >= RESTARTS_UNHEALTHY_MAX;
         fails && observed.ready_since.is_none()
     };
-    let current = replicas.iter().filter(|one| one.revision == other.revision);
-    let mut active = current.filter(|one| one.is_active()).peekable();
+    let current = replicas.iter().filter(|replica| replica.revision == other.revision);
+    let mut active = current.filter(|replica| replica.is_active()).peekable();
     active.peek()?;
-    (condition == DependencyCondition::Healthy && active.all(|one| never_became_ready(one)))
+    (condition == DependencyCondition::Healthy && active.all(|replica| never_became_ready(replica)))
         .then(|| "it did not become healthy".to_string())
 }
 
@@ -370,8 +380,8 @@ fn has_completed(state: &State, other: &Service, replicas: &[&Replica]) -> bool 
     let completed = |slot| {
         let mut of_slot = replicas
             .iter()
-            .filter(|one| one.slot == slot && one.revision == other.revision);
-        of_slot.any(|one| one.observed.phase == Phase::Completed)
+            .filter(|replica| replica.slot == slot && replica.revision == other.revision);
+        of_slot.any(|replica| replica.observed.phase == Phase::Completed)
     };
     !slots.is_empty() && slots.into_iter().all(completed)
 }

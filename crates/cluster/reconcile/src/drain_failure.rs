@@ -11,11 +11,11 @@ use crate::names::replica_object;
 /// Returns why a replica cannot leave the drained node, if any is stuck. The drain itself continues.
 #[must_use]
 pub fn drain_failure(state: &State, node: NodeId, now: Timestamp) -> Option<String> {
-    let mut waiting = state.replicas_on(node).filter(|one| one.is_active());
+    let mut waiting = state.replicas_on(node).filter(|replica| replica.is_active());
     waiting.find_map(|old| {
-        let is_successor = |one: &&Replica| one.slot == old.slot && one.created_at > old.created_at;
+        let is_successor = |replica: &&Replica| replica.slot == old.slot && replica.created_at > old.created_at;
         let successors = state.replicas_of(old.service).filter(is_successor);
-        let next = successors.max_by_key(|one| one.created_at)?;
+        let next = successors.max_by_key(|successor| successor.created_at)?;
         let deadline = state.service(old.service)?.spec.update.progress_deadline;
         let is_late = deadline > DurationMs::ZERO && now >= next.created_at.after(deadline);
         let what = match next.observed.phase {

@@ -25,30 +25,41 @@ pub struct RemainingReplica {
 /// Returns the replicas left on a node, sorted by service and slot.
 #[must_use]
 pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
-    let mut left: Vec<&Replica> = state.replicas_on(node).filter(|one| one.holds_resources()).collect();
-    left.sort_by_key(|one| (&one.namespace, &one.service_name, one.slot, one.created_at, one.id));
+    let mut left: Vec<&Replica> = state
+        .replicas_on(node)
+        .filter(|replica| replica.holds_resources())
+        .collect();
+    left.sort_by_key(|replica| {
+        (
+            &replica.namespace,
+            &replica.service_name,
+            replica.slot,
+            replica.created_at,
+            replica.id,
+        )
+    });
     let down = state.node(node).is_some_and(|node| node.status == NodeStatus::Down);
     let data = moves::left_to_drain(state, node);
-    let describe = |one: &Replica| {
-        let mut pinned = volumes::explain(state, one);
+    let describe = |replica: &Replica| {
+        let mut pinned = volumes::explain(state, replica);
         let keys = pinned
             .as_ref()
-            .map(|_| volumes::keys_of(state, one))
+            .map(|_| volumes::keys_of(state, replica))
             .unwrap_or_default();
         let own = data.iter().find(|volume| keys.contains(&volume.key));
         let stays = pinned.is_some() && own.is_none_or(|volume| volume.stays);
         if own.is_some() && !stays {
             pinned = Some(("it moves with its volumes".to_string(), String::new()));
         }
-        let (reason, hint) = pinned.unwrap_or_else(|| match one.desired {
+        let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
             _ if down => ("its node is down and cannot stop it".to_string(), String::new()),
-            Desired::Run => waits_for(state, one),
+            Desired::Run => waits_for(state, replica),
             Desired::Drain => ("waiting until no node routes to it".to_string(), String::new()),
-            Desired::Stop | Desired::Remove => (stopping(one), String::new()),
+            Desired::Stop | Desired::Remove => (stopping(replica), String::new()),
         });
         RemainingReplica {
-            replica: one.id,
-            reason: format!("{}/{}: {reason}", one.namespace, display_name(state, one)),
+            replica: replica.id,
+            reason: format!("{}/{}: {reason}", replica.namespace, display_name(state, replica)),
             hint,
             stays,
         }
@@ -70,8 +81,8 @@ fn waits_for(state: &State, replica: &Replica) -> (String, String) {
     };
     let newest = state
         .replicas_of(replica.service)
-        .filter(|one| one.slot == replica.slot && one.id != replica.id && one.created_at >= replica.created_at)
-        .max_by_key(|one| (one.created_at, one.id));
+        .filter(|other| other.slot == replica.slot && other.id != replica.id && other.created_at >= replica.created_at)
+        .max_by_key(|other| (other.created_at, other.id));
     let hint = |of: &Replica| format!("see 'gantry explain {}/{}'", of.namespace, replica_name(state, of));
     match newest {
         Some(next) if next.is_active() && next.node.is_none() => {

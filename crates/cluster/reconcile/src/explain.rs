@@ -146,11 +146,11 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
     }
     let mut replicas: Vec<&Replica> = state
         .replicas_of(service.id)
-        .filter(|one| one.desired == Desired::Run)
+        .filter(|replica| replica.desired == Desired::Run)
         .collect();
-    replicas.sort_by_key(|one| (one.slot, std::cmp::Reverse((one.created_at, one.id))));
-    replicas.dedup_by_key(|one| one.slot);
-    for replica in replicas.iter().filter(|one| !one.is_endpoint()) {
+    replicas.sort_by_key(|replica| (replica.slot, std::cmp::Reverse((replica.created_at, replica.id))));
+    replicas.dedup_by_key(|replica| replica.slot);
+    for replica in replicas.iter().filter(|replica| !replica.is_endpoint()) {
         let Some(text) = not_serving_reason(replica) else {
             continue;
         };
@@ -160,7 +160,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
             diagnosis.hint = hint(state, replica);
         }
     }
-    for (replica, text) in replicas.iter().filter_map(|one| Some((one, warning(one)?))) {
+    for (replica, text) in replicas.iter().filter_map(|replica| Some((replica, warning(replica)?))) {
         by_reason.add(replica, text.to_string());
     }
     for replica in replicas {
@@ -185,17 +185,17 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
 fn stored_failure<'a>(state: &'a State, service: &Service) -> Option<&'a str> {
     let status = state
         .status_of(service.id)
-        .filter(|one| one.observed_generation == service.generation())?;
+        .filter(|status| status.observed_generation == service.generation())?;
     Some(status.condition(ConditionKind::Failed)?.message.as_str())
 }
 
 /// Why a replica has no successor although its node is down or drained, and a hint.
 fn blocked_by_node(state: &State, replica: &Replica) -> Option<(String, String)> {
     let keys = std::cell::LazyCell::new(|| volumes::keys_of(state, replica));
-    let mut unfinished = state
-        .volume_moves()
-        .filter(|one| replica.is_active() && (!one.phase.has_outcome() || state.holds_users(one)));
-    if let Some(record) = unfinished.find(|one| keys.iter().any(|key| one.keys.contains(key))) {
+    let mut unfinished = state.volume_moves().filter(|volume_move| {
+        replica.is_active() && (!volume_move.phase.has_outcome() || state.holds_users(volume_move))
+    });
+    if let Some(record) = unfinished.find(|volume_move| keys.iter().any(|key| volume_move.keys.contains(key))) {
         let volume = record.keys.iter().find_map(|key| state.volume(key));
         let hint = volume.filter(|_| record.phase == MovePhase::Standby).map(|volume| {
             format!(
@@ -230,10 +230,15 @@ impl<'a> ReasonList<'a> {
         reasons.sort_by_key(|(_, (place, _))| *place);
         reasons.into_iter().map(move |(reason, (_, mut replicas))| {
             // A replica and its pending successor have the same name.
-            replicas.sort_by_key(|one| one.slot);
-            replicas.dedup_by_key(|one| one.slot);
-            let named =
-                Vec::from_iter(replicas.iter().take(REPLICAS_NAMED).map(|one| display_name(state, one))).join(", ");
+            replicas.sort_by_key(|replica| replica.slot);
+            replicas.dedup_by_key(|replica| replica.slot);
+            let named = Vec::from_iter(
+                replicas
+                    .iter()
+                    .take(REPLICAS_NAMED)
+                    .map(|replica| display_name(state, replica)),
+            )
+            .join(", ");
             match replicas.len().saturating_sub(REPLICAS_NAMED) {
                 0 => format!("{named}: {reason}"),
                 more => format!("{named} and {more} more: {reason}"),
@@ -248,14 +253,14 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
     explanation
         .rejections
         .iter()
-        .find(|one| one.filter == FILTER_VOLUME_DATA)
+        .find(|rejection| rejection.filter == FILTER_VOLUME_DATA)
 }
 
 /// Returns the disruption budget while replicas are being replaced by a rollout or a node drain.
 fn applied_budget(state: &State, service: &Service) -> Option<budget::Budget> {
-    let drains = |one: &Replica| {
-        let node = one.node.and_then(|node| state.node(node));
-        one.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
+    let drains = |replica: &Replica| {
+        let node = replica.node.and_then(|node| state.node(node));
+        replica.is_active() && node.is_some_and(|node| node.availability == Availability::Drain)
     };
     match service.rollout.as_deref().is_some_and(Rollout::is_running) {
         true => budget::Budget::for_update(state, service),
@@ -333,7 +338,14 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
         reasons.push(explanation.summary.clone());
         let by_nodes = Blocker::of(explanation).is_none();
         let rejections = explanation.rejections.iter().filter(|_| by_nodes);
-        reasons.extend(rejections.map(|one| format!("{}: {} ({})", one.filter, one.reason, names(state, &one.nodes))));
+        reasons.extend(rejections.map(|rejection| {
+            format!(
+                "{}: {} ({})",
+                rejection.filter,
+                rejection.reason,
+                names(state, &rejection.nodes)
+            )
+        }));
     }
     Diagnosis {
         object: replica_object(state, replica),
@@ -383,14 +395,14 @@ fn health(replica: &Replica) -> Option<String> {
 /// Describes the containers of a replica with several that are not ready, except completed ones.
 fn unready_containers(replica: &Replica) -> impl Iterator<Item = String> {
     let containers = replica.observed.containers.iter();
-    let unready = containers.filter(move |one| replica.is_active() && one.is_awaited());
-    unready.map(|one| {
-        let mut line = format!("container {} is {} and not ready", one.name, one.state);
-        if one.restarts > 0 {
-            line += &format!(" after {}", gantry_model::plural(one.restarts, "restart"));
+    let unready = containers.filter(move |container| replica.is_active() && container.is_awaited());
+    unready.map(|container| {
+        let mut line = format!("container {} is {} and not ready", container.name, container.state);
+        if container.restarts > 0 {
+            line += &format!(" after {}", gantry_model::plural(container.restarts, "restart"));
         }
-        if !one.message.is_empty() {
-            line += &format!(": {}", one.message);
+        if !container.message.is_empty() {
+            line += &format!(": {}", container.message);
         }
         line
     })
@@ -444,10 +456,11 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
     let awaited = observed
         .containers
         .iter()
-        .filter(|one| one.is_awaited() && one.started_at.is_some());
+        .filter(|container| container.is_awaited() && container.started_at.is_some());
     // The first exit is the cause: the other containers are stopped after it.
-    let cause = awaited.min_by_key(|one| (one.last_exit.is_none(), one.last_exit.map(|exit| exit.at)));
-    let option = cause.map(|one| format!(" --container {}", one.name));
+    let cause =
+        awaited.min_by_key(|container| (container.last_exit.is_none(), container.last_exit.map(|exit| exit.at)));
+    let option = cause.map(|container| format!(" --container {}", container.name));
     format!(
         "see 'gantry logs {}{}'",
         display_name(state, replica),

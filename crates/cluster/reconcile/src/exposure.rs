@@ -28,8 +28,8 @@ fn retain_ports(state: &State, before: &Service, after: &mut Service) {
     let Some(rollout) = after.rollout.as_deref_mut().filter(|rollout| rollout.is_open()) else {
         return;
     };
-    let running = state.replicas_of(before.id).filter(|one| one.holds_resources());
-    let mut outgoing: BTreeSet<u32> = running.map(|one| one.revision).chain([rollout.from]).collect();
+    let running = state.replicas_of(before.id).filter(|replica| replica.holds_resources());
+    let mut outgoing: BTreeSet<u32> = running.map(|replica| replica.revision).chain([rollout.from]).collect();
     outgoing.remove(&after.revision);
 
     rollout.retained = before.retained().to_vec();
@@ -40,7 +40,7 @@ fn retain_ports(state: &State, before: &Service, after: &mut Service) {
             ingress: before.spec.ingress.clone(),
         });
     }
-    rollout.retained.retain(|one| outgoing.contains(&one.revision));
+    rollout.retained.retain(|replica| outgoing.contains(&replica.revision));
 }
 
 fn retain_networks(before: &Service, after: &mut Service) {

@@ -13,13 +13,14 @@ use crate::progress::{SlotProgress, is_old_and_alive, progress};
 
 /// Returns this rollout's replicas that failed within the monitor period and have not been counted yet.
 pub(crate) fn new_failures(builder: &PlanBuilder<'_>, rollout: &Rollout, monitor: DurationMs) -> Vec<ReplicaId> {
-    let is_from_rollout = |one: &&Replica| one.revision == rollout.to && one.created_at >= rollout.started_at;
+    let is_from_rollout =
+        |replica: &&Replica| replica.revision == rollout.to && replica.created_at >= rollout.started_at;
     let replicas = builder.replicas().filter(is_from_rollout);
     replicas
-        .filter(|one| one.desired == Desired::Run && !rollout.failed.contains(&one.id))
-        .filter(|one| !is_finished(builder, one))
-        .filter(|one| failed_at(one).is_some_and(|at| counts(rollout, one, at, monitor)))
-        .map(|one| one.id)
+        .filter(|replica| replica.desired == Desired::Run && !rollout.failed.contains(&replica.id))
+        .filter(|replica| !is_finished(builder, replica))
+        .filter(|replica| failed_at(replica).is_some_and(|at| counts(rollout, replica, at, monitor)))
+        .map(|replica| replica.id)
         .collect()
 }
 
@@ -56,7 +57,7 @@ fn failed_at(replica: &Replica) -> Option<Timestamp> {
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => {
             let exit = observed
                 .last_restarted()
-                .map_or(*observed.last_exit, |one| one.last_exit);
+                .map_or(*observed.last_exit, |status| status.last_exit);
             let ended_at = exit.map_or(observed.at, |exit| exit.at);
             (observed.total_restarts() > 0).then_some(ended_at)
         }
@@ -100,15 +101,16 @@ pub(crate) fn stuck(
 /// Returns the replica that an in-flight slot is waiting for, and since when by the leader's clock.
 fn blocking_replica(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> Option<(ReplicaId, Timestamp)> {
     let replicas = builder.slot(slot);
-    let open = |one: &&&Replica| !rollout.failed.contains(&one.id);
-    let is_new = |one: &&&Replica| one.revision == rollout.to && one.is_active() && !one.is_ready();
+    let open = |replica: &&&Replica| !rollout.failed.contains(&replica.id);
+    let is_new = |replica: &&&Replica| replica.revision == rollout.to && replica.is_active() && !replica.is_ready();
     if let Some(new) = replicas.iter().filter(open).rfind(is_new) {
         return Some((new.id, new.created_at.max(reachable_since(builder, new))));
     }
-    let leaving = |one: &&&Replica| {
-        let is_terminating = one.desired > Desired::Run;
+    let leaving = |replica: &&&Replica| {
+        let is_terminating = replica.desired > Desired::Run;
         is_terminating
-            && (is_old_and_alive(builder, one, rollout.to) || replicas.last().is_some_and(|last| last.id == one.id))
+            && (is_old_and_alive(builder, replica, rollout.to)
+                || replicas.last().is_some_and(|last| last.id == replica.id))
     };
     let old = replicas.iter().filter(open).find(leaving)?;
     let stop_requested_at = old

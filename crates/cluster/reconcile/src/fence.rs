@@ -54,7 +54,10 @@ pub(crate) fn give_up_for_failover(builder: &mut PlanBuilder<'_>) -> bool {
     const REASON: &str = "its node is down, and its volumes are replaced on another node";
     let mut any = false;
     for replica in builder.replicas() {
-        let Some(record) = builder.holding_move(replica).filter(|one| one.transfer.is_failover()) else {
+        let Some(record) = builder
+            .holding_move(replica)
+            .filter(|volume_move| volume_move.transfer.is_failover())
+        else {
             continue;
         };
         if !may_still_run(builder.view, replica) || node_is_live(builder.view, replica) {
@@ -92,7 +95,7 @@ pub(crate) fn blocks_placement(builder: &mut PlanBuilder<'_>, pending: &Replica)
     let mut others = builder
         .slot(pending.slot)
         .iter()
-        .filter(|one| may_still_run(view, one))
+        .filter(|other| may_still_run(view, other))
         .peekable();
     if !builder.is_exclusive() {
         if others.peek().is_some() {
@@ -100,8 +103,9 @@ pub(crate) fn blocks_placement(builder: &mut PlanBuilder<'_>, pending: &Replica)
         }
         return false;
     }
-    let has_ended = |one| !node_is_live(view, one) && (is_superseded(view.state, one) || is_fenced(builder, one));
-    if others.all(|one| has_ended(one)) {
+    let has_ended =
+        |other| !node_is_live(view, other) && (is_superseded(view.state, other) || is_fenced(builder, other));
+    if others.all(|other| has_ended(other)) {
         return false;
     }
     if !is_exclusive(builder.spec_of(pending.revision)) {
@@ -124,10 +128,13 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
     let mut replicas = builder
         .slot(slot)
         .iter()
-        .filter(|one| builder.is_exclusive() && time_until_fenced(builder.view, one).is_none());
-    replicas.find_map(|one| {
-        let (reason, hint) = explain(builder.view.state, one)?;
-        Some(format!("{}: {reason}; {hint}", display_name(builder.view.state, one)))
+        .filter(|replica| builder.is_exclusive() && time_until_fenced(builder.view, replica).is_none());
+    replicas.find_map(|replica| {
+        let (reason, hint) = explain(builder.view.state, replica)?;
+        Some(format!(
+            "{}: {reason}; {hint}",
+            display_name(builder.view.state, replica)
+        ))
     })
 }
 
@@ -135,12 +142,12 @@ pub(crate) fn unfenced(builder: &PlanBuilder<'_>, slot: Slot) -> Option<String> 
 /// apply to a replica without a lease: an exclusive replica may have been created alongside it, as in a blue-green
 /// rollout.
 fn is_superseded(state: &State, replica: &Replica) -> bool {
-    let spec = |one: &Replica| Some(&state.revision_of(one.service, one.revision)?.spec);
-    let is_successor = |one: &Replica| spec(one).is_some_and(|spec| is_exclusive(spec));
+    let spec = |replica: &Replica| Some(&state.revision_of(replica.service, replica.revision)?.spec);
+    let is_successor = |replica: &Replica| spec(replica).is_some_and(|spec| is_exclusive(spec));
     let same_slot = state
         .replicas_of(replica.service)
-        .filter(|one| one.slot == replica.slot);
-    let mut later = same_slot.filter(|one| (one.created_at, one.id) > (replica.created_at, replica.id));
+        .filter(|other| other.slot == replica.slot);
+    let mut later = same_slot.filter(|other| (other.created_at, other.id) > (replica.created_at, replica.id));
     spec(replica).is_some_and(|spec| spec.is_leased()) && later.any(is_successor)
 }
 

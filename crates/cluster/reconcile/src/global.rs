@@ -48,7 +48,7 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
 
 /// Whether replicas of replicated services or jobs, or volumes, have yet to leave a drained node. Other pinned replicas stay.
 pub(crate) fn is_still_draining(state: &State, node: NodeId) -> bool {
-    let mut replicas = state.replicas_on(node).filter(|one| one.holds_resources());
-    replicas.any(|one| matches!(one.slot, Slot::Index(_)) && volumes::explain(state, one).is_none())
+    let mut replicas = state.replicas_on(node).filter(|replica| replica.holds_resources());
+    replicas.any(|replica| matches!(replica.slot, Slot::Index(_)) && volumes::explain(state, replica).is_none())
         || crate::move_group::has_leaving_volumes(state, node)
 }

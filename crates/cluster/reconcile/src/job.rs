@@ -81,8 +81,11 @@ fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 /// Starts a slot if it is due and has no unfinished replica.
 fn start(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Goal) -> bool {
     let replicas = builder.slot(slot);
-    let completed = |one: &Replica| one.observed.phase == Phase::Completed && one.revision == goal.revision;
-    if replicas.iter().any(|one| completed(one) || occupies(builder, one)) {
+    let completed = |replica: &Replica| replica.observed.phase == Phase::Completed && replica.revision == goal.revision;
+    if replicas
+        .iter()
+        .any(|replica| completed(replica) || occupies(builder, replica))
+    {
         return false;
     }
     match job_verdict(builder, replicas, goal) {
@@ -101,9 +104,9 @@ fn start(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Goal) -> bool {
 /// Completes a job's rollout once no replica of an earlier revision is running.
 pub(crate) fn complete_rollout(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     let running = builder.service.rollout.as_deref().is_some_and(Rollout::is_running);
-    let stale = |one: &Replica| {
-        let replaceable = wanted.slots.contains(&one.slot) && !one.observed.phase.is_terminal();
-        one.revision != builder.service.revision && replaceable
+    let stale = |replica: &Replica| {
+        let replaceable = wanted.slots.contains(&replica.slot) && !replica.observed.phase.is_terminal();
+        replica.revision != builder.service.revision && replaceable
     };
     if running && !builder.replicas().any(stale) {
         let now = builder.view.now;

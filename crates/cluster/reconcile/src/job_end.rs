@@ -93,7 +93,7 @@ fn has_completed(builder: &PlanBuilder<'_>, slot: Slot) -> bool {
     let revision = builder.service.revision;
     replicas
         .iter()
-        .any(|one| one.revision == revision && one.observed.phase == Phase::Completed)
+        .any(|replica| replica.revision == revision && replica.observed.phase == Phase::Completed)
 }
 
 fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobStatus) -> Option<String> {
@@ -106,7 +106,7 @@ fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobSta
         builder.requeue_at(due);
     }
     let has_client = limits.one_off.as_ref().is_some_and(|one_off| one_off.attached);
-    if has_client && builder.replicas().all(|one| one.node.is_none()) {
+    if has_client && builder.replicas().all(|replica| replica.node.is_none()) {
         let due = builder.service.created_at.after(ATTACHED_PENDING_MAX);
         if due <= builder.view.now {
             return Some(format!("it was not placed within {ATTACHED_PENDING_MAX}"));
@@ -143,9 +143,9 @@ pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
 /// Counts the container failures of the current revision, including those followed by a restart.
 fn failures(builder: &PlanBuilder<'_>) -> u32 {
     let revision = builder.service.revision;
-    let replicas = builder.replicas().filter(|one| one.revision == revision);
+    let replicas = builder.replicas().filter(|replica| replica.revision == revision);
     replicas
-        .map(|one| one.observed.restarts + u32::from(has_failed(&builder.service.spec, one)))
+        .map(|replica| replica.observed.restarts + u32::from(has_failed(&builder.service.spec, replica)))
         .fold(0, u32::saturating_add)
 }
 
@@ -153,13 +153,13 @@ fn failures(builder: &PlanBuilder<'_>) -> u32 {
 /// restart.
 fn last_exit_suffix(builder: &PlanBuilder<'_>) -> String {
     let replicas = builder.replicas();
-    let describe_exit = |one: &Replica| {
-        last_exit(one).or_else(|| Some(one.observed.message.to_string()).filter(|text| !text.is_empty()))
+    let describe_exit = |replica: &Replica| {
+        last_exit(replica).or_else(|| Some(replica.observed.message.to_string()).filter(|text| !text.is_empty()))
     };
-    let ended = replicas.filter_map(|one| Some((one, describe_exit(one)?)));
+    let ended = replicas.filter_map(|replica| Some((replica, describe_exit(replica)?)));
     ended
-        .max_by_key(|(one, _)| one.created_at)
-        .map(|(one, how)| format!("; {}: {how}", display_name(builder.view.state, one)))
+        .max_by_key(|(replica, _)| replica.created_at)
+        .map(|(replica, how)| format!("; {}: {how}", display_name(builder.view.state, replica)))
         .unwrap_or_default()
 }
 
@@ -176,21 +176,21 @@ fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> Option
         }
         let replicas = builder.slot(slot);
         let rests = job_verdict(builder, replicas, goal) == Verdict::Finished;
-        if !rests || replicas.iter().any(|one| occupies(builder, one)) {
+        if !rests || replicas.iter().any(|replica| occupies(builder, replica)) {
             return None;
         }
         dead = dead.or(replicas.last().copied());
     }
-    let one: &Replica = dead?;
-    if builder.service.spec.is_one_off() && !one.desired_reason.is_empty() {
-        let name = display_name(builder.view.state, one);
-        return Some(format!("{name} was stopped: {}", one.desired_reason));
+    let dead_replica: &Replica = dead?;
+    if builder.service.spec.is_one_off() && !dead_replica.desired_reason.is_empty() {
+        let name = display_name(builder.view.state, dead_replica);
+        return Some(format!("{name} was stopped: {}", dead_replica.desired_reason));
     }
     Some(
         format!(
             "{} failed: {}",
-            display_name(builder.view.state, one),
-            one.observed.message
+            display_name(builder.view.state, dead_replica),
+            dead_replica.observed.message
         )
         .trim_end_matches(": ")
         .to_string(),

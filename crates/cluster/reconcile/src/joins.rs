@@ -34,7 +34,7 @@ pub(crate) fn nodes(state: &State, namespace: &Name, spec: &ServiceSpec) -> Opti
         }
         JoinSource::Standalone(name) => {
             // Nodes report only the containers on cluster networks.
-            let has = |node: &&Node| node.facts.attached.iter().any(|one| one.name.as_str() == name);
+            let has = |node: &&Node| node.facts.attached.iter().any(|network| network.name.as_str() == name);
             let found: Vec<NodeId> = state.nodes().filter(has).map(|node| node.id).collect();
             (!found.is_empty()).then_some(found)
         }
@@ -48,18 +48,18 @@ pub(crate) fn nodes(state: &State, namespace: &Name, spec: &ServiceSpec) -> Opti
 
 /// The node of the lowest slot, or all nodes of a global service. A replica that has ended still has its volumes.
 fn nodes_of(state: &State, service: &Service) -> Vec<NodeId> {
-    let placed = || state.replicas_of(service.id).filter(|one| one.node.is_some());
+    let placed = || state.replicas_of(service.id).filter(|replica| replica.node.is_some());
     if service.spec.mode.slots().is_none() {
-        return placed().filter_map(|one| one.node).collect();
+        return placed().filter_map(|replica| replica.node).collect();
     }
-    let first = placed().min_by_key(|one| {
+    let first = placed().min_by_key(|replica| {
         (
-            one.slot,
-            !one.is_active(),
-            std::cmp::Reverse((one.revision, one.created_at)),
+            replica.slot,
+            !replica.is_active(),
+            std::cmp::Reverse((replica.revision, replica.created_at)),
         )
     });
-    Vec::from_iter(first.and_then(|one| one.node))
+    Vec::from_iter(first.and_then(|replica| replica.node))
 }
 
 /// Why a replica must follow the containers that it joins to another node.
@@ -69,8 +69,8 @@ pub(crate) fn moved_away(state: &State, replica: &Replica, spec: &ServiceSpec) -
     let is_here = |name: &Name| {
         let mut first = state
             .replicas_on(own)
-            .filter(|one| one.slot == Slot::Index(1) && one.is_active());
-        first.any(|one| one.namespace == replica.namespace && one.service_name == *name)
+            .filter(|replica| replica.slot == Slot::Index(1) && replica.is_active());
+        first.any(|candidate| candidate.namespace == replica.namespace && candidate.service_name == *name)
     };
     let source = spec.joined_services().find(|name| !is_here(name))?;
     let nodes = nodes(state, &replica.namespace, spec)?;

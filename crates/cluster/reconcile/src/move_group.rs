@@ -62,7 +62,7 @@ impl MoveGroup {
     /// # Errors
     /// Why the data cannot be replaced.
     pub fn to_replace(state: &State, record: &VolumeRecord) -> Result<Self, String> {
-        let locate = |key: &str| state.volume(key).map(|one| one.node);
+        let locate = |key: &str| state.volume(key).map(|volume| volume.node);
         Self::collect(state, record, &locate, |user| !user.spec.is_one_off())
     }
 
@@ -96,7 +96,7 @@ impl MoveGroup {
         let mut group = Self::seed(record);
         let last = state.service_named(&record.user.namespace, &record.user.name);
         let users = state.volume_users(&record.name).chain(last);
-        let users: Vec<&Service> = users.filter(|one| !one.deleting && counts(one)).collect();
+        let users: Vec<&Service> = users.filter(|service| !service.deleting && counts(service)).collect();
         let slots = slots_on(state, record.node);
         loop {
             let known = group.keys.len();
@@ -170,13 +170,16 @@ impl MoveGroup {
     #[must_use]
     pub fn current_move<'a>(&self, state: &'a State) -> Option<&'a VolumeMove> {
         let mut moves = state.volume_moves();
-        moves.find(|one| !one.phase.has_outcome() && !one.keys.is_disjoint(&self.keys))
+        moves.find(|volume_move| !volume_move.phase.has_outcome() && !volume_move.keys.is_disjoint(&self.keys))
     }
 
     /// The unfinished moves of other data to the node.
     fn incoming<'a>(&'a self, state: &'a State, node: NodeId) -> impl Iterator<Item = &'a VolumeMove> {
-        let unfinished = state.volume_moves().filter(|one| !one.phase.has_outcome());
-        unfinished.filter(move |one| one.transfer.target == node && one.keys.is_disjoint(&self.keys))
+        let unfinished = state
+            .volume_moves()
+            .filter(|volume_move| !volume_move.phase.has_outcome());
+        unfinished
+            .filter(move |volume_move| volume_move.transfer.target == node && volume_move.keys.is_disjoint(&self.keys))
     }
 
     /// The size of the data, as far as its node has reported it.
@@ -200,8 +203,12 @@ impl MoveGroup {
                 "accepts no replicas: it is down, paused, drained, under pressure or without a network".to_string(),
             );
         }
-        let mut retiring = state.volume_moves().filter(|one| one.phase == MovePhase::Retiring);
-        if retiring.any(|one| one.transfer.source == node.id && !one.keys.is_disjoint(&self.keys)) {
+        let mut retiring = state
+            .volume_moves()
+            .filter(|volume_move| volume_move.phase == MovePhase::Retiring);
+        if retiring
+            .any(|volume_move| volume_move.transfer.source == node.id && !volume_move.keys.is_disjoint(&self.keys))
+        {
             return reject("has not yet retired its copy from the last move".to_string());
         }
         if self.incoming(state, node.id).count() >= INCOMING_MAX {
@@ -225,7 +232,7 @@ impl MoveGroup {
         for service in self.services(state) {
             let digest = service.spec.template.first().spec.image_digest.as_deref();
             let image = digest.and_then(|digest| state.image(digest));
-            if let Err(reason) = eligible(node, &service.spec, image.map(|one| one.platform.as_str())) {
+            if let Err(reason) = eligible(node, &service.spec, image.map(|image| image.platform.as_str())) {
                 return Err(format!(
                     "node {} cannot run {}: it {reason}",
                     node.name,
@@ -239,8 +246,8 @@ impl MoveGroup {
     /// Counts the users of other moves to the node as if they had arrived.
     fn lacking_resource(&self, state: &State, node: &Node) -> Option<&'static str> {
         let incoming = self.incoming(state, node.id);
-        let arriving = incoming.flat_map(|one| users(state, one.transfer.source, &one.keys));
-        let present = state.replicas_on(node.id).filter(|one| one.holds_resources());
+        let arriving = incoming.flat_map(|volume_move| users(state, volume_move.transfer.source, &volume_move.keys));
+        let present = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
         let [used_cpu, used_memory] = reserved(state, present.chain(arriving));
         let [cpu, memory] = reserved(state, users(state, self.source, &self.keys).into_iter());
         let lacks_cpu = cpu > node.allocatable_cpu().0.saturating_sub(used_cpu);
@@ -262,8 +269,12 @@ impl MoveGroup {
     /// Why no node is suitable.
     pub fn choose_standby(&self, state: &State, excluded: Option<NodeId>) -> Result<NodeId, String> {
         let copies = |node: &Node| {
-            let standbys = state.volume_moves().filter(|one| one.phase == MovePhase::Standby);
-            standbys.filter(|one| one.transfer.target == node.id).count()
+            let standbys = state
+                .volume_moves()
+                .filter(|volume_move| volume_move.phase == MovePhase::Standby);
+            standbys
+                .filter(|volume_move| volume_move.transfer.target == node.id)
+                .count()
         };
         let check = |node: &Node| match Some(node.id) == excluded || copies(node) >= STANDBYS_MAX {
             true => Err(format!("node {} takes no more standby copies", node.name)),
@@ -283,10 +294,12 @@ impl MoveGroup {
     ) -> Result<NodeId, String> {
         let others = || state.nodes().filter(|node| node.id != self.source);
         let rank = |node: &&Node| {
-            let has_failed = |one: &&VolumeMove| {
-                one.phase == MovePhase::Aborted && one.transfer.target == node.id && !one.keys.is_disjoint(&self.keys)
+            let has_failed = |volume_move: &&VolumeMove| {
+                volume_move.phase == MovePhase::Aborted
+                    && volume_move.transfer.target == node.id
+                    && !volume_move.keys.is_disjoint(&self.keys)
             };
-            let replicas = state.replicas_on(node.id).filter(|one| one.holds_resources());
+            let replicas = state.replicas_on(node.id).filter(|replica| replica.holds_resources());
             let load = replicas.count() + self.incoming(state, node.id).count();
             (state.volume_moves().filter(has_failed).count(), preference(node), load)
         };
@@ -302,14 +315,15 @@ impl MoveGroup {
 /// The slots that may have data on the node. The key of a slot's record contains its number.
 fn slots_on(state: &State, node: NodeId) -> BTreeSet<Slot> {
     let records = state.volumes("").filter(|record| record.node == node);
-    let numbers = records.flat_map(|record| record.key.split(|one: char| !one.is_ascii_digit()));
+    let numbers = records.flat_map(|record| record.key.split(|character: char| !character.is_ascii_digit()));
     let numbers = numbers.filter_map(|digits| digits.parse().ok());
     numbers.chain([1]).map(Slot::Index).collect()
 }
 
 /// The CPU and the memory that replicas reserve.
 fn reserved<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> [u64; 2] {
-    let each = replicas.filter_map(|one| Some(state.revision_of(one.service, one.revision)?.spec.reserved()));
+    let each =
+        replicas.filter_map(|replica| Some(state.revision_of(replica.service, replica.revision)?.spec.reserved()));
     each.fold([0; 2], |sum, (cpu, memory)| {
         [sum[0].saturating_add(cpu.0), sum[1].saturating_add(memory.0)]
     })
@@ -318,8 +332,8 @@ fn reserved<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> [
 /// Returns the replicas that may run on the node and move with these records.
 #[must_use]
 pub fn users<'a>(state: &'a State, node: NodeId, keys: &BTreeSet<String>) -> Vec<&'a Replica> {
-    let uses = |one: &&Replica| volumes::keys_of(state, one).iter().any(|key| keys.contains(key));
-    let running = state.replicas_on(node).filter(|one| one.holds_resources());
+    let uses = |replica: &&Replica| volumes::keys_of(state, replica).iter().any(|key| keys.contains(key));
+    let running = state.replicas_on(node).filter(|replica| replica.holds_resources());
     running.filter(uses).collect()
 }
 
@@ -339,7 +353,7 @@ pub fn volumes_to_drain(state: &State, node: NodeId) -> impl Iterator<Item = &Vo
 
 /// Whether a drain has yet to move data that can leave the node.
 pub(crate) fn has_leaving_volumes(state: &State, node: NodeId) -> bool {
-    let is_outgoing = |one: &VolumeMove| one.transfer.source == node && one.phase.is_running();
+    let is_outgoing = |volume_move: &VolumeMove| volume_move.transfer.source == node && volume_move.phase.is_running();
     let can_leave = |record| MoveGroup::of(state, record).is_ok_and(|group| group.choose_target(state).is_ok());
     state.node(node).is_some_and(is_evacuating)
         && (state.volume_moves().any(is_outgoing) || volumes_to_drain(state, node).any(can_leave))

@@ -123,7 +123,9 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
         return Vec::new();
     }
     let left = |record: &VolumeRecord| {
-        let last = state.move_of(&record.key).filter(|one| one.transfer.source == node);
+        let last = state
+            .move_of(&record.key)
+            .filter(|volume_move| volume_move.transfer.source == node);
         let target = || MoveGroup::of(state, record)?.choose_target(state);
         let (reason, stays) = match last {
             Some(last) if !last.phase.has_ended() => (describe(state, last), false),
@@ -140,10 +142,13 @@ pub fn left_to_drain(state: &State, node: NodeId) -> Vec<DrainedVolume> {
         }
     };
     // The records of these already name the target.
-    let is_leaving = |one: &&VolumeMove| {
-        one.transfer.source == node && matches!(one.phase, MovePhase::Activating | MovePhase::Retiring)
+    let is_leaving = |volume_move: &&VolumeMove| {
+        volume_move.transfer.source == node && matches!(volume_move.phase, MovePhase::Activating | MovePhase::Retiring)
     };
-    let leaving = state.volume_moves().filter(is_leaving).flat_map(|one| &one.keys);
+    let leaving = state
+        .volume_moves()
+        .filter(is_leaving)
+        .flat_map(|volume_move| &volume_move.keys);
     let leaving = leaving.filter_map(|key| state.volume(key));
     volumes_to_drain(state, node).chain(leaving).map(left).collect()
 }

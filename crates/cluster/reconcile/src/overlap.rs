@@ -19,14 +19,14 @@ pub(crate) fn order(builder: &PlanBuilder<'_>, config: &UpdateConfig, slots: usi
     let can_overlap = || {
         let outgoing = builder
             .replicas()
-            .filter(|one| one.revision != builder.service.revision && one.holds_resources());
-        let mut outgoing = outgoing.map(|one| builder.spec_of(one.revision));
+            .filter(|replica| replica.revision != builder.service.revision && replica.holds_resources());
+        let mut outgoing = outgoing.map(|replica| builder.spec_of(replica.revision));
         is_service_stateless(builder)
             && outgoing.all(|old| is_stateless(old) && !(has_host_port(old) && has_host_port(spec)))
     };
     let mut specs = builder
         .replicas()
-        .map(|one| builder.spec_of(one.revision))
+        .map(|replica| builder.spec_of(replica.revision))
         .chain([spec]);
     if stops_all && specs.any(|spec| takes_requests(spec)) && can_overlap() {
         return UpdateOrder::StartFirst;
@@ -46,11 +46,11 @@ pub(crate) fn is_service_stateless(builder: &PlanBuilder<'_>) -> bool {
 
 /// Whether a replica has nothing that a second one would compete for: writable storage, devices, the node's network, an identity.
 fn is_stateless(spec: &ServiceSpec) -> bool {
-    let mut mounts = spec.containers().flat_map(|one| &one.mounts);
+    let mut mounts = spec.containers().flat_map(|container| &container.mounts);
     let writes = mounts.any(|mount| !mount.read_only && !matches!(mount.kind, MountKind::Tmpfs { .. }));
     let has_devices = spec
         .containers()
-        .any(|one| !one.devices.is_empty() || !one.cdi_devices.is_empty());
+        .any(|container| !container.devices.is_empty() || !container.cdi_devices.is_empty());
     !writes
         && !spec.placement.image_volumes
         && !has_devices
@@ -88,13 +88,14 @@ pub(crate) fn fits_instead(
         return false;
     };
     let mut rejections = pending.explanation.iter().flat_map(|why| &why.rejections);
-    if !rejections.any(|one| CAPACITY_FILTERS.contains(&one.filter.as_str())) {
+    if !rejections.any(|rejection| CAPACITY_FILTERS.contains(&rejection.filter.as_str())) {
         return false;
     }
-    let stays = |one: &&Replica| one.holds_resources() && !(one.service == pending.service && leaves(one));
+    let stays =
+        |replica: &&Replica| replica.holds_resources() && !(replica.service == pending.service && leaves(replica));
     let remaining = state.replicas_on(node.id).filter(stays);
     let (mut cpu, mut memory) = spec.reserved();
-    for record in remaining.filter_map(|one| state.revision_of(one.service, one.revision)) {
+    for record in remaining.filter_map(|replica| state.revision_of(replica.service, replica.revision)) {
         let reserved = record.spec.reserved();
         cpu += reserved.0;
         memory += reserved.1;

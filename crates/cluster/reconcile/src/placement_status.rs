@@ -61,9 +61,12 @@ pub(crate) fn stop_for_moves(builder: &mut PlanBuilder<'_>) {
     if builder.service.spec.mode.is_job() {
         return;
     }
-    for replica in builder.replicas().filter(|one| one.is_active() && one.node.is_some()) {
+    for replica in builder
+        .replicas()
+        .filter(|replica| replica.is_active() && replica.node.is_some())
+    {
         let holding = builder.holding_move(replica);
-        if let Some(record) = holding.filter(|one| replica.node == Some(one.transfer.source))
+        if let Some(record) = holding.filter(|volume_move| replica.node == Some(volume_move.transfer.source))
             && node_is_live(builder.view, replica)
             && builder.may_disrupt(replica, disruption_by(record))
         {
@@ -99,7 +102,12 @@ pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
         let Some(node) = node.and_then(|id| builder.view.state.node(id)) else {
             continue;
         };
-        let is_tolerated = |taint: &Taint| spec.placement.tolerations.iter().any(|one| one.tolerates(taint));
+        let is_tolerated = |taint: &Taint| {
+            spec.placement
+                .tolerations
+                .iter()
+                .any(|toleration| toleration.tolerates(taint))
+        };
         let evicts = |taint: &Taint| taint.effect == TaintEffect::NoExecute && !is_tolerated(taint);
         if let Some(taint) = node.taints().into_iter().find(evicts)
             && builder.may_disrupt(replica, Disruption::Eviction)

@@ -42,7 +42,7 @@ fn precedes(old: &Service, new: &Service) -> bool {
     if !old.deleting || new.deleting || !has_identity(old) || !has_identity(new) {
         return false;
     }
-    let [old_names, new_names] = [old, new].map(|one| one.spec.template.pod.as_ref().map(|pod| &pod.naming));
+    let [old_names, new_names] = [old, new].map(|revision| revision.spec.template.pod.as_ref().map(|pod| &pod.naming));
     let mut volumes = old.spec.local_volumes(&old.namespace);
     (old.spec.stateful.is_some() && old_names == new_names)
         || volumes.any(|volume| new.spec.local_volumes(&new.namespace).any(|other| other == volume))

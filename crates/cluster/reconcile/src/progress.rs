@@ -25,16 +25,16 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
     let Some(last) = replicas.last().filter(|last| !was_scaled_in(last)) else {
         return SlotProgress::Fresh;
     };
-    let is_new = |one: &&&Replica| {
-        let counts = one.is_active() || one.created_at >= rollout.started_at;
-        one.revision == rollout.to && one.desired == Desired::Run && counts
+    let is_new = |replica: &&&Replica| {
+        let counts = replica.is_active() || replica.created_at >= rollout.started_at;
+        replica.revision == rollout.to && replica.desired == Desired::Run && counts
     };
     if let Some(new) = replicas.iter().rev().find(is_new) {
         let known = rollout.failed.contains(&new.id) || new.created_at < rollout.started_at;
         let ended = new.observed.phase.is_terminal();
         let is_blocking =
-            |one: &Replica| is_old_and_alive(builder, one, rollout.to) && !rollout.failed.contains(&one.id);
-        let alone = !replicas.iter().any(|one| is_blocking(one));
+            |replica: &Replica| is_old_and_alive(builder, replica, rollout.to) && !rollout.failed.contains(&replica.id);
+        let alone = !replicas.iter().any(|replica| is_blocking(replica));
         if new.held && new.is_ready() && !known {
             return SlotProgress::Held;
         }
@@ -44,13 +44,13 @@ pub(crate) fn progress(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout)
             SlotProgress::InFlight
         };
     }
-    let stale: Vec<&&Replica> = replicas.iter().filter(|one| one.is_active()).collect();
+    let stale: Vec<&&Replica> = replicas.iter().filter(|replica| replica.is_active()).collect();
     let at_rest = last.desired == Desired::Run && last.revision != rollout.to;
     if !stale.is_empty() || at_rest {
         return SlotProgress::Waiting {
             serves: stale
                 .iter()
-                .any(|one| one.is_endpoint() && node_is_live(builder.view, one)),
+                .any(|replica| replica.is_endpoint() && node_is_live(builder.view, replica)),
         };
     }
     match last.desired {

@@ -37,9 +37,13 @@ fn reap_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
         let ended = replicas
             .iter()
             .rev()
-            .filter(|one| one.observed.phase.is_terminal() && Some(one.id) != current && one.desired < Desired::Remove)
-            .filter(|one| {
-                !counts_as_failure(builder, one) && !remembered.contains(&one.id) && !builder.locates_data(one)
+            .filter(|replica| {
+                replica.observed.phase.is_terminal() && Some(replica.id) != current && replica.desired < Desired::Remove
+            })
+            .filter(|replica| {
+                !counts_as_failure(builder, replica)
+                    && !remembered.contains(&replica.id)
+                    && !builder.locates_data(replica)
             });
         for old in ended.skip(HISTORY_PER_SLOT).collect::<Vec<_>>() {
             builder.terminate(old, "exceeds the history limit of its slot", Disposition::Remove);
@@ -71,7 +75,7 @@ fn reap_revisions(builder: &mut PlanBuilder<'_>) {
         .view
         .state
         .revisions_of(builder.service.id)
-        .map(|one| one.number)
+        .map(|revision| revision.number)
         .collect();
     let kept = builder.service.spec.revisions_kept;
     let old = numbers

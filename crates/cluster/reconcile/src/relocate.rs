@@ -17,21 +17,22 @@ use crate::plan::Goal;
 /// Cancels a relocation whose successor failed or cannot start first, and returns whether it did. `replicas` are the
 /// slot's replicas, oldest first.
 pub(crate) fn cancel_failed(builder: &mut PlanBuilder<'_>, replicas: &[&Replica], goal: Goal) -> bool {
-    let moves = |one: &&&Replica| one.is_active() && one.relocation_reason().is_some() && !goal.replaces(one);
-    let Some(old) = replicas.iter().copied().find(|one| moves(&one)) else {
+    let moves =
+        |replica: &&&Replica| replica.is_active() && replica.relocation_reason().is_some() && !goal.replaces(replica);
+    let Some(old) = replicas.iter().copied().find(|replica| moves(&replica)) else {
         return false;
     };
-    let successors = replicas.iter().filter(|one| one.created_at > old.created_at);
+    let successors = replicas.iter().filter(|replica| replica.created_at > old.created_at);
     let successors: Vec<&Replica> = successors.copied().collect();
     // The service may have become exclusive, or the replica may have modified a file, since the request.
     let must_stop_first = (builder.is_exclusive() || builder.is_single_writer(old.slot, goal.revision))
-        && !successors.iter().any(|one| one.is_endpoint());
-    let has_failed = must_stop_first || successors.iter().any(|one| has_successor_failed(one));
+        && !successors.iter().any(|replica| replica.is_endpoint());
+    let has_failed = must_stop_first || successors.iter().any(|replica| has_successor_failed(replica));
     // Do not cancel if the replica must leave its node anyway.
     if !has_failed || node_placement_status(builder, old) != PlacementStatus::Valid {
         return false;
     }
-    for successor in successors.into_iter().filter(|one| one.is_active()) {
+    for successor in successors.into_iter().filter(|successor| successor.is_active()) {
         builder.retire(successor, "relocation cancelled", Disposition::Stop);
     }
     builder.push(Op::Relocate {
@@ -61,9 +62,9 @@ pub(crate) fn explain(state: &State, replica: &Replica) -> Option<String> {
     }
     let same_slot = state
         .replicas_of(replica.service)
-        .filter(|one| one.slot == replica.slot);
-    let earlier = same_slot.filter(|one| (one.created_at, one.id) < (replica.created_at, replica.id));
-    let before = earlier.max_by_key(|one| (one.created_at, one.id))?;
+        .filter(|other| other.slot == replica.slot);
+    let earlier = same_slot.filter(|other| (other.created_at, other.id) < (replica.created_at, replica.id));
+    let before = earlier.max_by_key(|other| (other.created_at, other.id))?;
     let from = before.node.and_then(|node| state.node(node));
     let from = from.map_or_else(String::new, |node| format!(" from node {}", node.name));
     before

@@ -27,12 +27,13 @@ pub fn retry(state: &State, service: &Service) -> Option<Retry> {
     if let Some(failure) = failure(state, service) {
         return Some(Retry::Revision(failure));
     }
-    let is_rejected = |one: &Replica| one.desired == Desired::Run && one.observed.phase == Phase::Rejected;
-    let is_down = |one: &&Replica| is_rejected(one) || (has_failed_permanently(one) && !service.spec.mode.is_job());
+    let is_rejected = |replica: &Replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Rejected;
+    let is_down =
+        |replica: &&Replica| is_rejected(replica) || (has_failed_permanently(replica) && !service.spec.mode.is_job());
     let failed: Vec<ReplicaId> = latest(state, service)
         .into_values()
         .filter(is_down)
-        .map(|one| one.id)
+        .map(|replica| replica.id)
         .collect();
     (!failed.is_empty()).then_some(Retry::Replicas(failed))
 }
@@ -43,9 +44,10 @@ pub fn completed(state: &State, service: &Service) -> Vec<ReplicaId> {
     if service.spec.mode.is_job() || service.spec.restart.condition == RestartCondition::Any {
         return Vec::new();
     }
-    let is_completed = |one: &&Replica| one.desired == Desired::Run && one.observed.phase == Phase::Completed;
+    let is_completed =
+        |replica: &&Replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Completed;
     let latest = latest(state, service).into_values();
-    latest.filter(is_completed).map(|one| one.id).collect()
+    latest.filter(is_completed).map(|replica| replica.id).collect()
 }
 
 /// Why the current revision of the service as a whole has failed, if it has.
@@ -66,13 +68,13 @@ pub(crate) fn failure(state: &State, service: &Service) -> Option<String> {
     let paused = service
         .rollout
         .as_deref()
-        .filter(|one| one.state == RolloutState::Paused);
+        .filter(|rollout| rollout.state == RolloutState::Paused);
     if let Some(rollout) = paused {
         return (!rollout.paused_by_user).then(|| rollout.message.clone());
     }
     let latest = latest(state, service);
-    let is_over = |one: &&Replica| one.revision == service.revision && one.observed.phase.is_terminal();
-    let failed = latest.values().find(|one| has_failed_permanently(one))?;
+    let is_over = |replica: &&Replica| replica.revision == service.revision && replica.observed.phase.is_terminal();
+    let failed = latest.values().find(|replica| has_failed_permanently(replica))?;
     latest.values().all(is_over).then(|| {
         let how = last_exit(failed).unwrap_or_else(|| failed.observed.message.to_string());
         format!("{}: {how}", display_name(state, failed))
@@ -86,9 +88,9 @@ fn has_failed_permanently(replica: &Replica) -> bool {
 /// Returns the newest replica of each slot, except for slots that were scaled in.
 fn latest<'a>(state: &'a State, service: &Service) -> BTreeMap<Slot, &'a Replica> {
     let mut replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
-    replicas.sort_by_key(|one| (one.created_at, one.id));
-    let mut latest: BTreeMap<Slot, &Replica> = replicas.into_iter().map(|one| (one.slot, one)).collect();
-    latest.retain(|_, one| !was_scaled_in(one));
+    replicas.sort_by_key(|replica| (replica.created_at, replica.id));
+    let mut latest: BTreeMap<Slot, &Replica> = replicas.into_iter().map(|replica| (replica.slot, replica)).collect();
+    latest.retain(|_, replica| !was_scaled_in(replica));
     latest
 }
 

@@ -39,7 +39,9 @@ pub fn rollback_to(state: &State, service: &Service, to: &RevisionRecord, now: T
     RouteAllocator::of(state).claim(&object, service.id, &spec.ingress)?;
     // Start after all existing replicas were created, so that the revision's earlier replicas do not count towards this
     // rollout.
-    let created = state.replicas_of(service.id).map(|one| Timestamp(one.created_at.0 + 1));
+    let created = state
+        .replicas_of(service.id)
+        .map(|replica| Timestamp(replica.created_at.0 + 1));
     let begins_at = created.fold(now, Timestamp::max);
     let rollout = Rollout::new(service.revision, to.number, RolloutKind::Rollback, begins_at);
     let mut back = Service {

@@ -53,9 +53,9 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
 /// A superseded revision that only ever waited for dependencies must not start when they are ready.
 pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Goal)]) {
     let revision = builder.service.revision;
-    let is_obsolete = |one: &Replica| {
-        let is_blocked = one.explanation.as_deref().and_then(Blocker::of).is_some();
-        one.revision != revision && one.node.is_none() && is_blocked
+    let is_obsolete = |replica: &Replica| {
+        let is_blocked = replica.explanation.as_deref().and_then(Blocker::of).is_some();
+        replica.revision != revision && replica.node.is_none() && is_blocked
     };
     for (slot, goal) in goals {
         if matches!(builder.slot(*slot), [only] if is_obsolete(only)) {
@@ -105,14 +105,14 @@ fn paused_goals(builder: &PlanBuilder<'_>, slots: &[Slot], rollout: &Rollout) ->
 /// with state, which the new revision may already have migrated: its surplus replicas stay.
 fn restore_failed(builder: &PlanBuilder<'_>, wanted: &DesiredSlots, rollout: &Rollout, goals: &mut [(Slot, Goal)]) {
     let surplus = surplus::serving(builder, wanted);
-    let old = surplus.iter().find(|one| one.revision != rollout.to);
+    let old = surplus.iter().find(|replica| replica.revision != rollout.to);
     let Some(old) = old.filter(|_| overlap::is_service_stateless(builder)) else {
         return;
     };
     for (slot, goal) in goals {
         let replicas = builder.slot(*slot);
-        let has_failed = replicas.iter().any(|one| rollout.failed.contains(&one.id));
-        if goal.revision == rollout.to && has_failed && !replicas.iter().any(|one| one.is_endpoint()) {
+        let has_failed = replicas.iter().any(|replica| rollout.failed.contains(&replica.id));
+        if goal.revision == rollout.to && has_failed && !replicas.iter().any(|replica| replica.is_endpoint()) {
             *goal = Goal {
                 revision: old.revision,
                 replacing: Some(UpdateOrder::StartFirst),
@@ -221,8 +221,9 @@ fn surplus(builder: &PlanBuilder<'_>, slots: &[(Slot, SlotProgress)], to: u32, m
     let in_flight = slots.iter().filter(|(_, progress)| *progress == SlotProgress::InFlight);
     let keeps_serving = |slot: &Slot| {
         let replicas = builder.slot(*slot);
-        let serves = |one: &&Replica| one.revision != to && one.is_endpoint() && node_is_live(builder.view, one);
-        let has_begun = |one: &&Replica| one.revision == to && one.is_active() && one.node.is_some();
+        let serves =
+            |replica: &&Replica| replica.revision != to && replica.is_endpoint() && node_is_live(builder.view, replica);
+        let has_begun = |replica: &&Replica| replica.revision == to && replica.is_active() && replica.node.is_some();
         replicas.iter().any(serves) && !replicas.iter().any(has_begun)
     };
     let (open, begun): (Vec<Slot>, Vec<Slot>) = in_flight.map(|(slot, _)| *slot).partition(keeps_serving);
@@ -237,7 +238,7 @@ fn schedule(
     config: &UpdateConfig,
 ) -> Vec<Slot> {
     let now = builder.view.now;
-    if slots.iter().any(|one| is_in_progress(builder, one, slots)) {
+    if slots.iter().any(|slot| is_in_progress(builder, slot, slots)) {
         rollout.batch_done_at = None;
         return Vec::new();
     }
@@ -397,17 +398,21 @@ pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
 fn has_begun(builder: &PlanBuilder<'_>, rollout: &Rollout) -> bool {
     builder
         .replicas()
-        .any(|one| one.revision == rollout.to && one.created_at >= rollout.started_at)
+        .any(|replica| replica.revision == rollout.to && replica.created_at >= rollout.started_at)
 }
 
 /// Returns the revision that the slot runs or last ran.
 fn slot_revision(builder: &PlanBuilder<'_>, slot: Slot) -> Option<u32> {
     let replicas = builder.slot(slot);
-    let active = replicas.iter().rev().find(|one| one.is_active());
+    let active = replicas.iter().rev().find(|replica| replica.is_active());
     // A successor that failed and was stopped never took the slot over.
-    let failed = builder.service.rollout.as_deref().map_or(&[][..], |one| &one.failed);
-    let was_withdrawn = |one: &Replica| one.desired > Desired::Run && failed.contains(&one.id);
-    let last_owner = || replicas.iter().rev().find(|one| !was_withdrawn(one));
+    let failed = builder
+        .service
+        .rollout
+        .as_deref()
+        .map_or(&[][..], |rollout| &rollout.failed);
+    let was_withdrawn = |replica: &Replica| replica.desired > Desired::Run && failed.contains(&replica.id);
+    let last_owner = || replicas.iter().rev().find(|replica| !was_withdrawn(replica));
     let last = active.or_else(last_owner).or(replicas.last())?;
     Some(last.revision)
 }
@@ -447,7 +452,7 @@ fn exceeded(rollout: &Rollout, config: &UpdateConfig, slots: usize) -> Option<St
 
 /// Describes a replica's failure, such as `web.1: exited with code 3`.
 fn describe_failure(builder: &PlanBuilder<'_>, id: ReplicaId) -> Option<String> {
-    let replica = builder.replicas().find(|one| one.id == id)?;
+    let replica = builder.replicas().find(|replica| replica.id == id)?;
     // The message of a running replica describes its start, not its exit.
     let describes_exit = replica.observed.phase.is_terminal() || replica.observed.is_unhealthy();
     let reported = Some(&replica.observed.message).filter(|reported| !reported.is_empty() && describes_exit);

@@ -187,13 +187,17 @@ fn is_needed_blue(builder: &PlanBuilder<'_>, replica: &Replica, green: u32) -> b
 
 /// Replaces a lost blue replica, since the held survivor does not serve.
 fn keep_blue(builder: &mut PlanBuilder<'_>, survivor: &Replica, replicas: &[&Replica]) {
-    let is_alone = || replicas.iter().all(|one| one.id == survivor.id || !one.is_active());
+    let is_alone = || {
+        replicas
+            .iter()
+            .all(|other| other.id == survivor.id || !other.is_active())
+    };
     if survivor.held
         && survivor.node.is_some()
         && is_alone()
         && let Some(revision) = stage::blue_revision(builder, survivor.revision)
     {
-        let blue: Vec<&Replica> = replicas.iter().copied().filter(|one| !one.held).collect();
+        let blue: Vec<&Replica> = replicas.iter().copied().filter(|replica| !replica.held).collect();
         let replacing = None;
         fill(builder, survivor.slot, &blue, Goal { revision, replacing });
     }
@@ -205,10 +209,10 @@ fn needs_its_capacity(builder: &PlanBuilder<'_>, old_replica: &Replica, successo
     let config = service
         .rollout
         .as_deref()
-        .map(|one| strategy::config_of(&service.spec, one.kind));
+        .map(|rollout| strategy::config_of(&service.spec, rollout.kind));
     config.is_some_and(|config| config.order == UpdateOrder::StopFirst)
         && overlap::is_unschedulable(successor)
-        && overlap::fits_instead(builder, successor, old_replica, |one| one.id == old_replica.id)
+        && overlap::fits_instead(builder, successor, old_replica, |other| other.id == old_replica.id)
 }
 
 /// Whether `successor` is unschedulable because of a per-node resource, such as its predecessor's host port. For a
@@ -275,7 +279,11 @@ fn replace(builder: &mut PlanBuilder<'_>, slot: Slot, replicas: &[&Replica], out
     }
     // Ignore blue replicas created later: they do not reflect green's failures.
     let is_held = stage::blue_revision(builder, goal.revision).is_some();
-    let history: Vec<&Replica> = replicas.iter().copied().filter(|one| one.held || !is_held).collect();
+    let history: Vec<&Replica> = replicas
+        .iter()
+        .copied()
+        .filter(|replica| replica.held || !is_held)
+        .collect();
     let verdict = verdict(&history, goal, builder.view.now);
     act(builder, slot, verdict, goal);
     for old_replica in outgoing.iter().filter(|old_replica| !old_replica.replica.is_endpoint()) {
@@ -389,7 +397,7 @@ mod tests {
         let mut waits = Vec::new();
         for _ in 0..9 {
             let replicas: Vec<&Replica> = history.iter().collect();
-            let last = replicas.last().map_or(0, |one| one.created_at.0);
+            let last = replicas.last().map_or(0, |replica| replica.created_at.0);
             let Verdict::Wait(at) = verdict(&replicas, goal, Timestamp(last)) else {
                 panic!("it should wait");
             };

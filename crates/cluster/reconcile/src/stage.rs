@@ -19,7 +19,7 @@ use crate::strategy::{describe, holds};
 pub(crate) fn remaining_quota(rollout: &Rollout, config: &UpdateConfig, slots: &[(Slot, SlotProgress)]) -> usize {
     let waiting = slots
         .iter()
-        .filter(|(_, one)| matches!(one, SlotProgress::Waiting { .. }))
+        .filter(|(_, progress)| matches!(progress, SlotProgress::Waiting { .. }))
         .count();
     let replaced = slots.len() - waiting;
     config
@@ -36,8 +36,9 @@ pub(crate) fn over_quota(
     config: &UpdateConfig,
     slots: &[(Slot, SlotProgress)],
 ) -> Vec<Slot> {
-    let is_new =
-        |one: &&Replica| one.revision == rollout.to && (one.is_active() || one.created_at >= rollout.started_at);
+    let is_new = |replica: &&Replica| {
+        replica.revision == rollout.to && (replica.is_active() || replica.created_at >= rollout.started_at)
+    };
     let is_vacant = |(slot, progress): &&(Slot, SlotProgress)| match progress {
         SlotProgress::Fresh => true,
         SlotProgress::InFlight => !builder.slot(*slot).iter().any(is_new),
@@ -46,7 +47,7 @@ pub(crate) fn over_quota(
     let (vacant, filled): (Vec<_>, Vec<_>) = slots.iter().partition(is_vacant);
     let new = filled
         .iter()
-        .filter(|(_, one)| !matches!(one, SlotProgress::Waiting { .. }))
+        .filter(|(_, progress)| !matches!(progress, SlotProgress::Waiting { .. }))
         .count();
     let remaining_quota = config.strategy.share(rollout.stage, slots.len()).saturating_sub(new);
     vacant.iter().skip(remaining_quota).map(|(slot, _)| *slot).collect()
@@ -89,10 +90,11 @@ pub(crate) fn was_temporary_blue(builder: &PlanBuilder<'_>, replica: &Replica) -
         .service
         .rollout
         .as_deref()
-        .filter(|one| one.kind == RolloutKind::Update);
+        .filter(|rollout| rollout.kind == RolloutKind::Update);
     update.is_some_and(|update| {
-        let took_over =
-            |one: &&Replica| one.revision == update.to && one.is_endpoint() && one.created_at < replica.created_at;
+        let took_over = |other: &&Replica| {
+            other.revision == update.to && other.is_endpoint() && other.created_at < replica.created_at
+        };
         update.from != update.to && replica.revision == update.from && builder.slot(replica.slot).iter().any(took_over)
     })
 }
@@ -100,12 +102,12 @@ pub(crate) fn was_temporary_blue(builder: &PlanBuilder<'_>, replica: &Replica) -
 /// Enables traffic for replicas that are no longer held.
 pub(crate) fn enable_traffic(builder: &mut PlanBuilder<'_>) {
     let service = builder.service;
-    let free = |one: &&Replica| one.held && one.is_active() && !holds(service, one.revision);
+    let free = |replica: &&Replica| replica.held && replica.is_active() && !holds(service, replica.revision);
     let replicas: Vec<&Replica> = builder.replicas().filter(free).collect();
-    for one in replicas {
+    for replica in replicas {
         // A superseded revision never receives traffic.
-        if one.revision == service.revision {
-            builder.push(Op::EnableTraffic { replica: one.id });
+        if replica.revision == service.revision {
+            builder.push(Op::EnableTraffic { replica: replica.id });
         }
     }
 }

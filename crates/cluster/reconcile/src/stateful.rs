@@ -26,7 +26,7 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
         return true;
     }
     let mut lower = slots.iter().filter(|other| **other < slot);
-    let is_available = |one: &&Replica| strategy::is_available(builder.service, one, builder.view.now);
+    let is_available = |replica: &&Replica| strategy::is_available(builder.service, replica, builder.view.now);
     lower.all(|other| builder.slot(*other).iter().any(is_available))
 }
 
@@ -37,10 +37,15 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
         return true;
     }
     let spec = &builder.service.spec;
-    let is_unready = |index: u32| !builder.slot(Slot::Index(index)).iter().any(|one| one.is_endpoint());
+    let is_unready = |index: u32| {
+        !builder
+            .slot(Slot::Index(index))
+            .iter()
+            .any(|replica| replica.is_endpoint())
+    };
     if spec.template.pod.is_some() && replica.is_endpoint() && (1..=spec.mode.slots().unwrap_or(0)).any(is_unready) {
         return false;
     }
-    let mut higher = builder.replicas().rev().take_while(|one| one.slot > replica.slot);
-    !higher.any(|one| one.is_active() || is_terminating(builder, one))
+    let mut higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);
+    !higher.any(|other| other.is_active() || is_terminating(builder, other))
 }

@@ -87,7 +87,7 @@ impl Assessor<'_> {
             // A rollout with limits does not handle failures itself.
             pending @ Verdict::Progressing(ConditionReason::ReplicasPending | ConditionReason::RollingOut, _) => {
                 let deadline = Deadline::of(service, tally);
-                if let Some(missed) = deadline.as_ref().filter(|one| one.at <= self.now) {
+                if let Some(missed) = deadline.as_ref().filter(|deadline| deadline.at <= self.now) {
                     let message = missed.describe(state, service);
                     return (
                         Verdict::Failed(ConditionReason::ProgressDeadlineExceeded, message),
@@ -96,11 +96,12 @@ impl Assessor<'_> {
                 }
                 let crash_loop = deadlines::crash_loop(state, service, tally, self.now);
                 let failed = crash_loop.map(|message| Verdict::Failed(ConditionReason::CrashLoop, message));
-                (failed.unwrap_or(pending), deadline.map(|one| one.at))
+                (failed.unwrap_or(pending), deadline.map(|deadline| deadline.at))
             }
             // A slow pull has no deadline, but one that keeps failing does.
             Verdict::Progressing(reason @ ConditionReason::PullingImage, message) if service.pull.attempts > 0 => {
-                let deadline = Some(service.spec.update.progress_deadline).filter(|one| *one != DurationMs::ZERO);
+                let deadline =
+                    Some(service.spec.update.progress_deadline).filter(|deadline| *deadline != DurationMs::ZERO);
                 match deadline.map(|deadline| service.updated_at.after(deadline)) {
                     Some(due) if due <= self.now => (Verdict::Failed(ConditionReason::ImagePullFailed, message), None),
                     due => (Verdict::Progressing(reason, message), due),
@@ -116,9 +117,9 @@ impl Assessor<'_> {
         // Start times are by the nodes' clocks. One that is ahead must neither prolong nor repeat the period.
         let stored = self
             .stored
-            .filter(|one| one.observed_generation == self.service.generation());
+            .filter(|status| status.observed_generation == self.service.generation());
         let latest = self.now.after(self.service.spec.update.monitor);
-        let until = match stored.map(|one| (one.is_converged(), one.monitor_until)) {
+        let until = match stored.map(|status| (status.is_converged(), status.monitor_until)) {
             Some((true, _)) if until > latest => return None,
             Some((_, Some(earlier))) if until > latest => earlier,
             Some(_) | None => until.min(latest),
@@ -131,7 +132,11 @@ impl Assessor<'_> {
         let service = self.service;
         let mut text = self.tally.describe(service);
         let is_active = service.suspension.is_none();
-        if let Some(rollout) = service.rollout.as_deref().filter(|one| is_active && one.is_running()) {
+        if let Some(rollout) = service
+            .rollout
+            .as_deref()
+            .filter(|rollout| is_active && rollout.is_running())
+        {
             let word = match rollout.kind {
                 RolloutKind::Update => "rolling out",
                 RolloutKind::Rollback => "rolling back to",
@@ -152,8 +157,8 @@ impl Assessor<'_> {
                 }
             }
             Verdict::Progressing(ConditionReason::Monitoring, _) => {
-                let running = service.rollout.as_deref().filter(|one| one.is_running());
-                let kind = running.map_or(RolloutKind::Update, |one| one.kind);
+                let running = service.rollout.as_deref().filter(|rollout| rollout.is_running());
+                let kind = running.map_or(RolloutKind::Update, |rollout| rollout.kind);
                 let period = strategy::config_of(&service.spec, kind).monitor;
                 text.push_str(&format!("; watching for failures for the monitor period of {period}"));
             }
@@ -161,7 +166,7 @@ impl Assessor<'_> {
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) => text.push_str(&format!("; {message}")),
         }
         let mut replicas = self.tally.replicas.iter();
-        if let Some((replica, warning)) = replicas.find_map(|one| Some((one, warning(one)?))) {
+        if let Some((replica, warning)) = replicas.find_map(|replica| Some((replica, warning(replica)?))) {
             text.push_str(&format!("; {} {warning}", display_name(state, replica)));
         }
         for replica in self.tally.skipped.iter().take(SKIPPED_NAMED_MAX) {
@@ -191,7 +196,8 @@ impl Assessor<'_> {
         if matches!(verdict, Verdict::Failed(..)) {
             conditions.push(self.condition(ConditionKind::Failed, true, *reason, message));
         }
-        let is_rolled_back = |one: &&Rollout| one.kind == RolloutKind::Rollback && one.state == RolloutState::Completed;
+        let is_rolled_back =
+            |rollout: &&Rollout| rollout.kind == RolloutKind::Rollback && rollout.state == RolloutState::Completed;
         if let Some(rollout) = self.service.rollout.as_deref().filter(is_rolled_back) {
             // Only automatic rollbacks have a message.
             let reason = match rollout.message.is_empty() {

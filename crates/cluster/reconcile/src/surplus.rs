@@ -17,13 +17,14 @@ use crate::plan::DesiredSlots;
 /// Serving replicas of unwanted slots, lowest slot first.
 pub(crate) fn serving<'a>(builder: &PlanBuilder<'a>, wanted: &DesiredSlots) -> Vec<&'a Replica> {
     let state = builder.view.state;
-    let is_drained = |one: &Replica| match one.slot {
+    let is_drained = |replica: &Replica| match replica.slot {
         Slot::Node(node) => state
             .node(node)
             .is_none_or(|node| node.availability == Availability::Drain),
         Slot::Index(_) => false,
     };
-    let is_surplus = |one: &&Replica| !wanted.contains(one.slot) && serves(state, one) && !is_drained(one);
+    let is_surplus =
+        |replica: &&Replica| !wanted.contains(replica.slot) && serves(state, replica) && !is_drained(replica);
     builder.replicas().filter(is_surplus).collect()
 }
 
@@ -35,8 +36,9 @@ pub(crate) fn kept(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> BTreeSet
     }
     let is_filled = |slot: &&Slot| {
         let replicas = builder.slot(**slot);
-        let is_done = |one: &&Replica| one.desired == Desired::Run && one.observed.phase == Phase::Completed;
-        let keeps_serving = |one: &&Replica| serves(builder.view.state, one) && !builder.is_retired(one);
+        let is_done =
+            |replica: &&Replica| replica.desired == Desired::Run && replica.observed.phase == Phase::Completed;
+        let keeps_serving = |replica: &&Replica| serves(builder.view.state, replica) && !builder.is_retired(replica);
         replicas.iter().any(keeps_serving) || replicas.last().is_some_and(is_done)
     };
     let filled = wanted.slots.iter().filter(is_filled).count();
@@ -46,21 +48,21 @@ pub(crate) fn kept(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> BTreeSet
         return BTreeSet::new();
     }
     surplus.truncate(wanted.slots.len() - filled);
-    let is_unwanted = |one: &Replica| !wanted.contains(one.slot);
+    let is_unwanted = |replica: &Replica| !wanted.contains(replica.slot);
     // Capacity that is about to be released may be enough.
-    let is_releasing = builder.replicas().any(|one| {
-        let is_live = one.holds_resources() && one.node.is_some_and(|node| builder.view.state.is_ready(node));
-        is_live && is_unwanted(one) && surplus.binary_search_by_key(&one.slot, |kept| kept.slot).is_err()
+    let is_releasing = builder.replicas().any(|replica| {
+        let is_live = replica.holds_resources() && replica.node.is_some_and(|node| builder.view.state.is_ready(node));
+        is_live && is_unwanted(replica) && surplus.binary_search_by_key(&replica.slot, |kept| kept.slot).is_err()
     });
     let pending = builder
         .replicas()
-        .find(|one| !is_unwanted(one) && is_unschedulable(one));
+        .find(|replica| !is_unwanted(replica) && is_unschedulable(replica));
     if let Some(pending) = pending.filter(|_| !is_releasing)
         && let Some(place) = surplus
             .iter()
-            .rposition(|one| fits_instead(builder, pending, one, is_unwanted))
+            .rposition(|replica| fits_instead(builder, pending, replica, is_unwanted))
     {
         surplus.remove(place);
     }
-    surplus.into_iter().map(|one| one.id).collect()
+    surplus.into_iter().map(|replica| replica.id).collect()
 }

@@ -19,7 +19,7 @@ pub(crate) fn advance(builder: &mut PlanBuilder<'_>, suspension: Suspension) {
     let now = builder.view.now;
     match suspension {
         Suspension::Stopped => {
-            let mut active = builder.replicas().filter(|one| one.is_active()).peekable();
+            let mut active = builder.replicas().filter(|replica| replica.is_active()).peekable();
             if active.peek().is_some() && depends::stopped_first(state, service).is_some() {
                 builder.requeue_at(now.after(DEPENDANT_POLL));
                 return;

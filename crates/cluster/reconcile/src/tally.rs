@@ -64,21 +64,22 @@ impl<'a> Tally<'a> {
         let replicas = std::mem::take(&mut tally.replicas);
         replicas.iter().for_each(|replica| tally.add(service, replica));
         let slots_with = |is_counted: &dyn Fn(&Replica) -> bool| {
-            let counted = replicas.iter().filter(|one| is_counted(one));
-            let mut slots: Vec<Slot> = counted.map(|one| one.slot).collect();
+            let counted = replicas.iter().filter(|replica| is_counted(replica));
+            let mut slots: Vec<Slot> = counted.map(|replica| replica.slot).collect();
             slots.sort_unstable();
             slots.dedup();
             count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
         };
         let is_job = service.spec.mode.is_job();
-        let is_current = |one: &Replica| one.revision == service.revision;
-        let fills = |one: &Replica| match is_job {
-            true => one.observed.phase == Phase::Completed,
-            false => one.is_endpoint(),
+        let is_current = |replica: &Replica| replica.revision == service.revision;
+        let fills = |replica: &Replica| match is_job {
+            true => replica.observed.phase == Phase::Completed,
+            false => replica.is_endpoint(),
         };
         let filled = slots_with(&fills);
-        let filled_current = slots_with(&|one| is_current(one) && fills(one));
-        let finished = slots_with(&|one| is_current(one) && (fills(one) || tally.has_completed(service, one)));
+        let filled_current = slots_with(&|replica| is_current(replica) && fills(replica));
+        let finished =
+            slots_with(&|replica| is_current(replica) && (fills(replica) || tally.has_completed(service, replica)));
         tally.counts.desired = count(wanted.slots.len());
         Self {
             replicas,

@@ -44,7 +44,7 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
         };
     }
     let rollout = service.rollout.as_deref();
-    if let Some(paused) = rollout.filter(|one| one.state == RolloutState::Paused) {
+    if let Some(paused) = rollout.filter(|rollout| rollout.state == RolloutState::Paused) {
         let message = format!("the rollout is paused: {}", rollout_cause(paused));
         return Verdict::Failed(ConditionReason::RolloutPaused, message);
     }
@@ -87,7 +87,9 @@ pub(crate) fn suspended(state: &State, service: &Service) -> Option<Verdict> {
             Some(Blocker::Pending) | None => Verdict::Progressing(ConditionReason::WaitingForDependency, gate.summary),
         });
     }
-    let runs = |one: &Replica| !one.observed.phase.is_terminal() && one.node.is_none_or(|node| state.is_ready(node));
+    let runs = |replica: &Replica| {
+        !replica.observed.phase.is_terminal() && replica.node.is_none_or(|node| state.is_ready(node))
+    };
     if !state.replicas_of(service.id).any(runs) {
         return Some(Verdict::Converged(ConditionReason::Stopped, "stopped".to_string()));
     }
@@ -118,26 +120,30 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
     }
     let is_current = |replica: &&&Replica| replica.revision == service.revision && replica.is_active();
     let mut current = tally.replicas.iter().filter(is_current);
-    let reason = current.find_map(|one| {
-        let reason = not_serving_reason(one)?;
-        Some(format!("{}: {reason}", display_name(state, one)))
+    let reason = current.find_map(|replica| {
+        let reason = not_serving_reason(replica)?;
+        Some(format!("{}: {reason}", display_name(state, replica)))
     });
     // The slot of an exclusive replica that was stopped on an unreachable node stays empty.
     let unfenced = || {
-        let mut stopped = state.replicas_of(service.id).filter(|one| one.desired > Desired::Run);
-        stopped.find_map(|one| {
+        let mut stopped = state
+            .replicas_of(service.id)
+            .filter(|replica| replica.desired > Desired::Run);
+        stopped.find_map(|replica| {
             Some(format!(
                 "{}: {}",
-                display_name(state, one),
-                crate::fence::explain(state, one)?.0
+                display_name(state, replica),
+                crate::fence::explain(state, replica)?.0
             ))
         })
     };
     let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
     let limits = service.spec.update.limits.filter(|_| is_rolling);
     match reason {
-        None if limits.is_some_and(|one| one.partition > 0) => "the rollout is paused or has a partition".to_string(),
-        None if limits.is_some_and(|one| one.replacement == Replacement::OnDelete) => {
+        None if limits.is_some_and(|limits| limits.partition > 0) => {
+            "the rollout is paused or has a partition".to_string()
+        }
+        None if limits.is_some_and(|limits| limits.replacement == Replacement::OnDelete) => {
             "old replicas are replaced only when their pods are deleted".to_string()
         }
         None if crate::is_exclusive(&service.spec) => unfenced().unwrap_or_default(),
@@ -151,12 +157,14 @@ fn permanent_failure(state: &State, service: &Service, tally: &Tally<'_>) -> Opt
         return None;
     }
     let mut history: Vec<&Replica> = tally.replicas.clone();
-    history.retain(|one| one.revision == service.revision);
-    history.sort_by_key(|one| (one.slot, std::cmp::Reverse((one.created_at, one.id))));
+    history.retain(|replica| replica.revision == service.revision);
+    history.sort_by_key(|replica| (replica.slot, std::cmp::Reverse((replica.created_at, replica.id))));
     let slots = history.chunk_by(|left, right| left.slot == right.slot);
     let mut failed = slots.filter_map(|slot| {
         let last = slot.first().filter(|last| last.desired == Desired::Run)?;
-        let rejections = slot.iter().take_while(|one| one.observed.phase == Phase::Rejected);
+        let rejections = slot
+            .iter()
+            .take_while(|replica| replica.observed.phase == Phase::Rejected);
         // A job may retry a failed replica, so only its outcome counts.
         let gave_up = last.observed.phase == Phase::Failed && !service.spec.mode.is_job();
         (gave_up || rejections.count() >= REJECTIONS_MAX).then_some(*last)

@@ -127,12 +127,12 @@ impl<'a> Group<'a> {
     fn is_held(&self, claim: &VolumeClaim, node: NodeId, slot: Slot) -> bool {
         let state = self.state;
         let Some(node) = state.node(node) else { return false };
-        let holds = |one: &Replica| {
-            let is_other = (one.service, one.slot) != (self.members[0].0.id, slot);
-            let revision = state.revision_of(one.service, one.revision);
+        let holds = |other: &Replica| {
+            let is_other = (other.service, other.slot) != (self.members[0].0.id, slot);
+            let revision = state.revision_of(other.service, other.revision);
             is_other
-                && one.is_active()
-                && state.claims_of(one).iter().any(|other| other.key == claim.key)
+                && other.is_active()
+                && state.claims_of(other).iter().any(|other| other.key == claim.key)
                 && revision.is_some_and(|revision| may_stay(node, &revision.spec).is_ok())
         };
         let is_usable = node.status == NodeStatus::Ready && node.availability != Availability::Drain;
@@ -161,8 +161,8 @@ pub(crate) fn keys_of(state: &State, replica: &Replica) -> Vec<String> {
     let service = state.service(replica.service);
     let revision = state.revision_of(replica.service, replica.revision);
     let known = service.zip(revision);
-    known.map_or_else(Vec::new, |(service, one)| {
-        group_keys(state, service, &one.spec, replica.slot)
+    known.map_or_else(Vec::new, |(service, revision)| {
+        group_keys(state, service, &revision.spec, replica.slot)
     })
 }
 
@@ -175,8 +175,10 @@ pub(crate) fn group_services(state: &State, service: &Service) -> Vec<ServiceId>
 /// Whether a move has taken data of the slot's group from the node. Replicas that ended there no longer have their volumes.
 fn has_left(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot, node: NodeId) -> bool {
     let keys = std::cell::LazyCell::new(|| group_keys(state, service, spec, slot));
-    let outgoing = state.volume_moves().filter(|one| one.transfer.source == node);
-    let mut moved = outgoing.flat_map(|one| &one.keys);
+    let outgoing = state
+        .volume_moves()
+        .filter(|volume_move| volume_move.transfer.source == node);
+    let mut moved = outgoing.flat_map(|volume_move| &volume_move.keys);
     moved.any(|key| keys.contains(key) && state.volume_node(key).is_some_and(|home| home != node))
 }
 
@@ -187,7 +189,7 @@ fn has_modified_file(state: &State, service: &Service, spec: &ServiceSpec, slot:
 
 /// Whether the service's current spec mounts a modified file that pins one of its slots.
 pub(crate) fn has_modified_files(state: &State, service: &Service) -> bool {
-    let is_modified = |one: &Replica| has_modified_file(state, service, &service.spec, one.slot);
+    let is_modified = |replica: &Replica| has_modified_file(state, service, &service.spec, replica.slot);
     service.spec.has_writable_copies() && state.replicas_of(service.id).any(is_modified)
 }
 
@@ -225,7 +227,10 @@ fn shared_volume(service: &Service, spec: &ServiceSpec) -> Option<String> {
 }
 
 fn describe<'a>(claims: impl IntoIterator<Item = &'a VolumeClaim>) -> String {
-    let names: BTreeSet<String> = claims.into_iter().map(|one| one.kind.describe(&one.name)).collect();
+    let names: BTreeSet<String> = claims
+        .into_iter()
+        .map(|claim| claim.kind.describe(&claim.name))
+        .collect();
     Vec::from_iter(names).join(", ")
 }
 
@@ -292,16 +297,21 @@ pub(crate) fn demand(
     let own = slot_claims(state, service, spec, slot);
     let claims = group.claims(slot);
     let predecessor = predecessor.filter(|_| !own.iter().any(|claim| released::is_new(state, claim)));
-    let inherited = predecessor.map(|one| state.claims_of(one)).unwrap_or_default();
+    let inherited = predecessor
+        .map(|previous| state.claims_of(previous))
+        .unwrap_or_default();
     let locate = |claim: &VolumeClaim| {
         // No record was written while the rule was `ignore`.
         let is_inherited = state.volume(&claim.key).is_none()
             && inherited.iter().any(|old| old.name == claim.name)
             && own.iter().any(|own| own.key == claim.key);
-        let last = predecessor.filter(|_| is_inherited).and_then(|one| one.node);
+        let last = predecessor.filter(|_| is_inherited).and_then(|previous| previous.node);
         last.or_else(|| group.locate(claim))
     };
-    let located: Vec<(&VolumeClaim, NodeId)> = claims.iter().filter_map(|one| Some((one, locate(one)?))).collect();
+    let located: Vec<(&VolumeClaim, NodeId)> = claims
+        .iter()
+        .filter_map(|claim| Some((claim, locate(claim)?)))
+        .collect();
     let pins = || located.iter().filter(|(claim, _)| claim.pinned);
     let own_pins = || pins().filter(|(claim, _)| own.iter().any(|own| own.key == claim.key));
     let held = || located.iter().find(|(claim, node)| group.is_held(claim, *node, slot));
@@ -321,7 +331,7 @@ pub(crate) fn demand(
         nodes: released::without_occupied(state, &claims, nodes),
         keys: claims.iter().map(|claim| claim.key.clone()).collect(),
         reserved: group.reserved(),
-        is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|one| one.node == Some(*node))),
+        is_successor: fixed.is_some_and(|(_, node)| predecessor.is_some_and(|previous| previous.node == Some(*node))),
         is_resuming: false,
         description: describe_slot(&own, spec),
     };
@@ -414,8 +424,15 @@ pub fn demand_of_new_slot(state: &State, service: &Service) -> VolumeDemand {
 /// may still write to them.
 pub(crate) fn home_of_copies(state: &State, replica: &Replica, predecessor: Option<&Replica>) -> Option<NodeId> {
     let modified = state.modified_files(replica.service, replica.slot);
-    let home = modified.iter().find(|one| one.lost.is_none()).map(|one| one.node);
-    home.or_else(|| predecessor.filter(|one| one.revision != replica.revision)?.node)
+    let home = modified
+        .iter()
+        .find(|volume| volume.lost.is_none())
+        .map(|volume| volume.node);
+    home.or_else(|| {
+        predecessor
+            .filter(|previous| previous.revision != replica.revision)?
+            .node
+    })
 }
 
 /// Why a replica stays on a node that it would otherwise leave, and a hint.
@@ -595,7 +612,7 @@ fn fencing_conflict(group: &Group<'_>) -> Option<Conflict> {
 fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
     let state = group.state;
     let (service, spec) = group.members[0];
-    let filled = state.replicas_of(service.id).map(|one| one.slot);
+    let filled = state.replicas_of(service.id).map(|replica| replica.slot);
     let mut slots: BTreeSet<Slot> = filled.chain([Slot::Index(1)]).collect();
     slots.retain(|slot| !is_global(spec) && slot.index().is_some_and(|index| index < replicas(spec)));
     slots.into_iter().find_map(|slot| {

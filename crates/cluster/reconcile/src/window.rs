@@ -40,13 +40,13 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
     let service = builder.service;
     let limits = service.spec.update.limits?;
     requeue_when_available(builder);
-    let stored = service.rollout.as_deref().filter(|one| one.is_running())?;
+    let stored = service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let mut states: Vec<SlotState> = slots.iter().map(|slot| state_of(builder, *slot, stored)).collect();
     let may_recreate = limits.replacement == Replacement::Recreate && limits.partition == 0 && builder.gate.is_none();
     if may_recreate && stop_old(builder, stored.to) {
         return Some(Vec::new());
     }
-    if states.iter().all(|one| one.stage == Stage::Updated) {
+    if states.iter().all(|slot_state| slot_state.stage == Stage::Updated) {
         let mut completed = stored.clone();
         rollout::complete(builder, &mut completed);
         builder.edit_service().rollout = Some(Box::new(completed));
@@ -56,16 +56,16 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
         _ => UpdateOrder::StartFirst,
     };
     // A scale-out must not add replicas of a revision that may be broken.
-    let has = |stage| states.iter().any(|one| one.stage == stage);
+    let has = |stage| states.iter().any(|slot_state| slot_state.stage == stage);
     let is_unproven = order == UpdateOrder::StartFirst && has(Stage::Started) && !has(Stage::Updated);
-    let is_unproven = is_unproven && states.iter().any(|one| one.is_available);
+    let is_unproven = is_unproven && states.iter().any(|slot_state| slot_state.is_available);
     if limits.replacement == Replacement::Rolling {
         start_next(builder, &mut states, &limits, order);
         release_capacity(builder, &states, &limits);
     }
     let goal = |state: &SlotState| {
         let is_held = is_held(&limits, state.slot);
-        let is_empty = || !builder.slot(state.slot).iter().any(|one| one.is_active());
+        let is_empty = || !builder.slot(state.slot).iter().any(|replica| replica.is_active());
         match state.stage {
             Stage::Fresh if (is_held || is_unproven) && builder.is_runnable(stored.from) => Goal {
                 revision: stored.from,
@@ -90,8 +90,8 @@ fn is_held(limits: &RolloutLimits, slot: Slot) -> bool {
 }
 
 fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
-    let ready = builder.replicas().filter(|one| one.is_endpoint());
-    let times = ready.filter_map(|one| strategy::available_at(&builder.service.spec, one));
+    let ready = builder.replicas().filter(|replica| replica.is_endpoint());
+    let times = ready.filter_map(|replica| strategy::available_at(&builder.service.spec, replica));
     if let Some(next) = times.filter(|at| *at > builder.view.now).min() {
         builder.requeue_at(next);
     }
@@ -100,17 +100,20 @@ fn requeue_when_available(builder: &mut PlanBuilder<'_>) {
 fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotState {
     let replicas = builder.slot(slot);
     let view = builder.view;
-    let is_available =
-        |one: &Replica| strategy::is_available(builder.service, one, view.now) && budget::serves(view.state, one);
-    let is_new = |one: &Replica| {
-        let counts = one.is_active() || one.created_at >= rollout.started_at;
-        one.revision == rollout.to && one.desired == Desired::Run && counts
+    let is_available = |replica: &Replica| {
+        strategy::is_available(builder.service, replica, view.now) && budget::serves(view.state, replica)
     };
-    let has_old = replicas.iter().any(|one| one.is_active() && one.revision != rollout.to);
+    let is_new = |replica: &Replica| {
+        let counts = replica.is_active() || replica.created_at >= rollout.started_at;
+        replica.revision == rollout.to && replica.desired == Desired::Run && counts
+    };
+    let has_old = replicas
+        .iter()
+        .any(|replica| replica.is_active() && replica.revision != rollout.to);
     let stage = match replicas.last().filter(|last| !was_scaled_in(last)) {
         None if !has_old => Stage::Fresh,
-        _ if !has_old && replicas.iter().any(|one| is_available(one)) => Stage::Updated,
-        _ if replicas.iter().any(|one| is_new(one)) => Stage::Started,
+        _ if !has_old && replicas.iter().any(|replica| is_available(replica)) => Stage::Updated,
+        _ if replicas.iter().any(|replica| is_new(replica)) => Stage::Started,
         Some(last) if !has_old && (last.revision == rollout.to || last.desired_reason.is(StopCause::Replaced)) => {
             Stage::Started
         }
@@ -119,14 +122,14 @@ fn state_of(builder: &PlanBuilder<'_>, slot: Slot, rollout: &Rollout) -> SlotSta
     SlotState {
         slot,
         stage,
-        is_available: replicas.iter().any(|one| is_available(one)),
+        is_available: replicas.iter().any(|replica| is_available(replica)),
     }
 }
 
 /// Retires all replicas of other revisions, and returns whether any has yet to exit.
 fn stop_old(builder: &mut PlanBuilder<'_>, to: u32) -> bool {
     let mut remains = false;
-    for old in builder.replicas().filter(|one| one.revision != to) {
+    for old in builder.replicas().filter(|replica| replica.revision != to) {
         remains |= old.is_active() || is_old_and_alive(builder, old, to);
         if old.is_active() {
             retire(builder, old);
@@ -157,14 +160,19 @@ fn start_next(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &Roll
         limits.surge(size)
     }
     .max(1);
-    let free = width.saturating_sub(states.iter().filter(|one| one.stage == Stage::Started).count());
-    let mut spare = width.saturating_sub(states.iter().filter(|one| !one.is_available).count());
-    let is_next = |one: &&mut SlotState| one.stage == Stage::Waiting && !is_held(limits, one.slot);
+    let free = width.saturating_sub(
+        states
+            .iter()
+            .filter(|slot_state| slot_state.stage == Stage::Started)
+            .count(),
+    );
+    let mut spare = width.saturating_sub(states.iter().filter(|slot_state| !slot_state.is_available).count());
+    let is_next = |slot_state: &&mut SlotState| slot_state.stage == Stage::Waiting && !is_held(limits, slot_state.slot);
     let mut waiting: Vec<&mut SlotState> = states.iter_mut().filter(is_next).collect();
     if service.spec.stateful.is_some() {
         waiting.reverse();
     }
-    waiting.sort_by_key(|one| one.is_available);
+    waiting.sort_by_key(|slot_state| slot_state.is_available);
     for state in waiting.into_iter().take(free) {
         if stops_first && state.is_available {
             let Some(left) = spare.checked_sub(1) else { return };
@@ -177,17 +185,19 @@ fn start_next(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &Roll
 /// Stops old replicas whose successors do not fit beside them, as far as the limit of unavailable slots allows.
 fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits: &RolloutLimits) {
     let to = builder.service.revision;
-    let unavailable = states.iter().filter(|one| !one.is_available).count();
+    let unavailable = states.iter().filter(|slot_state| !slot_state.is_available).count();
     let mut spare = limits.unavailable(states.len()).saturating_sub(unavailable);
-    let is_blocked = |one: &&Replica| {
-        let mut rejections = one.explanation.iter().flat_map(|why| &why.rejections);
-        one.revision == to
-            && overlap::is_unschedulable(one)
+    let is_blocked = |replica: &&Replica| {
+        let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
+        replica.revision == to
+            && overlap::is_unschedulable(replica)
             && rejections.any(|rejection| CONTENDED_FILTERS.contains(&rejection.filter.as_str()))
     };
-    for state in states.iter().filter(|one| one.stage == Stage::Started) {
+    for state in states.iter().filter(|slot_state| slot_state.stage == Stage::Started) {
         let replicas = builder.slot(state.slot);
-        let old = replicas.iter().find(|one| one.revision != to && one.is_endpoint());
+        let old = replicas
+            .iter()
+            .find(|replica| replica.revision != to && replica.is_endpoint());
         if let Some(old) = old.filter(|_| spare > 0 && replicas.iter().any(is_blocked))
             && builder.would_free_node(old, to)
             && builder.may_disrupt(old, budget::Disruption::Update)

@@ -178,24 +178,24 @@ mod tests {
     #[test]
     fn claims_are_reference_counted() {
         let subnet = net("10.0.0.0/30");
-        let one = subnet.address(2).expect("it has one");
+        let address = subnet.address(2).expect("it has one");
         let mut allocator = AddressAllocator::default();
-        allocator.allocate(one, true);
-        allocator.allocate(one, true);
-        allocator.release(one, true);
+        allocator.allocate(address, true);
+        allocator.allocate(address, true);
+        allocator.release(address, true);
         assert_eq!(
             allocator.find_free(subnet, ReplicaId(1)),
             None,
             "the second claim is left"
         );
-        allocator.allocate(one, false);
-        allocator.release(one, true);
+        allocator.allocate(address, false);
+        allocator.release(address, true);
         assert_eq!(
             allocator.find_free(subnet, ReplicaId(1)),
-            Some(one),
+            Some(address),
             "a cooling address is the last resort"
         );
-        allocator.release(one, false);
+        allocator.release(address, false);
         assert_eq!(allocator, AddressAllocator::default());
     }
 }

@@ -93,7 +93,7 @@ impl SchedulerCache {
         let mut cache = Self {
             strategy: state
                 .cluster()
-                .map_or_else(Strategy::default, |one| one.config.placement),
+                .map_or_else(Strategy::default, |cluster| cluster.config.placement),
             ..Self::default()
         };
         let mut admit = |key: Key| {
@@ -112,7 +112,10 @@ impl SchedulerCache {
         for service in state.services().filter(|service| admit(Key::Service(service.id))) {
             cache.upsert_service(service);
         }
-        for revision in state.revisions().filter(|one| admit(Key::Service(one.service))) {
+        for revision in state
+            .revisions()
+            .filter(|revision| admit(Key::Service(revision.service)))
+        {
             cache
                 .specs
                 .insert((revision.service, revision.number), revision.spec.clone());
@@ -138,7 +141,7 @@ impl SchedulerCache {
             Key::Revision(service, _) => self.omitted.contains_key(&Key::Service(service)),
             _ => self.omitted.contains_key(&change.key),
         };
-        if changes.iter().any(is_omitted) || contain(|| changes.iter().for_each(|one| self.apply(one))).is_err() {
+        if changes.iter().any(is_omitted) || contain(|| changes.iter().for_each(|change| self.apply(change))).is_err() {
             *self = Self::from_state(state);
         }
     }

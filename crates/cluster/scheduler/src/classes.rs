@@ -204,8 +204,11 @@ impl Class {
 /// Sums the weights of the matching node affinities, minus the maximum weight for each untolerated `PreferNoSchedule`
 /// taint.
 pub(crate) fn affinity_score(node: &Node, placement: &Placement) -> i32 {
-    let held = placement.affinities.iter().filter(|one| holds(&one.constraint, node));
-    let weights: i32 = held.map(|one| one.weight).sum();
+    let held = placement
+        .affinities
+        .iter()
+        .filter(|affinity| holds(&affinity.constraint, node));
+    let weights: i32 = held.map(|affinity| affinity.weight).sum();
     let soft = untolerated(node, &placement.tolerations).filter(|taint| taint.effect == TaintEffect::PreferNoSchedule);
     let soft = i32::try_from(soft.count()).unwrap_or(i32::MAX / WEIGHT_MAX);
     weights.saturating_sub(soft.saturating_mul(WEIGHT_MAX))

@@ -90,9 +90,12 @@ pub(crate) fn missing_device<'a>(
 /// Returns the index of the first constraint that does not hold, or the number of constraints if no alternative does.
 fn broken_constraint(node: &Node, placement: &Placement) -> Option<usize> {
     let mut sets = placement.alternatives.iter();
-    let has_alternative =
-        placement.alternatives.is_empty() || sets.any(|set| set.constraints.iter().all(|one| holds(one, node)));
-    let broken = placement.constraints.iter().position(|one| !holds(one, node));
+    let has_alternative = placement.alternatives.is_empty()
+        || sets.any(|set| set.constraints.iter().all(|constraint| holds(constraint, node)));
+    let broken = placement
+        .constraints
+        .iter()
+        .position(|constraint| !holds(constraint, node));
     broken.or((!has_alternative).then_some(placement.constraints.len()))
 }
 

@@ -289,7 +289,11 @@ impl SchedulerCache {
     /// Scores a node that already runs a replica, ignoring free capacity. Returns `None` if the node is ineligible.
     pub(crate) fn candidate_at(&mut self, ctx: &SchedulingContext<'_>, node: NodeIx) -> Option<Candidate> {
         let placement = &ctx.request.spec.placement;
-        let keys: Vec<ConstraintKey> = placement.preferences.iter().map(|one| one.key().clone()).collect();
+        let keys: Vec<ConstraintKey> = placement
+            .preferences
+            .iter()
+            .map(|preference| preference.key().clone())
+            .collect();
         let service = (ctx.request.service, ctx.request.revision);
         let platform = ctx.platform.as_deref();
         let class = self.classes.of(service, &ctx.request.spec, platform, &self.nodes);
@@ -317,7 +321,7 @@ impl SchedulerCache {
     /// best `replicas` nodes suffice: a node's score changes only when it receives a replica.
     pub(crate) fn shortlist(&mut self, ctx: &SchedulingContext<'_>, replicas: usize, spare: SpareNodes) -> Shortlist {
         let is_spread = !ctx.request.spec.placement.preferences.is_empty();
-        let rank = |one: &Candidate| (one.tier, one.key);
+        let rank = |candidate: &Candidate| (candidate.tier, candidate.key);
         let mut best = Vec::new();
         let mut fitting = 0;
         let mut cutoff = None;
@@ -347,7 +351,11 @@ impl SchedulerCache {
         mut found: impl FnMut(Candidate),
     ) -> u32 {
         let placement = &ctx.request.spec.placement;
-        let keys: Vec<ConstraintKey> = placement.preferences.iter().map(|one| one.key().clone()).collect();
+        let keys: Vec<ConstraintKey> = placement
+            .preferences
+            .iter()
+            .map(|preference| preference.key().clone())
+            .collect();
         let service = (ctx.request.service, ctx.request.revision);
         let class = self
             .classes

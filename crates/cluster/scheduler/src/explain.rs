@@ -75,7 +75,7 @@ impl SchedulerCache {
     fn filter_failures(&mut self, ctx: &SchedulingContext<'_>) -> Vec<(NodeIx, Option<FilterFailure>)> {
         let groups = self.groups(ctx);
         let preferences = &ctx.request.spec.placement.preferences;
-        let keys: Vec<_> = preferences.iter().map(|one| one.key().clone()).collect();
+        let keys: Vec<_> = preferences.iter().map(|preference| preference.key().clone()).collect();
         if !keys.is_empty() {
             self.topologies.of(&keys, &self.nodes);
         }
@@ -234,14 +234,14 @@ fn gather<'a>(groups: &mut Vec<FailureGroup<'a>>, filter_failure: FilterFailure,
     }
 }
 
-fn is_same_kind(one: &FilterFailure, two: &FilterFailure) -> bool {
-    match (one, two) {
-        (FilterFailure::Generic { kind: one, .. }, FilterFailure::Generic { kind: two, .. }) => one == two,
+fn is_same_kind(first: &FilterFailure, two: &FilterFailure) -> bool {
+    match (first, two) {
+        (FilterFailure::Generic { kind: first, .. }, FilterFailure::Generic { kind: two, .. }) => first == two,
         (FilterFailure::Cpu { .. }, FilterFailure::Cpu { .. })
         | (FilterFailure::Memory { .. }, FilterFailure::Memory { .. })
         | (FilterFailure::MaxPerNode { .. }, FilterFailure::MaxPerNode { .. })
         | (FilterFailure::Address { .. }, FilterFailure::Address { .. }) => true,
-        _ => one == two,
+        _ => first == two,
     }
 }
 
@@ -300,8 +300,12 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         FilterFailure::Address { usable } => format!("{has} no free address ({usable} in use)"),
         FilterFailure::Skew(level) => {
             let preference = placement.preferences.get(*level);
-            let by = preference.map(|one| one.key().to_string()).unwrap_or_default();
-            let skew = preference.and_then(|one| one.max_skew()).unwrap_or_default();
+            let by = preference
+                .map(|preference| preference.key().to_string())
+                .unwrap_or_default();
+            let skew = preference
+                .and_then(|preference| preference.max_skew())
+                .unwrap_or_default();
             format!("would exceed the maximum skew of {skew} across {by}")
         }
     }

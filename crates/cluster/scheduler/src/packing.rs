@@ -143,7 +143,7 @@ fn stranded((scarce, other): (f64, f64), ratio: f64) -> f64 {
 
 /// Returns the cosine distance between the two vectors.
 fn mismatch(requested: (f64, f64), free: (f64, f64)) -> f64 {
-    let dot = |one: (f64, f64), two: (f64, f64)| one.0 * two.0 + one.1 * two.1;
+    let dot = |first: (f64, f64), two: (f64, f64)| first.0 * two.0 + first.1 * two.1;
     1.0 - dot(requested, free)
         / (dot(requested, requested) * dot(free, free))
             .sqrt()

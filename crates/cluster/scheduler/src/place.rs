@@ -347,7 +347,11 @@ impl SchedulerCache {
         if placement.preferences.is_empty() {
             return SpreadDomains::none();
         }
-        let keys: Vec<_> = placement.preferences.iter().map(|one| one.key().clone()).collect();
+        let keys: Vec<_> = placement
+            .preferences
+            .iter()
+            .map(|preference| preference.key().clone())
+            .collect();
         let service = (ctx.request.service, ctx.request.revision);
         let class = self
             .classes
@@ -433,8 +437,8 @@ fn must_scan(ctx: &SchedulingContext<'_>, candidates: &[Candidate], groups: &Spr
         .service_affinity
         .iter()
         .any(|rule| rule.service == ctx.request.service_name);
-    let first = candidates.first().map(|one| one.tier);
-    let mixed = || candidates.iter().any(|one| Some(one.tier) != first);
+    let first = candidates.first().map(|candidate| candidate.tier);
+    let mixed = || candidates.iter().any(|candidate| Some(candidate.tier) != first);
     about_itself || crate::label_affinity::selects_itself(&ctx.request.spec) || (groups.is_strict() && mixed())
 }
 
@@ -462,15 +466,15 @@ fn sort_key(request: &Request) -> impl Ord + use<> {
 }
 
 /// Whether two requests can be scheduled as one group.
-fn same_group(one: &Request, two: &Request) -> bool {
-    one.node.is_none()
+fn same_group(first: &Request, two: &Request) -> bool {
+    first.node.is_none()
         && two.node.is_none()
-        && one.service == two.service
-        && one.revision == two.revision
-        && (Arc::ptr_eq(&one.spec, &two.spec) || one.spec == two.spec)
-        && one.avoid == two.avoid
-        && one.volumes_on == two.volumes_on
-        && one.volumes == two.volumes
-        && one.volumes.keys.is_empty()
-        || std::ptr::eq(one, two)
+        && first.service == two.service
+        && first.revision == two.revision
+        && (Arc::ptr_eq(&first.spec, &two.spec) || first.spec == two.spec)
+        && first.avoid == two.avoid
+        && first.volumes_on == two.volumes_on
+        && first.volumes == two.volumes
+        && first.volumes.keys.is_empty()
+        || std::ptr::eq(first, two)
 }

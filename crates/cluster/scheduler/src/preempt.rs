@@ -180,8 +180,8 @@ impl SchedulerCache {
     /// stops.
     fn exempt_services(&self, request: &Request) -> Vec<ServiceId> {
         let rules = request.spec.placement.service_affinity.iter();
-        let needed = rules.filter(|one| one.rule == ServiceAffinityRule::Affinity);
-        let needed = needed.filter_map(|one| self.service_named(&request.namespace, &one.service));
+        let needed = rules.filter(|affinity| affinity.rule == ServiceAffinityRule::Affinity);
+        let needed = needed.filter_map(|affinity| self.service_named(&request.namespace, &affinity.service));
         let by_label = self.required_by_label(&request.namespace, &request.spec);
         needed.chain(by_label).chain([request.service]).collect()
     }
@@ -191,7 +191,7 @@ impl SchedulerCache {
         let mut what_if = used.clone();
         let here = state
             .replicas_on(used.id)
-            .filter_map(|one| self.allocations.get(one.id));
+            .filter_map(|replica| self.allocations.get(replica.id));
         for held in here.filter(|held| held.holds && !held.wanted) {
             what_if.release(&held);
         }
@@ -229,10 +229,10 @@ impl SchedulerCache {
     fn disruptions_allowed(&self, state: &State, service: ServiceId) -> Option<u32> {
         let spec = &self.service_info.get(&service)?.spec;
         let budget = spec.placement.max_unavailable?;
-        let active = || state.replicas_of(service).filter(|one| one.is_active());
+        let active = || state.replicas_of(service).filter(|replica| replica.is_active());
         let serving: BTreeSet<Slot> = active()
             .filter(|replica| self.keeps_serving(state, replica))
-            .map(|one| one.slot)
+            .map(|replica| replica.slot)
             .collect();
         // Count desired slots, not existing replicas: the slot of a preempted replica still counts.
         let mut slots: BTreeSet<Slot> = match spec.mode {
@@ -256,7 +256,11 @@ impl SchedulerCache {
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         let allowed = budget.of(count(slots.len()));
         // Replicas on down nodes count as unavailable too.
-        slots.extend(active().map(|one| one.slot).filter(|slot| slot.index().is_none()));
+        slots.extend(
+            active()
+                .map(|replica| replica.slot)
+                .filter(|slot| slot.index().is_none()),
+        );
         Some(allowed.saturating_sub(count(slots.difference(&serving).count())))
     }
 
@@ -267,7 +271,7 @@ impl SchedulerCache {
             return BTreeSet::new();
         }
         let preferences = &ctx.request.spec.placement.preferences;
-        let keys: Vec<_> = preferences.iter().map(|one| one.key().clone()).collect();
+        let keys: Vec<_> = preferences.iter().map(|preference| preference.key().clone()).collect();
         let topology = self.topologies.of(&keys, &self.nodes);
         let ahead = |node: &NodeIx| groups.skew_violation(topology.leaf(*node)).is_some();
         self.nodes.iter().map(|(node, _)| node).filter(ahead).collect()

@@ -111,9 +111,9 @@ impl SpreadDomains {
 pub(crate) fn best_of(candidates: &[Candidate], groups: &SpreadDomains) -> Option<Candidate> {
     let allowed = candidates
         .iter()
-        .filter(|one| !groups.is_strict() || groups.skew_violation(one.leaf).is_none());
+        .filter(|candidate| !groups.is_strict() || groups.skew_violation(candidate.leaf).is_none());
     allowed
-        .min_by_key(|one| (one.tier, groups.levels_of(one.leaf), one.key))
+        .min_by_key(|candidate| (candidate.tier, groups.levels_of(candidate.leaf), candidate.key))
         .copied()
 }
 
@@ -139,9 +139,9 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn new(mut candidates: Vec<Candidate>, groups: SpreadDomains) -> Self {
-        let first = candidates.first().map(|one| one.tier);
-        if candidates.iter().any(|one| Some(one.tier) != first) {
-            candidates.sort_unstable_by_key(|one| Reverse(one.tier));
+        let first = candidates.first().map(|candidate| candidate.tier);
+        if candidates.iter().any(|candidate| Some(candidate.tier) != first) {
+            candidates.sort_unstable_by_key(|candidate| Reverse(candidate.tier));
         }
         let domains = groups.domains.len();
         let mut queue = Self {
@@ -245,14 +245,14 @@ impl Queue {
 
     /// Loads the next tier.
     fn load_tier(&mut self) {
-        let Some(tier) = self.waiting.last().map(|one| one.tier) else {
+        let Some(tier) = self.waiting.last().map(|candidate| candidate.tier) else {
             self.nodes = vec![BinaryHeap::new(); self.groups.domains.len()];
             return;
         };
-        let from = self.waiting.partition_point(|one| is_worse(one.tier, tier));
+        let from = self.waiting.partition_point(|candidate| is_worse(candidate.tier, tier));
         let mut nodes: Vec<Vec<Reverse<NodeKey>>> = vec![Vec::new(); self.groups.domains.len()];
-        for one in self.waiting.drain(from..) {
-            nodes[one.leaf as usize].push(Reverse(one.key));
+        for candidate in self.waiting.drain(from..) {
+            nodes[candidate.leaf as usize].push(Reverse(candidate.key));
         }
         self.nodes = nodes.into_iter().map(BinaryHeap::from).collect();
         self.children.iter_mut().for_each(BinaryHeap::clear);
@@ -269,8 +269,8 @@ impl Queue {
     }
 }
 
-fn is_worse(one: Tier, than: Tier) -> bool {
-    one > than
+fn is_worse(tier: Tier, than: Tier) -> bool {
+    tier > than
 }
 
 enum Walk {

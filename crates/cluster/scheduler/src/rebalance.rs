@@ -54,10 +54,10 @@ impl SchedulerCache {
         ctx.remove_replica(home);
         let here = self.candidate_at(&ctx, home)?;
         let mut others = self.candidates(&ctx);
-        others.retain(|one| one.key.node != home && !is_avoided(one.tier));
+        others.retain(|candidate| candidate.key.node != home && !is_avoided(candidate.tier));
         let groups = self.groups(&ctx);
         let there = best_of(&others, &groups)?;
-        let around = |one: &Candidate| groups.levels_of(one.leaf);
+        let around = |candidate: &Candidate| groups.levels_of(candidate.leaf);
         let affinity = affinity_part(there.tier).cmp(&affinity_part(here.tier));
         let spread = around(&there).cmp(&around(&here));
         let eager = how == Rebalance::Aggressive;

@@ -55,7 +55,7 @@ impl HostPort {
     /// Whether the two ports conflict on one node.
     pub(crate) fn conflicts_with(self, other: Self) -> bool {
         let overlap = match (self.address, other.address) {
-            (Some(one), Some(two)) => one == two,
+            (Some(first), Some(two)) => first == two,
             (None, _) | (_, None) => true,
         };
         self.protocol == other.protocol && self.port == other.port && overlap

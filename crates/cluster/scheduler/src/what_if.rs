@@ -74,10 +74,10 @@ impl SchedulerCache {
             })
             .collect();
         let decisions = what_if.place(&requests, now);
-        let more = decisions.iter().filter(|one| one.result.is_ok()).count();
+        let more = decisions.iter().filter(|decision| decision.result.is_ok()).count();
         Headroom {
             more: u32::try_from(more).unwrap_or(u32::MAX),
-            limit: decisions.into_iter().find_map(|one| one.result.err()),
+            limit: decisions.into_iter().find_map(|decision| decision.result.err()),
         }
     }
 
@@ -108,7 +108,7 @@ impl SchedulerCache {
         }
         let services: BTreeMap<ReplicaId, (ServiceId, bool)> = requests
             .iter()
-            .map(|one| (one.replica, (one.service, one.spec.has_local_data())))
+            .map(|request| (request.replica, (request.service, request.spec.has_local_data())))
             .collect();
         for decision in what_if.place(&requests, now) {
             let Some(&(service, has_files)) = services.get(&decision.replica) else {

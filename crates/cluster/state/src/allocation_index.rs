@@ -79,9 +79,12 @@ impl AllocationIndex {
 }
 
 fn vips(claimant: Claimant<'_>) -> impl Iterator<Item = IpAddr> + '_ {
-    let networks = claimant.frontend().into_iter().flat_map(|one| one.networks.values());
+    let networks = claimant
+        .frontend()
+        .into_iter()
+        .flat_map(|frontend| frontend.networks.values());
     networks
-        .flat_map(|one| [one.vip.map(IpAddr::V4), one.vip_ipv6.map(IpAddr::V6)])
+        .flat_map(|attachment| [attachment.vip.map(IpAddr::V4), attachment.vip_ipv6.map(IpAddr::V6)])
         .flatten()
 }
 
@@ -115,11 +118,14 @@ impl State {
     pub fn claimants(&self, claim: &Claim) -> Vec<Claimant<'_>> {
         match claim {
             Claim::Address(vip) => self.claimants_of_vip(*vip).collect(),
-            Claim::Port(protocol, port) => self.publishers(*protocol, *port).map(|(one, _)| one).collect(),
+            Claim::Port(protocol, port) => self
+                .publishers(*protocol, *port)
+                .map(|(claimant, _)| claimant)
+                .collect(),
             Claim::Route(host, path) => self.claimants_of_route(host, path).collect(),
             Claim::Name(kind, namespace, name) => {
                 let service = self.service_named(namespace, name).map(Claimant::from);
-                let owner = service.filter(|one| kinds(*one).any(|owned| owned == *kind));
+                let owner = service.filter(|claimant| kinds(*claimant).any(|owned| owned == *kind));
                 owner
                     .into_iter()
                     .chain(self.stored_claimant(*kind, namespace, name))

@@ -81,7 +81,7 @@ impl State {
         if let Some(check_precondition) = transaction
             .require
             .iter()
-            .find_map(|one| self.check_precondition(one, term))
+            .find_map(|precondition| self.check_precondition(precondition, term))
         {
             return (Outcome::Rejected(check_precondition), Vec::new());
         }
@@ -121,7 +121,7 @@ impl State {
                 .map(|(key, _)| PreconditionFailure::Changed(Key::Resource(key.clone()))),
             Precondition::Unclaimed { claim, since } => {
                 let mut claimants = self.claimants(claim).into_iter();
-                let is_taken = claimants.any(|one| self.modified(&one.key()) > *since);
+                let is_taken = claimants.any(|claimant| self.modified(&claimant.key()) > *since);
                 is_taken.then(|| PreconditionFailure::Claimed(claim.clone()))
             }
         }
@@ -589,7 +589,7 @@ mod tests {
         let mut write = |ops: Vec<Op>| {
             let index = state.revision() + 1;
             state.apply(index, 1, &Transaction::new(Timestamp(index * 100), ops));
-            state.replica(ReplicaId(7)).map(|one| one.desired)
+            state.replica(ReplicaId(7)).map(|replica| replica.desired)
         };
         let name = |text| gantry_model::Name::new(text).expect("valid name");
         let replica = Replica {

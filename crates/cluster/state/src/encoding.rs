@@ -80,9 +80,19 @@ impl Templates {
     }
 
     fn compress(&mut self, op: &Op) -> Option<Step<'static>> {
-        if let Op::Observe { replica, observed: one } = op {
-            let fields = (one.sequence, one.pid, one.started_at, one.ready_since, one.at);
-            return (self.report(fields)? == one).then_some(Step::Observe(*replica, fields));
+        if let Op::Observe {
+            replica,
+            observed: observation,
+        } = op
+        {
+            let fields = (
+                observation.sequence,
+                observation.pid,
+                observation.started_at,
+                observation.ready_since,
+                observation.at,
+            );
+            return (self.report(fields)? == observation).then_some(Step::Observe(*replica, fields));
         }
         let replica = created_replica(op)?;
         let Slot::Index(slot) = replica.slot else { return None };

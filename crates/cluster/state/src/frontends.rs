@@ -196,7 +196,7 @@ impl<'a> Claimant<'a> {
             Source::Route(spec) => (&[][..], &spec.rules[..]),
         };
         let own = own.iter().map(move |rule| (self.name, rule));
-        own.chain(stored.iter().map(|one| (&one.frontend, &one.rule)))
+        own.chain(stored.iter().map(|entry| (&entry.frontend, &entry.rule)))
     }
 
     /// Returns its ingress rules.
@@ -384,7 +384,10 @@ impl State {
                 let service = Name::new(value)
                     .ok()
                     .and_then(|name| self.service_named(namespace, &name));
-                service.into_iter().flat_map(|one| self.revisions_of(one.id)).collect()
+                service
+                    .into_iter()
+                    .flat_map(|service| self.revisions_of(service.id))
+                    .collect()
             }
             Some((key, value)) => {
                 let hash = hash(&[key, value]);
@@ -425,7 +428,10 @@ impl State {
             return Vec::new();
         };
         let namespace = service.namespace.as_str();
-        let templates = || self.revisions_of(service.id).map(|one| &one.spec.template.labels);
+        let templates = || {
+            self.revisions_of(service.id)
+                .map(|revision| &revision.spec.template.labels)
+        };
         let labels = templates().flatten().map(|(key, value)| hash(&[namespace, key, value]));
         let hashes: BTreeSet<u64> = labels
             .chain([hash(&[namespace, LABEL_SERVICE, service.name.as_str()])])

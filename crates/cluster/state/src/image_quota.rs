@@ -126,7 +126,11 @@ impl ImageQuota<'_> {
 
     /// Counts an [`Op::RemoveImageLocation`](crate::Op::RemoveImageLocation) of the image with this digest.
     pub fn release(&mut self, digest: &str) {
-        if let Some(image) = self.state.image(digest).filter(|one| one.nodes.contains(&self.node)) {
+        if let Some(image) = self
+            .state
+            .image(digest)
+            .filter(|image| image.nodes.contains(&self.node))
+        {
             self.usage = self.usage.without(size(image));
         }
     }

@@ -231,14 +231,14 @@ impl Indexes {
     /// Updates the replica indexes. Most changes are status reports, which affect none of them.
     fn replace_replica(&mut self, before: Option<&Replica>, after: Option<&Replica>) {
         let both = [before, after];
-        let is_in_transition = |one: &Replica| one.desired == Desired::Drain || one.relocation.is_some();
-        update_entry(&mut self.unclustered, both, |one| {
-            (one.id.with_service_bits(one.service) != one.id).then_some((one.service, one.id))
+        let is_in_transition = |replica: &Replica| replica.desired == Desired::Drain || replica.relocation.is_some();
+        update_entry(&mut self.unclustered, both, |replica| {
+            (replica.id.with_service_bits(replica.service) != replica.id).then_some((replica.service, replica.id))
         });
-        update_entry(&mut self.in_transition, both, |one| {
-            is_in_transition(one).then_some(one.id)
+        update_entry(&mut self.in_transition, both, |replica| {
+            is_in_transition(replica).then_some(replica.id)
         });
-        let [old, new] = both.map(|one| Some((one?.node?, one?.id)));
+        let [old, new] = both.map(|replica| Some((replica?.node?, replica?.id)));
         if old == new {
             return;
         }

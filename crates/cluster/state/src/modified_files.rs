@@ -63,13 +63,19 @@ impl State {
     #[must_use]
     pub fn is_pinned_by_file(&self, replica: &Replica) -> bool {
         let revision = self.revision_of(replica.service, replica.revision);
-        revision.is_some_and(|one| !self.file_claims(replica.service, &one.spec, replica.slot).is_empty())
+        revision.is_some_and(|revision| {
+            !self
+                .file_claims(replica.service, &revision.spec, replica.slot)
+                .is_empty()
+        })
     }
 
     /// Returns the records that the replica's writable files get once they are modified.
     fn file_records(&self, replica: &Replica) -> Vec<VolumeRecord> {
         let revision = self.revision_of(replica.service, replica.revision);
-        let copies = revision.into_iter().flat_map(|one| one.spec.writable_copies());
+        let copies = revision
+            .into_iter()
+            .flat_map(|revision| revision.spec.writable_copies());
         let records = copies.filter_map(|mount| {
             let (name, key) = name_and_key(mount, &anonymous_prefix(replica.service, replica.slot))?;
             Some(VolumeRecord {
@@ -113,15 +119,15 @@ impl State {
                     .map(|record| (record, replica.service, replica.slot)),
             );
         }
-        found.sort_by(|one, other| one.0.key.cmp(&other.0.key));
-        found.dedup_by(|one, other| one.0.key == other.0.key);
+        found.sort_by(|first, other| first.0.key.cmp(&other.0.key));
+        found.dedup_by(|first, other| first.0.key == other.0.key);
         for (record, service, slot) in found {
             self.store_volume(record, changes);
             // The successor may have started before the report arrived.
             let started = self
                 .replicas_of(service)
-                .filter(|one| one.slot == slot && one.observed.started_at.is_some());
-            let latest = started.max_by_key(|one| (one.created_at, one.id)).cloned();
+                .filter(|replica| replica.slot == slot && replica.observed.started_at.is_some());
+            let latest = started.max_by_key(|replica| (replica.created_at, replica.id)).cloned();
             if let Some(latest) = latest {
                 self.inherit_modified_files(&latest, at, changes);
             }
@@ -146,8 +152,8 @@ impl State {
         let prefix = anonymous_prefix(replica.service, replica.slot);
         let lost = self
             .volumes(&prefix)
-            .filter(|one| one.lost.is_some() && one.key == abandoned_key(one));
-        for key in lost.map(|one| one.key.clone()).collect::<Vec<_>>() {
+            .filter(|volume| volume.lost.is_some() && volume.key == abandoned_key(volume));
+        for key in lost.map(|volume| volume.key.clone()).collect::<Vec<_>>() {
             self.delete(&Key::Volume(key), changes);
         }
         for record in own {

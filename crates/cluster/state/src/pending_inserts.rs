@@ -24,7 +24,7 @@ impl<'a> PendingInserts<'a> {
     /// Returns the remaining replicas, sorted by service and slot.
     pub(crate) fn into_remaining(self) -> Vec<&'a Replica> {
         let mut into_remaining: Vec<&Replica> = self.0.into_values().collect();
-        into_remaining.sort_unstable_by_key(|one| (one.service, one.slot, one.id));
+        into_remaining.sort_unstable_by_key(|replica| (replica.service, replica.slot, replica.id));
         into_remaining
     }
 }

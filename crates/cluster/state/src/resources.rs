@@ -94,7 +94,7 @@ impl State {
                 .spec
                 .mounted_data()
                 .chain(certificates.filter_map(|secret| secret.id));
-            let mut backups = service.spec.volume_policies.iter().flat_map(|one| &one.backup);
+            let mut backups = service.spec.volume_policies.iter().flat_map(|policy| &policy.backup);
             used.any(is_version)
                 || (key.kind == Kind::Secret && backups.any(|backup| backup.secret.as_str() == key.name.as_str()))
         })

@@ -256,12 +256,12 @@ impl State {
     pub fn replicas_of(&self, service: ServiceId) -> impl Iterator<Item = &Replica> {
         let mut clustered = self.objects.clustered_replicas_of(service).peekable();
         let mut unclustered = self.indexes.unclustered_of(service).peekable();
-        std::iter::from_fn(
-            move || match unclustered.next_if(|id| clustered.peek().is_none_or(|one| *id < one.id)) {
+        std::iter::from_fn(move || {
+            match unclustered.next_if(|id| clustered.peek().is_none_or(|replica| *id < replica.id)) {
                 Some(replica_id) => self.replica(replica_id),
                 None => clustered.next(),
-            },
-        )
+            }
+        })
     }
 
     /// The replicas placed on a node in order of id, including terminated ones.

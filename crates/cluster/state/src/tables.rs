@@ -138,7 +138,8 @@ impl Tables {
     pub(crate) fn prefetch(&self, id: ReplicaId) {
         let leaf = self.replicas.leaf_of(id.locality_key()).iter();
         let touch = |stored: &Stored| {
-            Arc::strong_count(&stored.object) as u64 ^ replica(stored).map_or(0, |one| one.service.0 ^ one.created_at.0)
+            Arc::strong_count(&stored.object) as u64
+                ^ replica(stored).map_or(0, |replica| replica.service.0 ^ replica.created_at.0)
         };
         std::hint::black_box(leaf.fold(0, |all, (_, stored)| all ^ touch(stored)));
     }

@@ -34,20 +34,21 @@ impl State {
     /// once it is promoted.
     #[must_use]
     pub fn move_of(&self, key: &str) -> Option<&VolumeMove> {
-        let is_standby = |one: &VolumeMove| {
-            one.transfer.origin == Origin::Standby && matches!(one.phase, MovePhase::Standby | MovePhase::Aborted)
+        let is_standby = |volume_move: &VolumeMove| {
+            volume_move.transfer.origin == Origin::Standby
+                && matches!(volume_move.phase, MovePhase::Standby | MovePhase::Aborted)
         };
         let moves = self
             .volume_moves()
-            .filter(|one| one.keys.contains(key) && !is_standby(one));
-        moves.max_by_key(|one| (!one.phase.has_outcome(), one.phase_since))
+            .filter(|volume_move| volume_move.keys.contains(key) && !is_standby(volume_move));
+        moves.max_by_key(|volume_move| (!volume_move.phase.has_outcome(), volume_move.phase_since))
     }
 
     /// The standby copy of the record with this key, unless it is being promoted.
     #[must_use]
     pub fn standby_of(&self, key: &str) -> Option<&VolumeMove> {
         self.volume_moves()
-            .find(|one| one.phase == MovePhase::Standby && one.keys.contains(key))
+            .find(|volume_move| volume_move.phase == MovePhase::Standby && volume_move.keys.contains(key))
     }
 
     /// When the complete standby copy was taken; `None` if the target has none.
@@ -64,7 +65,8 @@ impl State {
     pub fn has_lost_volume(&self, record: &VolumeMove) -> bool {
         let mut volumes = record.keys.iter().filter_map(|key| self.volume(key));
         let report = self.move_report(record.transfer.target, record.id());
-        let is_reported = record.transfer.origin == Origin::Standby && report.is_some_and(|one| one.is_original_lost);
+        let is_reported =
+            record.transfer.origin == Origin::Standby && report.is_some_and(|report| report.is_original_lost);
         is_reported || volumes.any(|volume| volume.lost.is_some())
     }
 
@@ -86,9 +88,12 @@ impl State {
         if record.kind != LocalKind::Named || record.key != record.name || record.deleted_at.is_some() {
             return Vec::new();
         }
-        let users = self.users_of(record).into_iter().filter(|one| !one.spec.is_one_off());
+        let users = self
+            .users_of(record)
+            .into_iter()
+            .filter(|service| !service.spec.is_one_off());
         users
-            .filter_map(|one| Some((one, one.spec.volume_policy(&one.namespace, &record.name)?)))
+            .filter_map(|service| Some((service, service.spec.volume_policy(&service.namespace, &record.name)?)))
             .collect()
     }
 
@@ -109,16 +114,19 @@ impl State {
     /// The moves that a node is assigned.
     #[must_use]
     pub fn move_assignments(&self, node: NodeId) -> Vec<MoveAssignment> {
-        let own = self.volume_moves().filter(|one| one.transfer.role_of(node).is_some());
-        let needed = own.filter(|one| !one.phase.has_ended() || self.move_report(node, one.id()).is_some());
-        let assignment = |one: &VolumeMove| MoveAssignment {
-            transfer: one.transfer.clone(),
-            phase: one.phase,
-            rate_limit: one.rate_limit,
-            interval: one.interval,
-            images: self.images_to_fetch(one, node),
-            replaced: match one.transfer.target == node {
-                true => one.replaced.clone(),
+        let own = self
+            .volume_moves()
+            .filter(|volume_move| volume_move.transfer.role_of(node).is_some());
+        let needed = own
+            .filter(|volume_move| !volume_move.phase.has_ended() || self.move_report(node, volume_move.id()).is_some());
+        let assignment = |volume_move: &VolumeMove| MoveAssignment {
+            transfer: volume_move.transfer.clone(),
+            phase: volume_move.phase,
+            rate_limit: volume_move.rate_limit,
+            interval: volume_move.interval,
+            images: self.images_to_fetch(volume_move, node),
+            replaced: match volume_move.transfer.target == node {
+                true => volume_move.replaced.clone(),
                 false => Vec::new(),
             },
         };
@@ -136,7 +144,7 @@ impl State {
         let users = volumes.flat_map(|volume| self.users_of(volume));
         let containers = users.flat_map(|service| service.spec.containers());
         containers
-            .filter_map(|one| Some((one.image_digest.as_deref()?.to_string(), one.image.clone())))
+            .filter_map(|container| Some((container.image_digest.as_deref()?.to_string(), container.image.clone())))
             .collect()
     }
 

@@ -148,8 +148,8 @@ impl State {
             }
         };
         let mut claims: Vec<VolumeClaim> = spec.local_data(&service.namespace).map(claim).collect();
-        claims.sort_by(|one, other| one.key.cmp(&other.key));
-        claims.dedup_by(|one, other| one.key == other.key);
+        claims.sort_by(|claim, other| claim.key.cmp(&other.key));
+        claims.dedup_by(|claim, other| claim.key == other.key);
         claims
     }
 
@@ -158,7 +158,9 @@ impl State {
     pub fn claims_of(&self, replica: &Replica) -> Vec<VolumeClaim> {
         let revision = self.revision_of(replica.service, replica.revision);
         let claims = |spec: &ServiceSpec| Some(self.volume_claims(self.service(replica.service)?, spec, replica.slot));
-        let spec = revision.map(|one| &*one.spec).filter(|spec| spec.has_local_data());
+        let spec = revision
+            .map(|revision| &*revision.spec)
+            .filter(|spec| spec.has_local_data());
         spec.and_then(claims).unwrap_or_default()
     }
 
@@ -195,8 +197,10 @@ impl State {
     /// Whether a replica that may run uses the data.
     #[must_use]
     pub fn is_mounted(&self, record: &VolumeRecord) -> bool {
-        let mut running = self.replicas_on(record.node).filter(|one| one.holds_resources());
-        running.any(|one| self.claims_of(one).iter().any(|claim| claim.key == record.key))
+        let mut running = self
+            .replicas_on(record.node)
+            .filter(|replica| replica.holds_resources());
+        running.any(|replica| self.claims_of(replica).iter().any(|claim| claim.key == record.key))
     }
 
     /// Updates the records after a replica has entered a new phase.
@@ -357,13 +361,15 @@ impl State {
         }
         if let Object::Service(service) = deleted {
             let prefix = anonymous_service_prefix(service.id);
-            let released = self.volumes(&prefix).filter(|one| one.deleted_at.is_none());
-            for key in released.map(|one| one.key.clone()).collect::<Vec<_>>() {
+            let released = self.volumes(&prefix).filter(|volume| volume.deleted_at.is_none());
+            for key in released.map(|volume| volume.key.clone()).collect::<Vec<_>>() {
                 self.delete(&Key::Volume(key), changes);
             }
         }
         let Object::Node(node) = deleted else { return };
-        let here = self.volumes("").filter(|one| one.node == node.id && one.lost.is_none());
+        let here = self
+            .volumes("")
+            .filter(|volume| volume.node == node.id && volume.lost.is_none());
         for record in here.cloned().collect::<Vec<_>>() {
             // The slot of a global service is the node itself, so it has no successor to warn about.
             if record.key.ends_with(&format!(".{}.", Slot::Node(node.id))) {

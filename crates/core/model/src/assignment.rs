@@ -354,7 +354,7 @@ impl<T: Clone + Ord> ListDelta<T> {
     fn between(before: &[T], after: &[T]) -> Option<Self> {
         let is_sorted_and_unique = |list: &[T]| list.windows(2).all(|pair| pair[0] < pair[1]);
         let missing = |from: &[T], wanted: &[T]| -> Vec<T> {
-            let missing = wanted.iter().filter(|one| from.binary_search(one).is_err());
+            let missing = wanted.iter().filter(|item| from.binary_search(item).is_err());
             missing.cloned().collect()
         };
         (is_sorted_and_unique(before) && is_sorted_and_unique(after)).then(|| Self {
@@ -364,7 +364,7 @@ impl<T: Clone + Ord> ListDelta<T> {
     }
 
     fn apply(&self, list: &mut Vec<T>) {
-        list.retain(|one| self.removed.binary_search(one).is_err());
+        list.retain(|item| self.removed.binary_search(item).is_err());
         list.extend(self.added.iter().cloned());
         list.sort_unstable();
     }
@@ -478,18 +478,26 @@ impl FrontendAssignment {
     /// Returns the published ports that only endpoints of earlier revisions have, sorted.
     #[must_use]
     pub fn retained_ports(&self) -> BTreeSet<&PortSpec> {
-        let earlier = self.endpoints.iter().filter_map(|one| one.earlier_ports.as_deref());
+        let earlier = self
+            .endpoints
+            .iter()
+            .filter_map(|endpoint| endpoint.earlier_ports.as_deref());
         earlier.flatten().filter(|port| !self.ports.contains(port)).collect()
     }
 
     /// The endpoints that serve a port of the virtual IPs, each with its container port.
     pub fn mapped_backends<'a>(&'a self, mapping: &'a PortMapping) -> impl Iterator<Item = (&'a Endpoint, u16)> {
-        let is_for_mapping =
-            |one: &&TargetOverride| one.protocol == mapping.protocol && Some(&one.name) == mapping.target_name.as_ref();
+        let is_for_mapping = |target_override: &&TargetOverride| {
+            target_override.protocol == mapping.protocol && Some(&target_override.name) == mapping.target_name.as_ref()
+        };
         let overrides = self.target_overrides.iter().filter(is_for_mapping);
-        let ports: BTreeMap<ReplicaId, Option<u16>> = overrides.map(|one| (one.replica, one.port)).collect();
-        let port = move |one: &Endpoint| ports.get(&one.replica).copied().unwrap_or(Some(mapping.target));
-        self.endpoints.iter().filter_map(move |one| Some((one, port(one)?)))
+        let ports: BTreeMap<ReplicaId, Option<u16>> = overrides
+            .map(|target_override| (target_override.replica, target_override.port))
+            .collect();
+        let port = move |endpoint: &Endpoint| ports.get(&endpoint.replica).copied().unwrap_or(Some(mapping.target));
+        self.endpoints
+            .iter()
+            .filter_map(move |endpoint| Some((endpoint, port(endpoint)?)))
     }
 
     /// The endpoints that serve a published port, each with its container port.
@@ -498,24 +506,27 @@ impl FrontendAssignment {
     /// are returned: a program may listen on a port that its manifest did not publish.
     #[must_use]
     pub fn backends(&self, port: &PortSpec) -> Vec<(&Endpoint, u16)> {
-        let mut named = self.vip_ports.iter().filter(|one| one.target_name.is_some());
-        if let Some(mapping) = named.find(|one| (&one.name, one.protocol) == (&port.name, port.protocol)) {
+        let mut named = self.vip_ports.iter().filter(|mapping| mapping.target_name.is_some());
+        if let Some(mapping) = named.find(|mapping| (&mapping.name, mapping.protocol) == (&port.name, port.protocol)) {
             return self.mapped_backends(mapping).collect();
         }
-        let address = |one: &PortSpec| (one.published, one.host_ip, one.interface);
+        let address = |candidate: &PortSpec| (candidate.published, candidate.host_ip, candidate.interface);
         let find_target = |ports: &[PortSpec]| {
-            let candidates = || ports.iter().filter(|one| one.protocol == port.protocol);
-            let found = candidates().find(|one| address(one) == address(port));
-            let found = found.or_else(|| candidates().find(|one| one.target == port.target));
-            let found = found.or_else(|| candidates().find(|one| one.published == port.published));
-            found.map(|one| one.target)
+            let candidates = || ports.iter().filter(|candidate| candidate.protocol == port.protocol);
+            let found = candidates().find(|candidate| address(candidate) == address(port));
+            let found = found.or_else(|| candidates().find(|candidate| candidate.target == port.target));
+            let found = found.or_else(|| candidates().find(|candidate| candidate.published == port.published));
+            found.map(|candidate| candidate.target)
         };
         let current = find_target(&self.ports);
-        let target = |one: &Endpoint| one.earlier_ports.as_deref().map_or(current, find_target);
+        let target = |endpoint: &Endpoint| endpoint.earlier_ports.as_deref().map_or(current, find_target);
         let all = self.endpoints.iter();
-        let serving: Vec<_> = all.clone().filter_map(|one| Some((one, target(one)?))).collect();
+        let serving: Vec<_> = all
+            .clone()
+            .filter_map(|endpoint| Some((endpoint, target(endpoint)?)))
+            .collect();
         if serving.is_empty() {
-            return all.map(|one| (one, port.target)).collect();
+            return all.map(|endpoint| (endpoint, port.target)).collect();
         }
         serving
     }

@@ -54,8 +54,11 @@ impl ServiceSpec {
             let stage = self
                 .template
                 .long_running()
-                .filter(|one| one.is_auxiliary() == is_auxiliary);
-            stage.map(|one| one.spec.stop_grace()).max().unwrap_or_default()
+                .filter(|container| container.is_auxiliary() == is_auxiliary);
+            stage
+                .map(|container| container.spec.stop_grace())
+                .max()
+                .unwrap_or_default()
         };
         longest(false) + longest(true)
     }

@@ -221,28 +221,28 @@ impl Observed {
     /// Returns the number of restarts of all containers, including sidecars.
     #[must_use]
     pub fn total_restarts(&self) -> u32 {
-        let each = self.containers.iter().map(|one| one.restarts);
+        let each = self.containers.iter().map(|container| container.restarts);
         each.fold(0, u32::saturating_add).max(self.restarts)
     }
 
     /// Returns the restarted container that exited last, if the replica has several containers.
     #[must_use]
     pub fn last_restarted(&self) -> Option<&ObservedContainer> {
-        let restarted = self.containers.iter().filter(|one| one.restarts > 0);
-        restarted.max_by_key(|one| one.last_exit.map(|exit| exit.at))
+        let restarted = self.containers.iter().filter(|container| container.restarts > 0);
+        restarted.max_by_key(|container| container.last_exit.map(|exit| exit.at))
     }
 
     /// Returns when any container last started.
     #[must_use]
     pub fn last_started_at(&self) -> Option<Timestamp> {
-        let each = self.containers.iter().filter_map(|one| one.started_at);
+        let each = self.containers.iter().filter_map(|container| container.started_at);
         each.chain(self.started_at.get()).max()
     }
 
     /// Returns whether any container is unhealthy.
     #[must_use]
     pub fn is_unhealthy(&self) -> bool {
-        let is_failing = |one: &ObservedContainer| one.health == Health::Unhealthy;
+        let is_failing = |container: &ObservedContainer| container.health == Health::Unhealthy;
         self.health == Health::Unhealthy || self.containers.iter().any(is_failing)
     }
 
@@ -255,7 +255,9 @@ impl Observed {
         }
         if template.all().count() > 1 {
             let all = template.init_containers.iter().chain(&template.containers);
-            return all.map(|one| ObservedContainer::waiting(one.name.clone())).collect();
+            return all
+                .map(|container| ObservedContainer::waiting(container.name.clone()))
+                .collect();
         }
         let state = if self.phase.is_terminal() {
             RunState::Terminated

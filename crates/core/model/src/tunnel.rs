@@ -98,7 +98,7 @@ impl FromStr for Encryption {
     fn from_str(text: &str) -> Result<Self, String> {
         let all = [Self::Auto, Self::CrossSubnet, Self::Always, Self::Never];
         all.into_iter()
-            .find(|one| one.to_string() == text)
+            .find(|candidate| candidate.to_string() == text)
             .ok_or_else(|| format!("invalid encryption mode '{text}': expected auto, cross-subnet, always or never"))
     }
 }

@@ -66,14 +66,17 @@ impl History {
     /// Returns the number of calls recorded for a register.
     #[must_use]
     pub fn calls_of(&self, register: usize) -> usize {
-        self.operations.iter().filter(|one| one.register == register).count()
+        self.operations
+            .iter()
+            .filter(|operation| operation.register == register)
+            .count()
     }
 
     /// Returns a register whose history is not linearizable, if there is one.
     #[must_use]
     pub fn find_violation(&self) -> Option<(usize, Vec<Operation>)> {
         let mut registers: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
-        for operation in self.operations.iter().filter(|one| !one.failed) {
+        for operation in self.operations.iter().filter(|operation| !operation.failed) {
             // A read without a response constrains nothing.
             if operation.written.is_some() || operation.completed_at.is_some() {
                 registers.entry(operation.register).or_default().push(operation.clone());
@@ -92,7 +95,7 @@ pub fn is_linearizable(operations: &[Operation]) -> bool {
     let needed = operations
         .iter()
         .enumerate()
-        .filter(|(_, one)| one.completed_at.is_some());
+        .filter(|(_, operation)| operation.completed_at.is_some());
     let needed = needed.fold(0u128, |set, (index, _)| set | 1u128 << index);
     let mut visited = BTreeSet::new();
     search(operations, needed, 0, None, &mut visited)

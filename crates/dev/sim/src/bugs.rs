@@ -95,12 +95,14 @@ pub(crate) fn corrupt(bug: Option<InjectedBug>, write: &mut Transaction, state: 
             }
         }
         Some(InjectedBug::Overbook) => overbook(write, state),
-        Some(InjectedBug::NoFence) => write.require.retain(|one| !matches!(one, Precondition::Term(_))),
+        Some(InjectedBug::NoFence) => write
+            .require
+            .retain(|precondition| !matches!(precondition, Precondition::Term(_))),
         Some(InjectedBug::StaleNode) => stale_node(write, state),
         Some(InjectedBug::LoseVolumes) => lose_volumes(write, state),
         Some(InjectedBug::AllAtOnce) => extend_on_drain(write, state, |drained, reason| {
-            let drain = |one: &Replica| Op::SetDesiredState {
-                replica: one.id,
+            let drain = |replica: &Replica| Op::SetDesiredState {
+                replica: replica.id,
                 desired: Desired::Drain,
                 reason: reason.clone(),
             };
@@ -153,7 +155,9 @@ fn extend_on_drain(write: &mut Transaction, state: &State, more: impl Fn(&Replic
 }
 
 fn lose_volumes(write: &mut Transaction, state: &State) {
-    let records = state.volumes("").map(|one| Op::Delete(Key::Volume(one.key.clone())));
+    let records = state
+        .volumes("")
+        .map(|volume| Op::Delete(Key::Volume(volume.key.clone())));
     write.ops.splice(..0, records);
     for op in &mut write.ops {
         if let Op::SetDesiredState { desired, reason, .. } = op

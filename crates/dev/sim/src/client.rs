@@ -89,11 +89,11 @@ impl World {
         if self.nodes[node].incarnation != incarnation {
             return;
         }
-        let one = &self.servers[server];
-        match &one.leader {
-            Some(leader) if one.up => {
+        let machine = &self.servers[server];
+        match &machine.leader {
+            Some(leader) if machine.up => {
                 let request = TaskRequest::Register(node, incarnation, leader.tenure, since);
-                let at = (server, one.incarnation);
+                let at = (server, machine.incarnation);
                 let until = self.now + 2_000;
                 self.begin_task(request, Some(at), until, None);
             }
@@ -103,10 +103,10 @@ impl World {
 
     /// Picks a reachable server that claims to be the leader.
     fn find_leader(&mut self) -> Option<(usize, u32)> {
-        let leads = |one: &usize| {
-            let there = Host::Server(*one);
+        let leads = |candidate: &usize| {
+            let there = Host::Server(*candidate);
             let back = Host::Client;
-            self.servers[*one].leader.is_some() && !self.is_cut(there, back) && !self.is_cut(back, there)
+            self.servers[*candidate].leader.is_some() && !self.is_cut(there, back) && !self.is_cut(back, there)
         };
         let leading: Vec<usize> = (0..SERVERS).filter(leads).collect();
         let server = self.rng.pick(&leading)?;
@@ -120,8 +120,8 @@ impl World {
             task.server = self.find_leader();
         }
         let usable = task.server.filter(|(server, incarnation)| {
-            let one = &self.servers[*server];
-            one.up && one.incarnation == *incarnation && self.can_serve_reads(*server)
+            let machine = &self.servers[*server];
+            machine.up && machine.incarnation == *incarnation && self.can_serve_reads(*server)
         });
         let Some((server, _)) = usable else {
             return self.retry_task(id, task);
@@ -239,25 +239,26 @@ impl World {
             TaskRequest::Register(node, ..) => register(view, now, &node_info(*node, &self.nodes[*node])),
             TaskRequest::Repair(name) => repair(view, &env, name),
             TaskRequest::Client(action) => match action {
-                ScriptAction::Availability { node, to } => edit_node(view, now, self.nodes[*node].id, |one| {
-                    one.availability = match to.as_str() {
+                ScriptAction::Availability { node, to } => edit_node(view, now, self.nodes[*node].id, |edited| {
+                    edited.availability = match to.as_str() {
                         "drain" => Availability::Drain,
                         "pause" => Availability::Pause,
                         _ => Availability::Active,
                     };
                     // The simulated nodes do not move volumes.
-                    one.keeps_volumes = one.availability == Availability::Drain;
+                    edited.keeps_volumes = edited.availability == Availability::Drain;
                 }),
-                ScriptAction::Label { node, zone } => edit_node(view, now, self.nodes[*node].id, |one| {
-                    one.labels.insert("zone".to_string(), zone.clone());
+                ScriptAction::Label { node, zone } => edit_node(view, now, self.nodes[*node].id, |edited| {
+                    edited.labels.insert("zone".to_string(), zone.clone());
                 }),
-                ScriptAction::Taint { node, effect } => edit_node(view, now, self.nodes[*node].id, |one| {
-                    one.labels.remove(specs::TAINT);
-                    one.labels
+                ScriptAction::Taint { node, effect } => edit_node(view, now, self.nodes[*node].id, |edited| {
+                    edited.labels.remove(specs::TAINT);
+                    edited
+                        .labels
                         .extend(effect.clone().map(|effect| (specs::TAINT.to_string(), effect)));
                 }),
-                ScriptAction::Write { node, value } => edit_node(view, now, self.nodes[*node].id, |one| {
-                    one.labels.insert("register".to_string(), value.to_string());
+                ScriptAction::Write { node, value } => edit_node(view, now, self.nodes[*node].id, |edited| {
+                    edited.labels.insert("register".to_string(), value.to_string());
                 }),
                 ScriptAction::RemoveNode { node } => remove_node(view, now, self.nodes[*node].id),
                 action => client_transaction(action, view, &env),

@@ -40,13 +40,13 @@ impl World {
         };
         match fault {
             Fault::ServerDown(server) => {
-                let other = self.faults.values().any(|one| *one == Fault::ServerDown(server));
+                let other = self.faults.values().any(|active| *active == Fault::ServerDown(server));
                 if !other && !self.servers[server].up {
                     self.start_server(server);
                 }
             }
             Fault::NodeDown(node) | Fault::AgentDown(node) => {
-                let down = |one: &Fault| matches!(one, Fault::NodeDown(one) | Fault::AgentDown(one) if *one == node);
+                let down = |active: &Fault| matches!(active, Fault::NodeDown(active) | Fault::AgentDown(active) if *active == node);
                 if !self.faults.values().any(down) && self.nodes[node].incarnation > 0 {
                     self.start_agent(node);
                 }
@@ -191,7 +191,7 @@ impl World {
         let states: Vec<Vec<u8>> = self
             .servers
             .iter()
-            .map(|one| rmp_serde::to_vec_named(&one.state).expect("state is serializable"))
+            .map(|server| rmp_serde::to_vec_named(&server.state).expect("state is serializable"))
             .collect();
         if states.windows(2).any(|pair| pair[0] != pair[1]) {
             self.check.violation(

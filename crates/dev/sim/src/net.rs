@@ -147,7 +147,7 @@ impl World {
     pub(crate) fn send_up(&mut self, id: ConnectionId, message: AgentMessage) {
         let delay = self.delay();
         let at = self.now + delay;
-        let Some(connection) = self.connections.get_mut(&id).filter(|one| !one.broken) else {
+        let Some(connection) = self.connections.get_mut(&id).filter(|connection| !connection.broken) else {
             return;
         };
         connection.up.push_back((at, message));
@@ -157,7 +157,7 @@ impl World {
     pub(crate) fn send_down(&mut self, id: ConnectionId, message: ServerMessage) {
         let delay = self.delay();
         let at = self.now + delay;
-        let Some(connection) = self.connections.get_mut(&id).filter(|one| !one.broken) else {
+        let Some(connection) = self.connections.get_mut(&id).filter(|connection| !connection.broken) else {
             return;
         };
         connection.down.push_back((at, message));
@@ -173,9 +173,9 @@ impl World {
         let node = Host::Node(connection.node.0);
         let (from, to) = if up { (node, server) } else { (server, node) };
         let waiting = if up {
-            connection.up.front().map(|one| one.0)
+            connection.up.front().map(|queued| queued.0)
         } else {
-            connection.down.front().map(|one| one.0)
+            connection.down.front().map(|queued| queued.0)
         };
         let Some(due) = waiting else { return };
         if due > self.now {
@@ -212,7 +212,7 @@ impl World {
 
     /// Closes the connection from the server side, for example on loss of leadership.
     pub(crate) fn close(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(&id).filter(|one| !one.broken) else {
+        let Some(connection) = self.connections.get(&id).filter(|connection| !connection.broken) else {
             return;
         };
         if self.is_cut(Host::Server(connection.server.0), Host::Node(connection.node.0)) {
@@ -225,7 +225,7 @@ impl World {
 
     /// Breaks the connection. Messages in flight may still arrive.
     pub(crate) fn break_connection(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get_mut(&id).filter(|one| !one.broken) else {
+        let Some(connection) = self.connections.get_mut(&id).filter(|connection| !connection.broken) else {
             return;
         };
         connection.broken = true;
@@ -240,7 +240,7 @@ impl World {
         let ids: Vec<ConnectionId> = self
             .connections
             .iter()
-            .filter(|(_, one)| one.server.0 == server)
+            .filter(|(_, connection)| connection.server.0 == server)
             .map(|(id, _)| *id)
             .collect();
         ids.into_iter().for_each(|id| self.break_connection(id));
@@ -250,7 +250,7 @@ impl World {
         let ids: Vec<ConnectionId> = self
             .connections
             .iter()
-            .filter(|(_, one)| one.node.0 == node)
+            .filter(|(_, connection)| connection.node.0 == node)
             .map(|(id, _)| *id)
             .collect();
         ids.into_iter().for_each(|id| self.break_connection(id));
@@ -349,7 +349,7 @@ impl World {
         else {
             return;
         };
-        let Some(session) = connection.session.as_mut().filter(|one| !one.is_awaiting()) else {
+        let Some(session) = connection.session.as_mut().filter(|session| !session.is_awaiting()) else {
             return;
         };
         match session.refresh(&leader.leases, &mut leader.subscriptions, || &mut leader.acks) {

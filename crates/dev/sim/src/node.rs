@@ -201,31 +201,31 @@ impl Node {
     /// Returns whether a main container of the replica is running.
     pub(crate) fn runs(&self, id: ReplicaId) -> bool {
         let mut own = self.containers.range((id, 0)..=(id, usize::MAX));
-        own.any(|(_, one)| one.is_main && one.exit.is_none())
+        own.any(|(_, container)| container.is_main && container.exit.is_none())
     }
 
     /// Returns the replica of each running container.
     pub fn running(&self) -> impl Iterator<Item = ReplicaId> + '_ {
         self.containers
             .iter()
-            .filter(|(_, one)| one.exit.is_none())
+            .filter(|(_, container)| container.exit.is_none())
             .map(|(key, _)| key.0)
     }
 }
 
 impl World {
     pub(crate) fn start_agent(&mut self, node: usize) {
-        let one = &mut self.nodes[node];
-        if one.removed || one.agent.is_some() {
+        let machine = &mut self.nodes[node];
+        if machine.removed || machine.agent.is_some() {
             return;
         }
-        one.incarnation += 1;
-        let incarnation = one.incarnation;
-        let records: Vec<(ReplicaAssignment, Machine)> = one.records.values().cloned().collect();
+        machine.incarnation += 1;
+        let incarnation = machine.incarnation;
+        let records: Vec<(ReplicaAssignment, Machine)> = machine.records.values().cloned().collect();
         let items = records.iter().map(|(item, _)| Assignment::Replica(item.clone()));
-        let saved = AssignmentSet::from_saved(one.saved.iter().cloned().chain(items).collect());
+        let saved = AssignmentSet::from_saved(machine.saved.iter().cloned().chain(items).collect());
         // The kernel's routes are newer than the saved ones, unless the machine was rebooted.
-        let is_first = one.routes.is_empty() && !one.saved.is_empty();
+        let is_first = machine.routes.is_empty() && !machine.saved.is_empty();
         let (set, held_back) = match self.bug {
             Some(InjectedBug::OldRoutes | InjectedBug::StaleBoot) => (saved, None),
             Some(_) | None if is_first => (
@@ -234,8 +234,8 @@ impl World {
             ),
             Some(_) | None => (saved, None),
         };
-        let has_lease = self.now < one.leased_until;
-        one.agent = Some(Agent {
+        let has_lease = self.now < machine.leased_until;
+        machine.agent = Some(Agent {
             set,
             has_lease,
             held_back,
@@ -274,11 +274,11 @@ impl World {
 
     pub(crate) fn crash_node(&mut self, node: usize) {
         self.crash_agent(node);
-        let one = &mut self.nodes[node];
-        one.boot += 1;
-        one.containers.clear();
-        one.routes.clear();
-        one.leased_until = 0;
+        let machine = &mut self.nodes[node];
+        machine.boot += 1;
+        machine.containers.clear();
+        machine.routes.clear();
+        machine.leased_until = 0;
     }
 
     fn agent(&mut self, node: usize) -> Option<&mut Agent> {
@@ -345,15 +345,18 @@ impl World {
 
     /// Returns the usage of autoscaled replicas, which share a fluctuating load.
     fn measure(&self, node: usize) -> Vec<MetricSample> {
-        let one = &self.nodes[node];
+        let machine = &self.nodes[node];
         let load = |service: ServiceId| {
             let period = (self.now / LOAD_PERIOD_MS) ^ service.0;
             Rng::new(period).below(LOAD_MAX)
         };
-        let scaled = one.agent.iter().flat_map(|agent| &agent.workers);
-        let scaled = scaled.filter(|(id, worker)| worker.item.spec.autoscale.is_some() && one.runs(**id));
+        let scaled = machine.agent.iter().flat_map(|agent| &agent.workers);
+        let scaled = scaled.filter(|(id, worker)| worker.item.spec.autoscale.is_some() && machine.runs(**id));
         let sample = |(id, worker): (&ReplicaId, &Worker)| {
-            let sharing = one.routes.get(&worker.item.service).map_or(1, |all| all.len().max(1));
+            let sharing = machine
+                .routes
+                .get(&worker.item.service)
+                .map_or(1, |all| all.len().max(1));
             let cpu = MilliCpu(load(worker.item.service) / sharing as u64);
             MetricSample::Use(
                 *id,
@@ -393,9 +396,9 @@ impl World {
         if sent == 0 {
             return;
         }
-        let one = &mut self.nodes[node];
-        let until = sent + one.drifted(ClusterConfig::default().lease.0);
-        one.leased_until = one.leased_until.max(until);
+        let machine = &mut self.nodes[node];
+        let until = sent + machine.drifted(ClusterConfig::default().lease.0);
+        machine.leased_until = machine.leased_until.max(until);
     }
 
     /// Falls back to the saved assignment set if no leader has responded in time.
@@ -412,16 +415,19 @@ impl World {
 
     /// Models the shim killing a container after the lease expires, the last resort if the agent is down.
     pub(crate) fn enforce_lease(&mut self, node: usize, boot: u32, key: ContainerKey, attempt: Attempt) {
-        let one = &self.nodes[node];
-        let container = one.containers.get(&key).filter(|one| one.attempt == attempt);
+        let machine = &self.nodes[node];
+        let container = machine
+            .containers
+            .get(&key)
+            .filter(|container| container.attempt == attempt);
         let Some(fence_delay) = container
-            .filter(|one| one.exit.is_none())
-            .and_then(|one| one.fence_delay)
+            .filter(|container| container.exit.is_none())
+            .and_then(|container| container.fence_delay)
         else {
             return;
         };
-        let due = one.leased_until + one.drifted(fence_delay);
-        if one.boot != boot || self.bug == Some(InjectedBug::Unfenced) {
+        let due = machine.leased_until + machine.drifted(fence_delay);
+        if machine.boot != boot || self.bug == Some(InjectedBug::Unfenced) {
             return;
         }
         if due > self.now {
@@ -450,8 +456,11 @@ impl World {
     }
 
     pub(crate) fn on_server_message(&mut self, id: ConnectionId, message: ServerMessage) {
-        let known = self.connections.get(&id).filter(|one| !one.closed_by_agent);
-        let Some((node, incarnation)) = known.map(|one| one.node) else {
+        let known = self
+            .connections
+            .get(&id)
+            .filter(|connection| !connection.closed_by_agent);
+        let Some((node, incarnation)) = known.map(|connection| connection.node) else {
             return;
         };
         if self.nodes[node].incarnation != incarnation {
@@ -553,11 +562,11 @@ impl World {
         if self.nodes[node].incarnation != incarnation {
             return;
         }
-        let one = &mut self.nodes[node];
-        let Some(agent) = &one.agent else { return };
+        let machine = &mut self.nodes[node];
+        let Some(agent) = &machine.agent else { return };
         let workers = &agent.workers;
-        one.containers.retain(|(id, _), _| workers.contains_key(id));
-        one.records.retain(|id, _| workers.contains_key(id));
+        machine.containers.retain(|(id, _), _| workers.contains_key(id));
+        machine.records.retain(|id, _| workers.contains_key(id));
     }
 
     /// Sends pending status reports to the leader.
@@ -581,7 +590,7 @@ impl World {
         let Some(agent) = self.agent(node) else { return };
         let services = agent.set.services().iter();
         let routes: Routes = services
-            .map(|(id, service)| (*id, service.endpoints.iter().map(|one| one.replica).collect()))
+            .map(|(id, service)| (*id, service.endpoints.iter().map(|endpoint| endpoint.replica).collect()))
             .collect();
         agent.wanted = (agent.epoch, agent.set.number(), routes);
         self.apply_network(node);
@@ -646,13 +655,13 @@ impl Agent {
         let item = self.set.replica(id).map(|item| item.desired);
         self.workers.get(&id).map_or_else(
             || format!("none, item {item:?}"),
-            |one| {
+            |worker| {
                 format!(
                     "{:?} {:?} {:?} {:?} item {item:?}",
-                    one.machine.state(),
-                    one.machine.desired(),
-                    one.queue,
-                    one.current
+                    worker.machine.state(),
+                    worker.machine.desired(),
+                    worker.queue,
+                    worker.current
                 )
             },
         )

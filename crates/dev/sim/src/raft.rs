@@ -150,9 +150,9 @@ impl World {
         self.servers[candidate].election_timeout = LEASE_MS + self.rng.between(100, 700);
         let own = last(&self.servers[candidate].log);
         let reachable = |other: &usize| {
-            let one = Host::Server(candidate);
+            let candidate_host = Host::Server(candidate);
             let two = Host::Server(*other);
-            *other == candidate || !(self.is_cut(one, two) || self.is_cut(two, one))
+            *other == candidate || !(self.is_cut(candidate_host, two) || self.is_cut(two, candidate_host))
         };
         let grants_vote = |other: &usize| {
             let voter = &self.servers[*other];
@@ -160,11 +160,13 @@ impl World {
             let leads = voter.progress.is_some() && voter.holds_lease(*other, self.now);
             voter.up && !follows_leader && !leads && last(&voter.log) <= own
         };
-        let voters: Vec<usize> = (0..SERVERS).filter(|one| reachable(one) && grants_vote(one)).collect();
+        let voters: Vec<usize> = (0..SERVERS)
+            .filter(|voter| reachable(voter) && grants_vote(voter))
+            .collect();
         if voters.len() * 2 <= SERVERS {
             return;
         }
-        let term = voters.iter().map(|one| self.servers[*one].term).max().unwrap_or(0) + 1;
+        let term = voters.iter().map(|voter| self.servers[*voter].term).max().unwrap_or(0) + 1;
         for voter in voters {
             self.step_down(voter);
             self.servers[voter].term = term;
@@ -209,27 +211,27 @@ impl World {
     }
 
     pub(crate) fn synced(&mut self, server: usize, incarnation: u32, log: Log) {
-        let one = &mut self.servers[server];
-        if one.incarnation != incarnation || !one.up {
+        let machine = &mut self.servers[server];
+        if machine.incarnation != incarnation || !machine.up {
             return;
         }
-        if last(&log) > last(&one.synced) {
-            one.synced = log;
+        if last(&log) > last(&machine.synced) {
+            machine.synced = log;
         }
-        if let Some(progress) = &mut one.progress {
-            progress.stored[server] = one.synced.len();
+        if let Some(progress) = &mut machine.progress {
+            progress.stored[server] = machine.synced.len();
             self.advance_commit(server);
-        } else if let (Some(leader), Some(sent)) = (one.leader_hint, one.last_append_sent) {
+        } else if let (Some(leader), Some(sent)) = (machine.leader_hint, machine.last_append_sent) {
             self.send_append_response(server, leader, sent);
         }
     }
 
     fn send_append_response(&mut self, server: usize, leader: usize, sent: u64) {
-        let one = &self.servers[server];
-        let term = one.term;
+        let machine = &self.servers[server];
+        let term = machine.term;
         // Only entries of the leader's log count. A log that ends in the leader's term is a prefix of it.
-        let agrees = last(&one.synced).0 == term;
-        let length = if agrees { one.synced.len() } else { 0 };
+        let agrees = last(&machine.synced).0 == term;
+        let length = if agrees { machine.synced.len() } else { 0 };
         self.send_raft(server, leader, Message::AppendResponse { term, length, sent });
     }
 
@@ -375,19 +377,21 @@ impl World {
 
     /// Returns whether a server may serve linearizable reads: a majority confirms that no later term has started.
     pub(crate) fn can_serve_reads(&self, server: usize) -> bool {
-        let one = &self.servers[server];
-        let Some(progress) = &one.progress else { return false };
+        let machine = &self.servers[server];
+        let Some(progress) = &machine.progress else {
+            return false;
+        };
         let agrees = |other: &usize| {
             let here = Host::Server(server);
             let there = Host::Server(*other);
             let other_server = &self.servers[*other];
             *other == server
                 || (other_server.up
-                    && other_server.term <= one.term
+                    && other_server.term <= machine.term
                     && !self.is_cut(here, there)
                     && !self.is_cut(there, here))
         };
         let agreeing = (0..SERVERS).filter(agrees).count();
-        agreeing * 2 > SERVERS && one.commit >= progress.first && self.applied(server) >= one.commit
+        agreeing * 2 > SERVERS && machine.commit >= progress.first && self.applied(server) >= machine.commit
     }
 }

@@ -56,7 +56,7 @@ pub fn shrink(script: &Script, bug: Option<InjectedBug>, invariant: &str, runs_m
         };
         run(&script, bug, false)
             .violation
-            .is_some_and(|one| one.invariant == invariant)
+            .is_some_and(|violation| violation.invariant == invariant)
     };
     Script {
         seed: script.seed,

@@ -90,7 +90,7 @@ impl Server {
     /// Returns whether a majority has responded within the leader lease.
     pub fn holds_lease(&self, own: usize, now: u64) -> bool {
         let Some(progress) = &self.progress else { return false };
-        let fresh = |one: &usize| *one == own || progress.acked_at[*one] + LEASE_MS > now;
+        let fresh = |peer: &usize| *peer == own || progress.acked_at[*peer] + LEASE_MS > now;
         (0..SERVERS).filter(fresh).count() * 2 > SERVERS
     }
 }
@@ -103,18 +103,18 @@ impl World {
     pub(crate) fn start_server(&mut self, server: usize) {
         let election_timeout = LEASE_MS + self.rng.between(100, 700);
         let now = self.now;
-        let one = &mut self.servers[server];
-        one.up = true;
-        one.incarnation += 1;
-        one.log = one.synced.clone();
-        one.leader_seen_at = now;
-        one.election_timeout = election_timeout;
-        one.state = match one.snapshot.is_empty() {
+        let machine = &mut self.servers[server];
+        machine.up = true;
+        machine.incarnation += 1;
+        machine.log = machine.synced.clone();
+        machine.leader_seen_at = now;
+        machine.election_timeout = election_timeout;
+        machine.state = match machine.snapshot.is_empty() {
             true => State::default(),
-            false => rmp_serde::from_slice(&one.snapshot).expect("snapshot is valid"),
+            false => rmp_serde::from_slice(&machine.snapshot).expect("snapshot is valid"),
         };
-        one.commit = one.state.revision() as usize;
-        let incarnation = one.incarnation;
+        machine.commit = machine.state.revision() as usize;
+        let incarnation = machine.incarnation;
         let delay = self.rng.below(TICK_MS);
         self.schedule(delay, Event::ServerTick(server, incarnation));
     }
@@ -125,11 +125,11 @@ impl World {
         }
         self.step_down(server);
         self.end_term(server);
-        let one = &mut self.servers[server];
-        one.up = false;
-        one.incarnation += 1;
-        one.leader_hint = None;
-        one.last_append_sent = None;
+        let machine = &mut self.servers[server];
+        machine.up = false;
+        machine.incarnation += 1;
+        machine.leader_hint = None;
+        machine.last_append_sent = None;
         self.break_server_connections(server);
     }
 
@@ -153,12 +153,12 @@ impl World {
         if self.servers[server].leader.is_some() && !self.term_continues(server) {
             self.end_term(server);
         }
-        let one = &self.servers[server];
-        let ready = one
+        let machine = &self.servers[server];
+        let ready = machine
             .progress
             .as_ref()
             .is_some_and(|progress| self.applied(server) >= progress.first);
-        if one.leader.is_none() && ready && one.holds_lease(server, self.now) {
+        if machine.leader.is_none() && ready && machine.holds_lease(server, self.now) {
             self.begin_term(server);
         }
     }
@@ -167,11 +167,13 @@ impl World {
     fn term_continues(&mut self, server: usize) -> bool {
         let now = self.now;
         let bug = self.bug;
-        let one = &mut self.servers[server];
-        let lease = one.holds_lease(server, now);
-        let is_leader = one.progress.is_some();
-        let term = one.term;
-        let Some(leader) = &mut one.leader else { return false };
+        let machine = &mut self.servers[server];
+        let lease = machine.holds_lease(server, now);
+        let is_leader = machine.progress.is_some();
+        let term = machine.term;
+        let Some(leader) = &mut machine.leader else {
+            return false;
+        };
         let same = is_leader && leader.term == term;
         if same && lease {
             leader.quorum_lost_at = None;
@@ -187,28 +189,28 @@ impl World {
     fn begin_term(&mut self, server: usize) {
         let tenure = self.sequential_id();
         let deadline = DurationMs(self.now) + ClusterConfig::default().lease;
-        let one = &mut self.servers[server];
+        let machine = &mut self.servers[server];
         let mut leases = Leases::default();
         leases.inherit(deadline);
-        for node in one.state.nodes().filter(|node| node.status == NodeStatus::Ready) {
+        for node in machine.state.nodes().filter(|node| node.status == NodeStatus::Ready) {
             leases.extend(node.id, deadline);
         }
         let mut acks = Acknowledgements::default();
-        acks.routed(one.state.revision(), &BTreeSet::new());
-        one.leader = Some(Leader {
+        acks.routed(machine.state.revision(), &BTreeSet::new());
+        machine.leader = Some(Leader {
             tenure,
-            controller: Controller::begin(one.term, one.state.clone()),
+            controller: Controller::begin(machine.term, machine.state.clone()),
             leases,
             acks,
             feed: VecDeque::new(),
             fanout_queue: VecDeque::new(),
-            subscriptions: Subscriptions::of(one.state.clone()),
+            subscriptions: Subscriptions::of(machine.state.clone()),
             node_sessions: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            term: one.term,
+            term: machine.term,
             quorum_lost_at: None,
         });
-        let term = one.term;
+        let term = machine.term;
         self.trace
             .log(self.now, || format!("server {server} leads in term {term}"));
         if self.servers[server].state.cluster().is_none() {
@@ -263,22 +265,22 @@ impl World {
             let Some(entry) = self.servers[server].log.get(index - 1).cloned() else {
                 return;
             };
-            let one = &mut self.servers[server];
+            let machine = &mut self.servers[server];
             let (outcome, changes) = match &entry.write {
                 Some((_, write)) => {
                     let (outcome, changes) = match bugs::diverging(self.bug, server, write) {
-                        Some(other) => one.state.apply(index as u64, entry.term, &other),
-                        None => one.state.apply(index as u64, entry.term, write),
+                        Some(other) => machine.state.apply(index as u64, entry.term, &other),
+                        None => machine.state.apply(index as u64, entry.term, write),
                     };
                     (Some(outcome), changes)
                 }
                 None => {
-                    one.state.skip(index as u64);
+                    machine.state.skip(index as u64);
                     (None, Vec::new())
                 }
             };
             if (index as u64).is_multiple_of(SNAPSHOT_EVERY) {
-                one.snapshot = rmp_serde::to_vec_named(&one.state).expect("state is serializable");
+                machine.snapshot = rmp_serde::to_vec_named(&machine.state).expect("state is serializable");
             }
             if index > self.check.committed() {
                 self.trace.log(self.now, || {
@@ -457,7 +459,7 @@ fn describe_op(op: &Op, state: &State) -> String {
         let known = state.replica(*id);
         known.map_or_else(
             || id.to_string(),
-            |one| format!("{id} ({} r{})", one.name(), one.revision),
+            |replica| format!("{id} ({} r{})", replica.name(), replica.revision),
         )
     };
     match op {
@@ -485,7 +487,7 @@ fn describe_op(op: &Op, state: &State) -> String {
             format!("{} is {}{ready}", name(replica), observed.phase)
         }
         Op::Explain { replica, explanation } => {
-            let why = explanation.as_ref().map(|one| one.summary.as_str());
+            let why = explanation.as_ref().map(|explanation| explanation.summary.as_str());
             format!("{} pending: {why:?}", name(replica))
         }
         Op::Relocate { replica, reason } => format!("{} is relocated: {reason:?}", name(replica)),

@@ -63,7 +63,7 @@ impl Behavior {
             .flatten();
         [Self::Crashes, Self::Flaky, Self::Unhealthy, Self::PrepareFails]
             .into_iter()
-            .find(|one| Some(one.word()) == word.as_deref())
+            .find(|behavior| Some(behavior.word()) == word.as_deref())
             .unwrap_or(Self::Good)
     }
 }
@@ -146,7 +146,10 @@ fn add_containers(spec: &mut ServiceSpec, rng: &mut Rng) {
         failure_threshold,
         ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
     };
-    let sidecars = template.init_containers.iter_mut().filter(|one| one.sidecar);
+    let sidecars = template
+        .init_containers
+        .iter_mut()
+        .filter(|container| container.sidecar);
     for container in sidecars.chain(&mut template.containers) {
         if rng.one_in(2) {
             container.spec.healthcheck = None;

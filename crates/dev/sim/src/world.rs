@@ -264,7 +264,7 @@ impl World {
     pub(crate) fn is_cut(&self, from: Host, to: Host) -> bool {
         use crate::script::Fault;
         self.faults.values().any(|fault| match fault {
-            Fault::Cut(one, two) => (*one, *two) == (from, to),
+            Fault::Cut(source, two) => (*source, *two) == (from, to),
             Fault::Isolate(place) => from != to && (*place == from || *place == to),
             Fault::ServerDown(_)
             | Fault::NodeDown(_)

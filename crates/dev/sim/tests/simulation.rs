@@ -11,10 +11,10 @@ fn runs_are_deterministic() {
     for seed in 0..2 {
         let script = Script::from_seed(seed);
         assert_eq!(script, Script::from_seed(seed));
-        let one = run(&script, None, false);
+        let first = run(&script, None, false);
         let two = run(&script, None, false);
-        assert_eq!(one, two, "seed {seed}");
-        assert_ne!(one.hash, run(&Script::from_seed(seed + 100), None, false).hash);
+        assert_eq!(first, two, "seed {seed}");
+        assert_ne!(first.hash, run(&Script::from_seed(seed + 100), None, false).hash);
     }
 }
 
@@ -74,7 +74,7 @@ fn injected_bugs_are_detected() {
         let violates = |seed| {
             run(&Script::from_seed(seed), Some(bug), false)
                 .violation
-                .is_some_and(|one| one.invariant == invariant)
+                .is_some_and(|violation| violation.invariant == invariant)
         };
         assert!(
             (first..first + SEEDS_PER_BUG).any(violates),
@@ -92,7 +92,7 @@ fn load_script(name: &str) -> Script {
 
 /// Returns the invariant that a script violates, if any.
 fn violated_invariant(script: &Script, bug: Option<InjectedBug>) -> Option<&'static str> {
-    run(script, bug, false).violation.map(|one| one.invariant)
+    run(script, bug, false).violation.map(|violation| violation.invariant)
 }
 
 /// None of the first few thousand seeds covers this: a node is removed while its agent's registration is in flight, and

@@ -167,9 +167,9 @@ mod tests {
             "services: {web: {image: a, build: .}}",
         ] {
             let (loaded, _) = load(&format!("name: shop\n{line}\n"));
-            let refers = |one: &Diagnostic| {
-                let is_located_error = one.severity == Severity::Error && one.span.is_some();
-                is_located_error && one.help.as_ref().is_some_and(|help| help.starts_with(USE_CLI))
+            let refers = |diagnostic: &Diagnostic| {
+                let is_located_error = diagnostic.severity == Severity::Error && diagnostic.span.is_some();
+                is_located_error && diagnostic.help.as_ref().is_some_and(|help| help.starts_with(USE_CLI))
             };
             assert!(loaded.application.is_none(), "{line}");
             assert!(

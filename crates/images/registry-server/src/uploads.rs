@@ -21,7 +21,10 @@ pub(crate) async fn begin<B: Backend>(
     repository: &Repository,
 ) -> Result<Response, RegistryError> {
     // Fail before the client sends the blob.
-    if let Some(algorithm) = request.parameter("digest-algorithm").filter(|one| *one != "sha256") {
+    if let Some(algorithm) = request
+        .parameter("digest-algorithm")
+        .filter(|algorithm| *algorithm != "sha256")
+    {
         let message = format!("unsupported digest algorithm '{algorithm}': use sha256");
         return Err(RegistryError::new(Code::DigestInvalid, message));
     }

@@ -45,7 +45,7 @@ pub fn to_storage(resource: &ResourceType, mut object: Value) -> Value {
         if let Some(stored) = definition
             .items("spec.versions")
             .iter()
-            .find(|one| one.is_true("storage"))
+            .find(|version| version.is_true("storage"))
         {
             object.set("apiVersion", format!("{}/{}", resource.group, stored.text("name")));
         }
@@ -118,8 +118,9 @@ fn autoscaler_to_v2(object: &mut Value) {
 fn autoscaler_to_v1(object: &mut Value) {
     for (field, list, part) in CPU {
         let mut metrics = object.items(list).to_vec();
-        let is_cpu =
-            |one: &Value| one.text("resource.name") == "cpu" && one["resource"][part].has("averageUtilization");
+        let is_cpu = |metric: &Value| {
+            metric.text("resource.name") == "cpu" && metric["resource"][part].has("averageUtilization")
+        };
         if let Some(index) = metrics.iter().position(is_cpu) {
             object.set(
                 field,

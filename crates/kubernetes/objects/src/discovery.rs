@@ -14,7 +14,7 @@ pub fn document(types: &[ResourceType], path: &str) -> Option<Value> {
         ["api"] => Some(json!({"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []})),
         ["api", version] => resources(types, "", version),
         ["apis"] => {
-            let names = distinct(types.iter().map(|one| one.group.as_str()));
+            let names = distinct(types.iter().map(|resource| resource.group.as_str()));
             let groups: Value = names.into_iter().filter_map(|name| group(types, name)).collect();
             Some(json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups}))
         }
@@ -35,8 +35,10 @@ fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
 }
 
 fn group(types: &[ResourceType], name: &str) -> Option<Value> {
-    let members = types.iter().filter(|one| one.group == name && !name.is_empty());
-    let mut versions = distinct(members.map(|one| one.version.as_str()));
+    let members = types
+        .iter()
+        .filter(|resource| resource.group == name && !name.is_empty());
+    let mut versions = distinct(members.map(|resource| resource.version.as_str()));
     versions.sort_by_key(|version| (Reverse(priority(version)), *version));
     let entry = |version| json!({"groupVersion": format!("{name}/{version}"), "version": version});
     let versions: Vec<Value> = versions.into_iter().map(entry).collect();
@@ -57,7 +59,7 @@ fn priority(version: &str) -> Option<(u8, u32, u32)> {
 fn resources(types: &[ResourceType], group: &str, version: &str) -> Option<Value> {
     let members: Vec<_> = types
         .iter()
-        .filter(|one| one.group == group && one.version == version)
+        .filter(|resource| resource.group == group && resource.version == version)
         .collect();
     let api_version = members.first()?.api_version();
     let entries: Value = members.into_iter().flat_map(entries).collect();
@@ -69,7 +71,7 @@ fn entries(resource: &ResourceType) -> Vec<Value> {
     let declared = resource
         .definition
         .as_ref()
-        .map(|one| one.text("spec.names.singular").to_string());
+        .map(|definition| definition.text("spec.names.singular").to_string());
     let mut main = json!({
         "name": resource.plural,
         "singularName": declared.unwrap_or_else(|| resource.kind.to_lowercase()),

@@ -29,8 +29,8 @@ pub fn document(types: &[ResourceType], path: &str) -> Option<Value> {
     let mut builder = Builder::default();
     types
         .iter()
-        .filter(|one| prefix(one) == wanted)
-        .for_each(|one| builder.resource(one));
+        .filter(|resource| prefix(resource) == wanted)
+        .for_each(|resource| builder.resource(resource));
     let Builder { paths, schemas } = builder;
     let info = json!({"title": "Kubernetes", "version": "unversioned"});
     (!paths.is_empty())

@@ -31,7 +31,7 @@ impl Quantity {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-        let end = unsigned.find(|one: char| !one.is_ascii_digit() && one != '.');
+        let end = unsigned.find(|character: char| !character.is_ascii_digit() && character != '.');
         let (number, suffix) = unsigned.split_at(end.unwrap_or(unsigned.len()));
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let fraction = if fraction.contains('.') {
@@ -47,7 +47,7 @@ impl Quantity {
         let exponent = i64::from(exponent) + 9 - i64::try_from(fraction.len()).ok()?;
         let power = u32::try_from(exponent.unsigned_abs())
             .ok()
-            .and_then(|one| 10_u128.checked_pow(one));
+            .and_then(|magnitude| 10_u128.checked_pow(magnitude));
         let digits = digits.checked_mul(factor)?;
         let nano = match exponent {
             ..0 => digits.div_ceil(power.unwrap_or(u128::MAX)),
@@ -106,10 +106,14 @@ impl Quantity {
 
 /// Returns the notation, a factor and a decimal exponent.
 fn parse_suffix(suffix: &str) -> Option<(Notation, u128, i32)> {
-    if let Some((_, exponent)) = DECIMAL.iter().zip((-9..).step_by(3)).find(|(one, _)| **one == suffix) {
+    if let Some((_, exponent)) = DECIMAL
+        .iter()
+        .zip((-9..).step_by(3))
+        .find(|(known, _)| **known == suffix)
+    {
         return Some((Notation::Decimal, 1, exponent));
     }
-    if let Some(power) = BINARY.iter().position(|one| *one == suffix) {
+    if let Some(power) = BINARY.iter().position(|known| *known == suffix) {
         return Some((Notation::Binary, 1 << (10 * power), 0));
     }
     Some((Notation::Exponent, 1, suffix.strip_prefix(['e', 'E'])?.parse().ok()?))

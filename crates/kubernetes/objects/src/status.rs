@@ -145,7 +145,7 @@ impl FieldError {
 
     /// The value is none of `supported`.
     pub fn unsupported(field: impl Into<String>, value: &Value, supported: &[&str]) -> Self {
-        let quoted: Vec<String> = supported.iter().map(|one| format!("{one:?}")).collect();
+        let quoted: Vec<String> = supported.iter().map(|value| format!("{value:?}")).collect();
         let summary = with_value("Unsupported value", value);
         let detail = quoted.join(", ");
         let detail = format_args!("supported values: {detail}");

@@ -99,7 +99,7 @@ fn parse(line: &str) -> Option<ResourceType> {
     let [api_version, kind, plural, flags, short_names, subresources] = *line.split(' ').collect::<Vec<_>>() else {
         return None;
     };
-    let list = |text: &str| text.split(',').filter(|one| *one != "-").map(String::from).collect();
+    let list = |text: &str| text.split(',').filter(|item| *item != "-").map(String::from).collect();
     let (group, version) = split_api_version(api_version);
     let access = match (flags.contains('r'), flags.contains('c')) {
         (true, _) => Access::Read,
@@ -136,7 +136,8 @@ impl ResourceType {
     /// Returns the built-in type at a URL.
     #[must_use]
     pub fn find(group: &str, version: &str, plural: &str) -> Option<&'static Self> {
-        let is_match = |one: &&Self| one.plural == plural && one.group == group && one.version == version;
+        let is_match =
+            |resource: &&Self| resource.plural == plural && resource.group == group && resource.version == version;
         Self::built_in().iter().find(is_match)
     }
 
@@ -144,7 +145,8 @@ impl ResourceType {
     #[must_use]
     pub fn of_kind(api_version: &str, kind: &str) -> Option<&'static Self> {
         let (group, version) = split_api_version(api_version);
-        let is_match = |one: &&Self| one.kind == kind && one.group == group && one.version == version;
+        let is_match =
+            |resource: &&Self| resource.kind == kind && resource.group == group && resource.version == version;
         Self::built_in().iter().find(is_match)
     }
 
@@ -154,7 +156,7 @@ impl ResourceType {
     /// Panics if there is no such kind, so `kind` must not come from a request.
     #[must_use]
     pub fn named(kind: &str) -> &'static Self {
-        let found = Self::built_in().iter().find(|one| one.kind == kind);
+        let found = Self::built_in().iter().find(|resource| resource.kind == kind);
         found.expect("the kind is built in")
     }
 
@@ -188,7 +190,7 @@ impl ResourceType {
     /// Returns whether it has the subresource.
     #[must_use]
     pub fn has_subresource(&self, name: &str) -> bool {
-        self.subresources.iter().any(|one| one == name)
+        self.subresources.iter().any(|subresource| subresource == name)
     }
 
     fn qualified(&self, name: &str) -> String {

@@ -54,7 +54,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     };
     let kinds = [Kind::Namespace, Kind::Generic, Kind::Config, Kind::Secret];
     let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
-    for deleted in all.filter(|one| one.metadata.deleted_at.is_some()) {
+    for deleted in all.filter(|resource| resource.metadata.deleted_at.is_some()) {
         for finalizer in &deleted.metadata.finalizers {
             let Some(awaited) = awaited(state, deleted, finalizer) else {
                 continue;
@@ -115,15 +115,23 @@ pub(crate) fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -
 /// Returns the objects that a finalizer waits for; `None` if it is not one of the collector.
 fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key>> {
     let name = &deleted.metadata.name;
-    let key = |one: &Resource| Key::Resource(one.key());
+    let key = |resource: &Resource| Key::Resource(resource.key());
     match (finalizer, &deleted.spec) {
         (FINALIZER_FOREGROUND, _) => {
             let dependents = state.owned_by(deleted.metadata.uid);
-            Some(dependents.filter(|one| **one != key(deleted)).cloned().collect())
+            Some(
+                dependents
+                    .filter(|dependent| **dependent != key(deleted))
+                    .cloned()
+                    .collect(),
+            )
         }
         (namespaces::FINALIZER, Spec::Namespace(_)) => {
             // Some resources cannot be deleted while replicas use them.
-            let services: Vec<Key> = state.services_in(name).map(|one| Key::Service(one.id)).collect();
+            let services: Vec<Key> = state
+                .services_in(name)
+                .map(|service| Key::Service(service.id))
+                .collect();
             // Grants do not wait, because an editor can keep a service with a finalizer.
             let is_due = |kind: &Kind| services.is_empty() || matches!(kind, Kind::RoleBinding | Kind::Role);
             let kinds = namespaces::CONTENTS.into_iter().filter(is_due);
@@ -132,10 +140,11 @@ fn awaited(state: &State, deleted: &Resource, finalizer: &str) -> Option<Vec<Key
         }
         (storage::FINALIZER, _) => (!storage::is_in_use(state, deleted)).then(Vec::new),
         (FINALIZER_CLEANUP, Spec::Generic(generic)) => {
-            document::built_in_type(&generic.generic_type).filter(|one| one.kind == "CustomResourceDefinition")?;
+            document::built_in_type(&generic.generic_type)
+                .filter(|resource_type| resource_type.kind == "CustomResourceDefinition")?;
             let (plural, group) = name.as_str().split_once('.')?;
-            let is_defined = |one: &&Resource| {
-                matches!(&one.spec, Spec::Generic(other)
+            let is_defined = |resource: &&Resource| {
+                matches!(&resource.spec, Spec::Generic(other)
                     if other.generic_type.kind.as_str() == plural
                         && other.generic_type.group.as_str() == group
                         && document::built_in_type(&other.generic_type).is_none())
@@ -165,7 +174,7 @@ fn remove_leftovers(state: &State, batch: &mut Batch<'_>, deleted: &Resource, fi
 /// Removes a finalizer, and with the last one the resource.
 fn release(write: &mut Write<'_>, deleted: &Resource, finalizer: &str) -> Option<()> {
     let mut released = write.state().resource(&deleted.key())?.clone();
-    released.metadata.finalizers.retain(|one| one != finalizer);
+    released.metadata.finalizers.retain(|held| held != finalizer);
     let admitted = resources::update(write.state(), write.env, &released, 0).ok()?;
     write.add(admitted.transaction).ok()?;
     storage::release_volumes(write, deleted).ok()

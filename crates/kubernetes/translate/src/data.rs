@@ -75,9 +75,9 @@ impl Handler for Secrets {
         let encoded = secret
             .data
             .iter()
-            .map(|(key, one)| (key.as_str(), STANDARD.encode(&one.0)));
+            .map(|(key, value)| (key.as_str(), STANDARD.encode(&value.0)));
         object.value.set_or_omit("data", encoded.collect::<Value>());
-        let data_type = Some(secret.data_type.as_str()).filter(|one| !one.is_empty());
+        let data_type = Some(secret.data_type.as_str()).filter(|name| !name.is_empty());
         object.value.set("type", data_type.unwrap_or(OPAQUE));
         Some(object)
     }
@@ -90,7 +90,7 @@ impl Handler for Secrets {
         _: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
-        let data_type = Some(new.text("type")).filter(|one| *one != OPAQUE);
+        let data_type = Some(new.text("type")).filter(|name| *name != OPAQUE);
         let object = DataObject {
             data_type: data_type.unwrap_or_default().to_string(),
             data: Arc::new(decode(new, "data")?),

@@ -266,7 +266,8 @@ pub fn owner_of<'a>(
 /// Returns the built-in type whose objects are stored as this type.
 #[must_use]
 pub fn built_in_type(generic: &GenericType) -> Option<&'static ResourceType> {
-    let is_match = |one: &&ResourceType| one.plural == generic.kind.as_str() && one.group == generic.group.as_str();
+    let is_match =
+        |resource: &&ResourceType| resource.plural == generic.kind.as_str() && resource.group == generic.group.as_str();
     ResourceType::built_in().iter().find(is_match)
 }
 
@@ -276,7 +277,7 @@ pub(crate) fn add_finalizer(write: &mut Write<'_>, key: &ResourceKey, finalizer:
     let Some(mut found) = found.filter(|found| found.metadata.deleted_at.is_none()).cloned() else {
         return Ok(());
     };
-    if !found.metadata.finalizers.iter().any(|one| one == finalizer) {
+    if !found.metadata.finalizers.iter().any(|held| held == finalizer) {
         found.metadata.finalizers.push(finalizer.to_string());
     }
     write.depend_on(Key::Resource(key.clone()));

@@ -70,7 +70,7 @@ impl Handler for Events {
         let mut entries = since(state, 0);
         let replicas = state
             .replicas()
-            .filter(|one| namespace.is_none_or(|namespace| one.namespace.as_str() == namespace));
+            .filter(|replica| namespace.is_none_or(|namespace| replica.namespace.as_str() == namespace));
         entries.extend(replicas.flat_map(|replica| problem_entries(state, replica)));
         entries.retain(|entry| namespace.is_none_or(|namespace| entry.key.namespace == namespace));
         entries.extend(document::list(state, resource, namespace));
@@ -90,10 +90,10 @@ impl Handler for Events {
         let ids: Vec<ReplicaId> = match (&change.key, change.before.as_deref(), change.after.as_deref()) {
             (Key::Replica(id), ..) => vec![*id],
             (_, Some(Record::Service(old)), Some(Record::Service(new))) if old.pull != new.pull => {
-                after.replicas_of(new.id).map(|one| one.id).collect()
+                after.replicas_of(new.id).map(|replica| replica.id).collect()
             }
             (_, Some(Record::Node(old)), Some(Record::Node(new))) if old.status == new.status => Vec::new(),
-            (Key::Node(id), ..) => after.replicas_on(*id).map(|one| one.id).collect(),
+            (Key::Node(id), ..) => after.replicas_on(*id).map(|replica| replica.id).collect(),
             _ => return document::entry_of(resource, &change.key).into_iter().collect(),
         };
         let mut entries = Vec::new();
@@ -157,11 +157,13 @@ fn check_created(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status>
 fn expire(write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Result<(), Status> {
     let entries = document::list(write.state(), resource, Some(namespace)).into_iter();
     let stored = entries.filter_map(|entry| document::stored(write.state(), resource, &entry.key));
-    let mut stored: Vec<_> = stored.filter(|one| one.metadata.finalizers.is_empty()).collect();
-    stored.sort_by_key(|one| one.metadata.created_at);
-    let expired = stored.partition_point(|one| write.env.now().since(one.metadata.created_at) > RETENTION);
+    let mut stored: Vec<_> = stored.filter(|event| event.metadata.finalizers.is_empty()).collect();
+    stored.sort_by_key(|event| event.metadata.created_at);
+    let expired = stored.partition_point(|event| write.env.now().since(event.metadata.created_at) > RETENTION);
     let count = expired.max((stored.len() + 1).saturating_sub(CREATED_MAX));
-    let ops = stored[..count].iter().map(|one| Op::Delete(Key::Resource(one.key())));
+    let ops = stored[..count]
+        .iter()
+        .map(|event| Op::Delete(Key::Resource(event.key())));
     let ops = ops.collect();
     write.add_ops(ops)
 }
@@ -235,7 +237,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
 
 fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
     let mut all = problems::of(state, replica).into_iter();
-    let problem = all.find(|one| problem_name(one.reason, replica.id) == key.name)?;
+    let problem = all.find(|problem| problem_name(problem.reason, replica.id) == key.name)?;
     Some(View {
         uid: uid::of_view(replica.id.0, problem.reason),
         involved: subject::pod(state, replica),

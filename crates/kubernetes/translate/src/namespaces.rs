@@ -75,7 +75,7 @@ impl Handler for Namespaces {
             value.set("metadata.uid", uid::of_view(0, name));
         }
         let mut finalizers = value.strings("metadata.finalizers");
-        finalizers.retain(|one| one != FINALIZER);
+        finalizers.retain(|finalizer| finalizer != FINALIZER);
         value.set_or_omit("metadata.finalizers", finalizers);
         value.set("metadata.labels", from_string_map(&labels(state, name)));
         value.set("spec", json!({"finalizers": [FINALIZER]}));
@@ -136,7 +136,7 @@ impl Handler for Namespaces {
         rest.remove_at("status");
         let mut finalizers = rest.strings("metadata.finalizers");
         let held = stored.iter().flat_map(|stored| &stored.metadata.finalizers);
-        finalizers.extend(held.filter(|one| *one == FINALIZER).cloned());
+        finalizers.extend(held.filter(|finalizer| *finalizer == FINALIZER).cloned());
         rest.set("metadata.finalizers", finalizers);
         document::put_as(write, resource, rest, Spec::Namespace(spec))
     }
@@ -186,13 +186,15 @@ fn warn_of_volumes(write: &mut Write<'_>, namespace: &Name) {
 #[must_use]
 pub fn labels(state: &State, name: &str) -> BTreeMap<String, String> {
     let stored = state.resource(&key(name));
-    let mut labels = stored.map(|one| one.metadata.labels.clone()).unwrap_or_default();
+    let mut labels = stored
+        .map(|namespace| namespace.metadata.labels.clone())
+        .unwrap_or_default();
     labels.insert(LABEL_NAME.to_string(), name.to_string());
     labels.remove(LABEL_ENFORCE);
     if let Some(Spec::Namespace(NamespaceSpec {
         pod_security: Some(level),
         ..
-    })) = stored.map(|one| &one.spec)
+    })) = stored.map(|namespace| &namespace.spec)
     {
         labels.insert(LABEL_ENFORCE.to_string(), level.to_string());
     }
@@ -212,7 +214,7 @@ pub fn names(state: &State) -> BTreeSet<String> {
     names.extend(
         state
             .resources(Kind::Namespace)
-            .map(|one| one.metadata.name.to_string()),
+            .map(|namespace| namespace.metadata.name.to_string()),
     );
     // Each step skips to the namespace after the given one.
     let mut collect = |next: &dyn Fn(&str) -> Option<String>| {
@@ -222,7 +224,7 @@ pub fn names(state: &State) -> BTreeSet<String> {
     collect(&|last| {
         let services = state.services_from(last, if last.is_empty() { "" } else { &last_name });
         let mut namespaces = services.map(|service| service.namespace.as_str());
-        namespaces.find(|one| *one != last).map(String::from)
+        namespaces.find(|namespace| *namespace != last).map(String::from)
     });
     for kind in CONTENTS {
         collect(&|last| {

@@ -142,13 +142,13 @@ fn status(node: &Node) -> Value {
         let cpu = Quantity::from_milli(cpu.0);
         let memory = Quantity::from_bytes(memory.0);
         let mut amounts = json!({"cpu": cpu.to_string(), "memory": memory.to_string()});
-        for one in &facts.generic {
-            let name = if one.kind == "disk" {
+        for resource in &facts.generic {
+            let name = if resource.kind == "disk" {
                 "ephemeral-storage"
             } else {
-                &one.kind
+                &resource.kind
             };
-            amounts[name] = generic(&one.kind, one.value).to_string().into();
+            amounts[name] = generic(&resource.kind, resource.value).to_string().into();
         }
         amounts
     };

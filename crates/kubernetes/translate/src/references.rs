@@ -59,11 +59,11 @@ pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: 
         ..on(plural(kind))
     };
     let either = [own, on(Kind::from(kind).plural())];
-    either.iter().any(|one| authorizer.allows(write.principal, one))
+    either.iter().any(|request| authorizer.allows(write.principal, request))
 }
 
 fn certificates(ingress: &Value) -> BTreeSet<(DataKind, String)> {
-    let names = ingress.items("spec.tls").iter().map(|one| one.text("secretName"));
+    let names = ingress.items("spec.tls").iter().map(|tls| tls.text("secretName"));
     let names = names.filter(|name| !name.is_empty());
     names.map(|name| (DataKind::Secret, name.to_string())).collect()
 }

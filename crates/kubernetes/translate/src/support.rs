@@ -86,7 +86,7 @@ pub fn reference() -> String {
             let fields: Vec<String> = rule
                 .fields
                 .split_terminator(',')
-                .map(|one| format!("`{one}`"))
+                .map(|field| format!("`{field}`"))
                 .collect();
             let support = match rule.status {
                 "yes" | "all" => "Yes",
@@ -119,7 +119,7 @@ fn parse(table: &'static str) -> impl Iterator<Item = Rule> {
         let (status, note) = word(rest);
         let (status, accepted) = status
             .split_once('=')
-            .map_or((status, None), |(one, value)| (one, Some(value)));
+            .map_or((status, None), |(word, value)| (word, Some(value)));
         Rule {
             owner,
             fields,

@@ -220,14 +220,14 @@ fn type_of(object: &Object, defined: &[ResourceType], report: &mut Report) -> Op
     let api_version = object.value().text("apiVersion");
     let kind = object.kind();
     let served = ResourceType::built_in().iter().chain(defined);
-    let served = served.filter(|one| one.access == Access::ReadWrite);
-    let mut versions = served.clone().filter(|one| one.kind == kind);
-    if let Some(found) = versions.clone().find(|one| one.api_version() == api_version) {
+    let served = served.filter(|resource| resource.access == Access::ReadWrite);
+    let mut versions = served.clone().filter(|resource| resource.kind == kind);
+    if let Some(found) = versions.clone().find(|resource| resource.api_version() == api_version) {
         return Some(found.clone());
     }
     // The name of a custom group contains a dot.
     let group = object.group();
-    if !group.contains('.') || ResourceType::built_in().iter().any(|one| one.group == group) {
+    if !group.contains('.') || ResourceType::built_in().iter().any(|resource| resource.group == group) {
         let (path, message) = match versions.next() {
             Some(other) => (
                 "apiVersion",

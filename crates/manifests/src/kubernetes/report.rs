@@ -128,7 +128,13 @@ impl Report {
 
     fn add(&mut self, severity: Severity, (source, location): (usize, Location), path: &str, message: String) {
         self.errors += usize::from(severity == Severity::Error);
-        if self.diagnostics.iter().filter(|one| one.severity == severity).count() == SHOWN_MAX {
+        if self
+            .diagnostics
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == severity)
+            .count()
+            == SHOWN_MAX
+        {
             self.is_truncated = true;
             return;
         }
@@ -152,7 +158,9 @@ impl Report {
 fn span_at(text: &str, Location { line, column }: Location) -> Span {
     let content = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
     let rest = content.chars().skip(column.saturating_sub(1));
-    let length = rest.take_while(|one| !matches!(one, ':' | ' ' | ',')).count();
+    let length = rest
+        .take_while(|character| !matches!(character, ':' | ' ' | ','))
+        .count();
     let narrow = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     Span {
         line: narrow(line),

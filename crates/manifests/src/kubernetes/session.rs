@@ -45,7 +45,8 @@ impl<'s> Session<'s> {
             }
             let path = object.api_path();
             let response = self.cluster.kubernetes(KubernetesRequest::Get(&path)).await?;
-            let is_own = |one: &&Value| one.text("kind") == object.kind() && !one.text("name").contains('/');
+            let is_own =
+                |resource: &&Value| resource.text("kind") == object.kind() && !resource.text("name").contains('/');
             match response.body.items("resources").iter().find(is_own) {
                 Some(found) => {
                     let resource = (found.text("name"), found.is_true("namespaced"));
@@ -179,7 +180,7 @@ impl<'s> Session<'s> {
 impl<'a> Preview<'a> {
     /// Returns an earlier object whose change may be all that a refused object lacks.
     fn needed_by(&self, object: &Object, code: u16) -> Option<&'a Object> {
-        let changed = self.changes.iter().filter(|one| one.action != Action::Unchanged);
+        let changed = self.changes.iter().filter(|change| change.action != Action::Unchanged);
         let mut earlier = changed.map(|change| change.object);
         earlier.find(|other| may_need(object, other, code))
     }
@@ -187,7 +188,8 @@ impl<'a> Preview<'a> {
     /// Splits objects into those that can be written now, and the rest.
     fn split(&self, objects: &[&'a Object]) -> (Vec<&'a Object>, Vec<&'a Object>) {
         let needed = &self.prerequisites;
-        let is_next = |object: &&Object| needed.is_empty() || needed.iter().any(|one| std::ptr::eq(*one, *object));
+        let is_next =
+            |object: &&Object| needed.is_empty() || needed.iter().any(|dependency| std::ptr::eq(*dependency, *object));
         objects.iter().copied().partition(is_next)
     }
 }

@@ -33,7 +33,10 @@ impl HostSocket {
         let list = move || {
             let protocols: BTreeSet<Protocol> = ports.iter().map(|(protocol, _)| *protocol).collect();
             let mut found = Vec::new();
-            for (protocol, is_ipv6) in protocols.into_iter().flat_map(|one| [(one, false), (one, true)]) {
+            for (protocol, is_ipv6) in protocols
+                .into_iter()
+                .flat_map(|protocol| [(protocol, false), (protocol, true)])
+            {
                 match sockets::host_sockets(protocol, is_ipv6) {
                     Ok(sockets) => found.extend(sockets),
                     Err(error) => tracing::debug!(%error, %protocol, is_ipv6, "failed to list the host's sockets"),

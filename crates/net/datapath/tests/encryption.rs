@@ -45,7 +45,7 @@ fn no_plaintext_between_nodes_when_encryption_applies() {
         }
         lab.exchange_keys();
         lab.drop_plaintext();
-        let one = lab.nodes[0].replica(11);
+        let first = lab.nodes[0].replica(11);
         let two = lab.nodes[1].replica(21);
         let mut web = service(1, "web", &[&two]);
         web.ports = vec![port(PUBLISHED, Protocol::Tcp, PortMode::Ingress)];
@@ -53,15 +53,15 @@ fn no_plaintext_between_nodes_when_encryption_applies() {
         let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
         let to = SocketAddr::from((two.address, 80));
         eventually("the replica on the other node responds", || {
-            let answer = one.run(move || request_tcp(to));
-            answer.is_ok_and(|(_, seen)| seen == IpAddr::V4(one.address))
+            let answer = first.run(move || request_tcp(to));
+            answer.is_ok_and(|(_, seen)| seen == IpAddr::V4(first.address))
         });
         let published = SocketAddr::from((underlay_address(1), PUBLISHED));
         eventually("the client's address is preserved", || {
             let answer = lab.outside.run(move || request_tcp(published));
             answer.is_ok_and(|(_, seen)| seen == IpAddr::V4(OUTSIDE))
         });
-        let received = one.run(move || lab::exchange(to, 200_000));
+        let received = first.run(move || lab::exchange(to, 200_000));
         assert!(received.expect("large packets arrive") > 100_000);
     }
 }
@@ -104,13 +104,13 @@ fn a_node_has_the_same_keys_after_a_reboot() {
 #[test]
 fn node_without_keys_is_unreachable_when_encryption_is_required() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
-    one.run(move || request_tcp(to)).expect("the replica responds");
+    first.run(move || request_tcp(to)).expect("the replica responds");
     lab.nodes[0].network.encryption = Encryption::Always;
     lab.nodes[0].apply();
-    one.run(move || request_tcp(to)).expect_err("no plaintext is sent");
+    first.run(move || request_tcp(to)).expect_err("no plaintext is sent");
 }
 
 /// The tunnel daemon for the other tests. Exits when its node's directory is removed or the test process exits.
@@ -174,10 +174,10 @@ fn tunnel_daemons(node: &Node) -> BTreeMap<String, Pid> {
 fn tunnel_daemon_outlives_agent_and_is_restarted_when_killed() {
     let mut lab = encrypted(mixed());
     lab.drop_plaintext();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
-    let expect_response = |when| eventually(when, || one.run(move || request_tcp(to)).is_ok());
+    let expect_response = |when| eventually(when, || first.run(move || request_tcp(to)).is_ok());
     expect_response("a response");
     let tunnel_daemon = tunnel_daemons(&lab.nodes[0])["gantry0w"];
     lab.nodes[0].restart();
@@ -189,7 +189,7 @@ fn tunnel_daemon_outlives_agent_and_is_restarted_when_killed() {
         tunnel_daemon,
         "the next agent reuses the daemon"
     );
-    let received = one.run(move || lab::exchange(to, 50_000));
+    let received = first.run(move || lab::exchange(to, 50_000));
     received.expect("large packets arrive");
 
     kill(tunnel_daemon, Signal::SIGKILL).expect("the daemon is running");
@@ -242,18 +242,18 @@ fn no_plaintext_while_the_route_to_a_node_is_missing() {
 fn no_packet_is_lost_during_key_rotation() {
     let mut lab = encrypted(mixed());
     lab.drop_plaintext();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     eventually("the replica on the other node responds", || {
-        one.run(move || request_tcp(to)).is_ok()
+        first.run(move || request_tcp(to)).is_ok()
     });
     let stop = Arc::new(AtomicBool::new(false));
     let is_stopped = Arc::clone(&stop);
     std::thread::scope(|scope| {
         let stop = SetOnDrop(stop);
         let client = scope.spawn(|| {
-            one.run(move || async move {
+            first.run(move || async move {
                 let mut lost = Vec::new();
                 let mut ticks = tokio::time::interval(PACKET_INTERVAL);
                 ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -345,11 +345,11 @@ async fn send_bulk(to: SocketAddr) -> u64 {
 #[ignore = "prints measurements: tests/vm/run gantry-datapath encryption --ignored throughput"]
 fn replica_throughput_compared_to_tunnel() {
     let mut lab = encrypted(Lab::start(2));
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = SocketAddr::from((two.address, 80));
     eventually("the replica on the other node responds", || {
-        one.run(move || request_tcp(to)).is_ok()
+        first.run(move || request_tcp(to)).is_ok()
     });
     let inside = SocketAddr::from((two.address, 9000));
     let bare = SocketAddr::from((lab.nodes[1].plan().gateway.address, 9000));
@@ -364,7 +364,7 @@ fn replica_throughput_compared_to_tunnel() {
         (0..2).for_each(|_| listens.recv().expect("both listen"));
         for _ in 0..BULK_ROUNDS {
             by_tunnel.push(lab.nodes[0].machine.run(move || send_bulk(bare)));
-            by_network.push(one.run(move || send_bulk(inside)));
+            by_network.push(first.run(move || send_bulk(inside)));
         }
     });
     by_tunnel.sort_unstable();

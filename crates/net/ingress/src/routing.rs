@@ -107,7 +107,7 @@ impl Balancer {
     pub(crate) fn pick(&self, hint: BackendHint<'_>) -> Option<Rc<Upstream>> {
         let untried = |upstream: &Upstream| !hint.tried.contains(&upstream.replica());
         if let Some(sticky) = hint.sticky {
-            let own = self.upstreams.iter().find(|(one, _)| one.replica() == sticky);
+            let own = self.upstreams.iter().find(|(upstream, _)| upstream.replica() == sticky);
             if let Some((own, _)) = own.filter(|(own, _)| untried(own) && !own.is_cooling_down(hint.now_us)) {
                 return Some(Rc::clone(own));
             }

@@ -133,8 +133,8 @@ fn routes(service: &FrontendAssignment) -> impl Iterator<Item = Route> + '_ {
         let split = ingress.and_then(|ingress| ingress.split.as_ref());
         let earlier = move |rule: usize, replica: ReplicaId| {
             let mut earlier = ingress.into_iter().flat_map(|ingress| &ingress.earlier);
-            let is_match = |one: &&PreviousRoute| (one.rule, one.replica) == (rule, replica);
-            earlier.find(is_match).map(|one| one.port)
+            let is_match = |previous: &&PreviousRoute| (previous.rule, previous.replica) == (rule, replica);
+            earlier.find(is_match).map(|previous| previous.port)
         };
         let backends = rule.port.into_iter().flat_map(|port| {
             service.endpoints.iter().filter_map(move |endpoint| {
@@ -238,7 +238,7 @@ mod tests {
         let seen: Vec<_> = route
             .backends
             .iter()
-            .map(|one| (one.address.to_string(), one.is_canary))
+            .map(|backend| (backend.address.to_string(), backend.is_canary))
             .collect();
         assert_eq!(
             seen,
@@ -260,7 +260,7 @@ mod tests {
         let ports = |path: &str| -> Vec<u16> {
             let route = table.routes().iter().find(|route| route.rule.path.to_string() == path);
             let backends = &route.expect("a route").backends;
-            backends.iter().map(|one| one.address.port()).collect()
+            backends.iter().map(|backend| backend.address.port()).collect()
         };
         assert_eq!((ports("/"), ports("/api")), (vec![80], vec![8080, 80]));
     }

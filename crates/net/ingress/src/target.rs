@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn host_is_normalized_or_rejected() {
-        let one = Version::HTTP_11;
+        let http_11 = Version::HTTP_11;
         for (uri, hosts, expect) in [
             ("/", &["Shop.Example.com:8080"][..], Ok("shop.example.com")),
             ("/", &["shop.example.com."], Ok("shop.example.com")),
@@ -124,7 +124,11 @@ mod tests {
             ("/", &["a/b"], Err(TargetError::Host)),
             ("/", &[""], Err(TargetError::Host)),
         ] {
-            assert_eq!(host_of(one, uri, hosts), expect.map(str::to_string), "{uri} {hosts:?}");
+            assert_eq!(
+                host_of(http_11, uri, hosts),
+                expect.map(str::to_string),
+                "{uri} {hosts:?}"
+            );
         }
         assert_eq!(host_of(Version::HTTP_10, "/", &[]), Ok(String::new()));
     }

@@ -97,8 +97,8 @@ impl Upstream {
     /// Takes the most recently used idle connection, if it has been idle for at most `age_max`.
     pub(crate) fn take_idle(&self, now_us: u64, age_max: Duration) -> Option<Connection> {
         let oldest = now_us.saturating_sub(micros(age_max));
-        let taken = self.idle.borrow_mut().pop_if(|one| one.since_us >= oldest);
-        taken.map(|one| one.connection)
+        let taken = self.idle.borrow_mut().pop_if(|idle| idle.since_us >= oldest);
+        taken.map(|idle| idle.connection)
     }
 
     /// Drops connections that have been idle for longer than `age_max` or were closed by the replica.
@@ -106,7 +106,7 @@ impl Upstream {
         let oldest = now_us.saturating_sub(micros(age_max));
         self.idle
             .borrow_mut()
-            .retain(|one| one.since_us >= oldest && one.connection.is_reusable());
+            .retain(|idle| idle.since_us >= oldest && idle.connection.is_reusable());
     }
 
     fn release(&self, connection: Connection, now_us: u64, idle_max: usize) {

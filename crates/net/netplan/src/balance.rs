@@ -319,7 +319,11 @@ impl LbTable {
         for item in old.by_key.diff(&self.by_key) {
             let (key, before, after) = sides(item);
             if let Some(match_key) = MatchKey::of(key) {
-                difference.add(match_key, key, (before.map(|one| &**one), after.map(|one| &**one)));
+                difference.add(
+                    match_key,
+                    key,
+                    (before.map(|shared| &**shared), after.map(|shared| &**shared)),
+                );
             }
         }
         difference

@@ -64,7 +64,7 @@ impl Zone {
     /// Returns the name of an address of the pod network.
     pub(crate) fn cluster_name(&self, address: Ipv4Addr) -> Option<String> {
         let owner = self.owners.get(address)?;
-        let service = owner.services.iter().find(|one| one.network == POD_NETWORK)?;
+        let service = owner.services.iter().find(|service| service.network == POD_NETWORK)?;
         let namespace = &service.namespace;
         if owner.slot.is_none() {
             return Some(format!("{}.{namespace}.svc.{CLUSTER_DOMAIN}", service.name));
@@ -72,8 +72,8 @@ impl Zone {
         let mut frontends = self
             .cluster_frontends
             .values()
-            .filter(|one| one.namespace == *namespace);
-        let named = frontends.find(|one| hostname(one, address).is_some());
+            .filter(|frontend| frontend.namespace == *namespace);
+        let named = frontends.find(|frontend| hostname(frontend, address).is_some());
         let anonymous = || format!("{}.{namespace}.pod.{CLUSTER_DOMAIN}", dashed(address));
         Some(named.map_or_else(anonymous, |frontend| endpoint_name(frontend, address)))
     }
@@ -81,7 +81,7 @@ impl Zone {
 
 /// Resolves the name of a frontend with the labels `below` in front.
 fn record(frontend: &FrontendAssignment, below: &[&str]) -> Option<ClusterRecord> {
-    let endpoints = frontend.endpoints.iter().map(|one| one.address);
+    let endpoints = frontend.endpoints.iter().map(|endpoint| endpoint.address);
     let addresses: Vec<Ipv4Addr> = match (below, &frontend.external_name) {
         ([], Some(name)) => return Some(ClusterRecord::Alias(name.clone())),
         ([], None) => vip(frontend).map_or_else(|| endpoints.collect(), |vip| vec![vip]),
@@ -89,11 +89,11 @@ fn record(frontend: &FrontendAssignment, below: &[&str]) -> Option<ClusterRecord
             let named = frontend
                 .hosts
                 .iter()
-                .filter(|one| one.hostname.as_deref() == Some(*host));
+                .filter(|replica_host| replica_host.hostname.as_deref() == Some(*host));
             let literal = host.replace('-', ".").parse::<Ipv4Addr>().ok();
             named
-                .map(|one| one.address)
-                .chain(endpoints.filter(|one| Some(*one) == literal))
+                .map(|replica_host| replica_host.address)
+                .chain(endpoints.filter(|address| Some(*address) == literal))
                 .collect()
         }
         ([port, protocol], _) => {
@@ -107,7 +107,8 @@ fn record(frontend: &FrontendAssignment, below: &[&str]) -> Option<ClusterRecord
 
 fn srv_targets(frontend: &FrontendAssignment, name: &str, protocol: &str) -> Option<Vec<SrvTarget>> {
     let mut mappings = frontend.vip_ports.iter();
-    let mapping = mappings.find(|one| one.name.as_deref() == Some(name) && one.protocol.to_string() == protocol)?;
+    let mapping =
+        mappings.find(|mapping| mapping.name.as_deref() == Some(name) && mapping.protocol.to_string() == protocol)?;
     if let Some(address) = vip(frontend) {
         let name = service_name(frontend);
         let port = mapping.port;
@@ -134,7 +135,7 @@ fn hostname(frontend: &FrontendAssignment, address: Ipv4Addr) -> Option<&str> {
     frontend
         .hosts
         .iter()
-        .find(|one| one.address == address)?
+        .find(|host| host.address == address)?
         .hostname
         .as_deref()
 }

@@ -51,7 +51,9 @@ impl Change {
         let (chains_ipv6, rest_ipv6) = split_new_chains(&rest_ipv6);
         let all = [(policies, policies_ipv6), (chains, chains_ipv6), (rest, rest_ipv6)];
         let all = all.map(|(ipv4, ipv6)| Transaction { ipv4, ipv6 });
-        all.into_iter().filter(|one| *one != Transaction::default()).collect()
+        all.into_iter()
+            .filter(|transaction| *transaction != Transaction::default())
+            .collect()
     }
 }
 

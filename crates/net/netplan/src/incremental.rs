@@ -224,7 +224,7 @@ fn updated_services<'a>(
         // A host-mode port belongs to whichever service has a local replica.
         let is_for_all = new.ports.iter().all(|port| port.mode == PortMode::Ingress);
         // A port of an outgoing revision belongs to it only if no other service has it.
-        let retains = [old, new].iter().any(|one| !one.retained_ports().is_empty());
+        let retains = [old, new].iter().any(|side| !side.retained_ports().is_empty());
         (is_for_all && !retains && expected == **new).then_some((old, new))
     });
     let updated_services: Vec<ServiceUpdate<'_>> = differing.collect::<Option<_>>()?;
@@ -562,11 +562,11 @@ mod tests {
             let attached = web.networks.get_mut("shop_default").expect("service is attached");
             attached.policy = is_policed.then(Vec::new);
             let none = network(&[web.clone(), service(2, &[4])]);
-            let mut one = none.clone();
-            one.replicas.insert(ReplicaId(1), replica(2));
+            let mut first = none.clone();
+            first.replicas.insert(ReplicaId(1), replica(2));
             let mut other = network(&[web, service(2, &[4, 5])]);
             other.replicas.insert(ReplicaId(2), replica(3));
-            for (before, after) in [(&none, &one), (&one, &other), (&other, &none)] {
+            for (before, after) in [(&none, &first), (&first, &other), (&other, &none)] {
                 let incremental = after.plan_incremental(before, &before.plan());
                 assert_eq!(incremental.is_some(), is_incremental, "policed: {is_policed}");
                 assert!(incremental.is_none_or(|incremental| incremental == after.plan()));

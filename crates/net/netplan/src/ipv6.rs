@@ -64,7 +64,7 @@ impl NodeNetwork {
             .services
             .values()
             .filter_map(|service| of_ipv6(service))
-            .map(|one| (one.id, Arc::new(one)))
+            .map(|service| (service.id, Arc::new(service)))
             .collect();
         // The peers' gateway addresses remain, because they are in the pools.
         let without_address = |(id, peer): (&NodeId, &Peer)| {

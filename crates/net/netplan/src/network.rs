@@ -248,7 +248,7 @@ impl From<&ReplicaAssignment> for LocalReplica {
                 .spec
                 .networks
                 .values()
-                .flat_map(|one| one.links.clone())
+                .flat_map(|attachment| attachment.links.clone())
                 .collect(),
             ipv6: replica.spec.networks.values().any(|attachment| attachment.ipv6),
         }

@@ -113,8 +113,9 @@ impl Rules {
     fn add_static_containers(&mut self, network: &NodeNetwork) {
         let remote = network.peers.values().flat_map(|peer| &peer.attached);
         let all = remote.chain(&network.attached);
-        let targets: BTreeMap<Ipv4Addr, Ipv4Addr> =
-            all.filter_map(|one| Some((one.static_address?, one.address))).collect();
+        let targets: BTreeMap<Ipv4Addr, Ipv4Addr> = all
+            .filter_map(|member| Some((member.static_address?, member.address)))
+            .collect();
         for (address, target) in targets {
             self.fixed.insert(address);
             self.add_element(FIXED, Key::Address(address), None);
@@ -139,7 +140,11 @@ impl Rules {
                 continue;
             }
             let members: BTreeSet<Ipv4Addr> = isolation::members(service, name).collect();
-            let targets: Vec<Ipv4Addr> = all.iter().copied().filter(|one| members.contains(one)).collect();
+            let targets: Vec<Ipv4Addr> = all
+                .iter()
+                .copied()
+                .filter(|address| members.contains(address))
+                .collect();
             // Clients that share another network with the replicas of a selector are still served. Isolation rejects the rest.
             let targets = if targets.is_empty() { all.clone() } else { targets };
             if targets.is_empty() {
@@ -171,9 +176,11 @@ impl Rules {
         mapping: &PortMapping,
         candidates: &[Ipv4Addr],
     ) {
-        let backends = service.mapped_backends(mapping).map(|(one, port)| (one.address, port));
+        let backends = service
+            .mapped_backends(mapping)
+            .map(|(backend, port)| (backend.address, port));
         let mut ports: BTreeMap<Ipv4Addr, u16> = backends
-            .filter(|(one, _)| candidates.binary_search(one).is_ok())
+            .filter(|(address, _)| candidates.binary_search(address).is_ok())
             .collect();
         if ports.is_empty() {
             return;
@@ -209,8 +216,9 @@ impl Rules {
             return;
         };
         let backends = service.backends(port).into_iter();
-        let reachable = backends.filter(|(one, _)| port.mode == PortMode::Ingress || one.node == network.node);
-        let mut targets: BTreeMap<Ipv4Addr, u16> = reachable.map(|(one, target)| (one.address, target)).collect();
+        let reachable = backends.filter(|(backend, _)| port.mode == PortMode::Ingress || backend.node == network.node);
+        let mut targets: BTreeMap<Ipv4Addr, u16> =
+            reachable.map(|(backend, target)| (backend.address, target)).collect();
         let to: Vec<Ipv4Addr> = targets.keys().copied().collect();
         // A host-mode port is claimed only on nodes with a replica, and is free on the others.
         if to.is_empty() && port.mode == PortMode::Host {
@@ -248,7 +256,7 @@ impl Rules {
     /// Narrows the targets to this node or its zone, if the service prefers that and such targets exist.
     fn prefer_local(&self, service: &FrontendAssignment, to: Vec<Ipv4Addr>) -> Vec<Ipv4Addr> {
         let among = |is_near: &dyn Fn(Ipv4Addr) -> bool| -> Option<Vec<Ipv4Addr>> {
-            let prefer_local: Vec<Ipv4Addr> = to.iter().copied().filter(|one| is_near(*one)).collect();
+            let prefer_local: Vec<Ipv4Addr> = to.iter().copied().filter(|address| is_near(*address)).collect();
             (!prefer_local.is_empty()).then_some(prefer_local)
         };
         let is_here = |address| self.subnet.contains(address);

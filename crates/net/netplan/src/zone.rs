@@ -163,8 +163,8 @@ impl ZoneService {
     /// Returns the addresses of the ready replicas in a slot, or of the others if none is ready.
     fn in_slot(&self, slot: Slot) -> Vec<Ipv4Addr> {
         let addresses = |replicas: &[ZoneReplica]| -> Vec<Ipv4Addr> {
-            let matching = replicas.iter().filter(|one| one.slot == slot);
-            matching.map(|one| one.address).collect()
+            let matching = replicas.iter().filter(|replica| replica.slot == slot);
+            matching.map(|replica| replica.address).collect()
         };
         let ready = addresses(&self.replicas);
         if ready.is_empty() {
@@ -314,12 +314,12 @@ impl Zone {
     fn add_service(&mut self, network: &str, service: &Arc<FrontendAssignment>, attached: &ServiceNetwork) {
         let members: BTreeSet<Ipv4Addr> = isolation::members(service, network).collect();
         let (replicas, unready) = replicas_among(service, &members);
-        let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|one| one.address).collect();
+        let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|replica| replica.address).collect();
         let resolved = match (service.endpoint_mode, attached.vip) {
             (EndpointMode::Vip, Some(vip)) => Arc::from([vip]),
             // As for virtual IPs: a rollout is adding the network, and the client may share another one.
             (EndpointMode::Vip, None) | (EndpointMode::Dnsrr, _) if endpoints.is_empty() => {
-                let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|one| one.address).collect();
+                let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
                 all.into_iter().collect()
             }
             (EndpointMode::Vip, None) | (EndpointMode::Dnsrr | EndpointMode::None, _) => Arc::clone(&endpoints),
@@ -379,7 +379,10 @@ impl Zone {
         let mut by_name: BTreeMap<String, (Vec<Ipv4Addr>, Vec<Ipv4Addr>)> = BTreeMap::new();
         for host in &service.hosts {
             let Some(hostname) = &host.hostname else { continue };
-            let has_it = |all: &[ZoneReplica]| all.binary_search_by_key(&host.address, |one| one.address).is_ok();
+            let has_it = |all: &[ZoneReplica]| {
+                all.binary_search_by_key(&host.address, |replica| replica.address)
+                    .is_ok()
+            };
             let is_ready = has_it(&named.replicas);
             if is_ready || has_it(&named.unready) {
                 let name = lowercase(hostname.trim_end_matches('.').to_string());
@@ -503,7 +506,7 @@ impl Zone {
         let tasks = name.strip_prefix("all.").filter(|rest| rest.starts_with("tasks."))?;
         let entries = self.zone_entries(client, tasks)?;
         let replicas = entries.iter().flat_map(|entry| entry.service.all_replicas());
-        Some(replicas.map(|one| one.address).collect())
+        Some(replicas.map(|replica| replica.address).collect())
     }
 
     /// Resolves `shop-web-3`, which is what Compose calls a container. Both names may contain hyphens.
@@ -529,8 +532,8 @@ impl Zone {
             .flat_map(|(_, entries)| entries);
         let mut replicas = entries.flat_map(|entry| entry.service.all_replicas());
         replicas
-            .find(|one| one.id == id)
-            .map(|one| BTreeSet::from([one.address]))
+            .find(|replica| replica.id == id)
+            .map(|replica| BTreeSet::from([replica.address]))
     }
 
     /// Resolves an SRV name such as `_http._tcp.web` or `_80._tcp.web`. Returns `None` if the service is not visible to
@@ -546,9 +549,9 @@ impl Zone {
             "_udp" => Protocol::Udp,
             _ => return None,
         };
-        let is_match = |one: &&PortSpec| {
-            let named = one.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(port));
-            one.protocol == protocol && (named || one.target.to_string() == port)
+        let is_match = |spec: &&PortSpec| {
+            let named = spec.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(port));
+            spec.protocol == protocol && (named || spec.target.to_string() == port)
         };
         let mut srv_targets = BTreeSet::new();
         for zone_entry in self.zone_entries(client, labels.next()?)? {
@@ -618,15 +621,15 @@ fn replicas_among(service: &FrontendAssignment, members: &BTreeSet<Ipv4Addr>) ->
     let member = |address, slot, id| members.contains(&address).then_some(ZoneReplica { address, slot, id });
     let endpoints = service.endpoints.iter();
     let mut ready: Vec<ZoneReplica> = endpoints
-        .filter_map(|one| member(one.address, one.slot, one.replica))
+        .filter_map(|endpoint| member(endpoint.address, endpoint.slot, endpoint.replica))
         .collect();
     ready.sort_unstable();
-    ready.dedup_by_key(|one| one.address);
+    ready.dedup_by_key(|replica| replica.address);
     let hosts = service.hosts.iter();
     let mut unready: Vec<ZoneReplica> = hosts
-        .filter_map(|one| member(one.address, one.slot, one.replica))
+        .filter_map(|host| member(host.address, host.slot, host.replica))
         .collect();
-    unready.retain(|one| ready.binary_search(one).is_err());
+    unready.retain(|replica| ready.binary_search(replica).is_err());
     unready.sort_unstable();
     (ready, unready)
 }

@@ -127,8 +127,8 @@ impl Checks {
     }
 
     fn passes(&self, kind: CheckKind) -> bool {
-        let mut probes = self.probes.iter().filter(|one| one.kind == kind);
-        probes.all(|one| one.has_passed && !one.is_failing)
+        let mut probes = self.probes.iter().filter(|probe| probe.kind == kind);
+        probes.all(|probe| probe.has_passed && !probe.is_failing)
     }
 
     /// Returns whether the startup probe, if any, has succeeded.
@@ -143,19 +143,20 @@ impl Checks {
 
     /// Returns whether a check must succeed before the container is ready.
     pub(crate) fn decide_readiness(&self) -> bool {
-        self.health_check.is_some() || self.probes.iter().any(|one| one.kind != CheckKind::Liveness)
+        self.health_check.is_some() || self.probes.iter().any(|probe| probe.kind != CheckKind::Liveness)
     }
 
     /// Returns the user-visible health. A readiness probe that has never succeeded means a slow start, not a failure.
     pub(crate) fn status(&self) -> Health {
-        let has_failed = |one: &ProbeState| one.is_failing && (one.has_passed || one.kind != CheckKind::Readiness);
+        let has_failed =
+            |probe: &ProbeState| probe.is_failing && (probe.has_passed || probe.kind != CheckKind::Readiness);
         if self.probes.is_empty() {
             self.health.status()
         } else if self.probes.iter().any(has_failed) {
             Health::Unhealthy
         } else if !self.is_ready() {
             Health::Starting
-        } else if self.probes.iter().any(|one| one.has_passed) {
+        } else if self.probes.iter().any(|probe| probe.has_passed) {
             Health::Healthy
         } else {
             // A liveness probe alone has no result yet, and nothing waits for one.
@@ -171,7 +172,7 @@ impl Checks {
     /// Returns when the next check is due.
     pub(crate) fn next_at(&self) -> Option<Timestamp> {
         let has_started = self.has_started();
-        let probes = self.probes.iter().filter_map(|one| one.due_at(has_started));
+        let probes = self.probes.iter().filter_map(|probe| probe.due_at(has_started));
         probes.chain(self.health.next_at()).min()
     }
 
@@ -183,11 +184,11 @@ impl Checks {
             due.extend(self.health_check.clone().map(Check::Health));
         }
         let has_started = self.has_started();
-        for one in &mut self.probes {
-            if one.due_at(has_started).is_some_and(|at| at <= now) {
-                one.is_in_progress = true;
-                one.next_at = now.after(one.probe.period);
-                due.push(Check::Probe(one.kind, one.probe.clone()));
+        for probe in &mut self.probes {
+            if probe.due_at(has_started).is_some_and(|at| at <= now) {
+                probe.is_in_progress = true;
+                probe.next_at = now.after(probe.probe.period);
+                due.push(Check::Probe(probe.kind, probe.probe.clone()));
             }
         }
         due
@@ -198,11 +199,11 @@ impl Checks {
         if let Some(check) = &self.health_check {
             self.health.resume(check, now);
         }
-        for one in &mut self.probes {
-            one.is_in_progress = false;
-            one.next_at = one
+        for probe in &mut self.probes {
+            probe.is_in_progress = false;
+            probe.next_at = probe
                 .next_at
-                .min(now.after(one.probe.period.max(one.probe.initial_delay)));
+                .min(now.after(probe.probe.period.max(probe.probe.initial_delay)));
         }
     }
 
@@ -222,16 +223,16 @@ impl Checks {
                 Health::Starting | Health::Healthy | Health::None => Verdict::None,
             };
         }
-        let is_awaited = |one: &&mut ProbeState| one.kind == kind && one.is_in_progress;
-        let Some(one) = self.probes.iter_mut().find(is_awaited) else {
+        let is_awaited = |probe: &&mut ProbeState| probe.kind == kind && probe.is_in_progress;
+        let Some(probe) = self.probes.iter_mut().find(is_awaited) else {
             return Verdict::None;
         };
-        one.record(is_success);
+        probe.record(is_success);
         if is_success {
             Verdict::None
-        } else if one.is_failing && kind != CheckKind::Readiness {
-            failed(one.probe.failure_threshold)
-        } else if one.is_reported() && (one.is_failing || (!one.has_passed && kind != CheckKind::Liveness)) {
+        } else if probe.is_failing && kind != CheckKind::Readiness {
+            failed(probe.probe.failure_threshold)
+        } else if probe.is_reported() && (probe.is_failing || (!probe.has_passed && kind != CheckKind::Liveness)) {
             failing()
         } else {
             Verdict::None

@@ -116,16 +116,16 @@ impl Policy {
     #[must_use]
     pub fn of(spec: &ServiceSpec, ports: BTreeSet<u16>) -> Self {
         let template = &spec.template;
-        let init = template.init_containers.iter().map(|one| {
-            let role = if one.sidecar { Role::Sidecar } else { Role::Init };
-            member(spec, one, role)
+        let init = template.init_containers.iter().map(|container| {
+            let role = if container.sidecar { Role::Sidecar } else { Role::Init };
+            member(spec, container, role)
         });
         let main = if spec.mode.is_job() { Role::Job } else { Role::Service };
-        let others = template.containers.iter().map(|one| {
-            let is_dependency = |other: &Container| Some(&other.name) == one.start_after.as_ref();
+        let others = template.containers.iter().map(|container| {
+            let is_dependency = |other: &Container| Some(&other.name) == container.start_after.as_ref();
             let dependency = template.containers.iter().position(is_dependency);
             let role = dependency.map_or(main, |index| Role::Dependent(template.init_containers.len() + index));
-            member(spec, one, role)
+            member(spec, container, role)
         });
         Self {
             members: init.chain(others).collect(),

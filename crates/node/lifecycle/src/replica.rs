@@ -266,7 +266,7 @@ impl Machine {
             .policy
             .members
             .iter_mut()
-            .filter(|one| one.policy.role != Role::Init)
+            .filter(|member| member.policy.role != Role::Init)
         {
             member.policy.stop_grace = grace;
         }
@@ -308,7 +308,7 @@ impl Machine {
     }
 
     fn on_recovered(&mut self, found: &[RecoveredContainer], now: Timestamp) -> Vec<Action> {
-        let is_running = |one: &RecoveredContainer| matches!(one, RecoveredContainer::Running { .. });
+        let is_running = |recovered: &RecoveredContainer| matches!(recovered, RecoveredContainer::Running { .. });
         let has_survivors = found.iter().any(is_running);
         match self.state {
             State::Assigned => self.state = State::Active,
@@ -500,7 +500,8 @@ impl Machine {
     }
 
     fn have_ended(&self, select: fn(Role) -> bool) -> bool {
-        self.select(select).all(|one| matches!(one.stage(), Stage::Ended(_)))
+        self.select(select)
+            .all(|container| matches!(container.stage(), Stage::Ended(_)))
     }
 
     fn has_completed(&self, index: usize) -> bool {
@@ -508,17 +509,17 @@ impl Machine {
     }
 
     fn checkpoint(&self) -> Checkpoint {
-        let container = |one: &ContainerMachine| {
-            let (cause, in_hooks) = match one.stage() {
+        let container = |container: &ContainerMachine| {
+            let (cause, in_hooks) = match container.stage() {
                 Stage::Stopping { cause, in_hooks, .. } => (Some(cause), in_hooks),
                 stage => (None, stage == Stage::Running { in_hooks: true }),
             };
             ContainerCheckpoint {
-                stage: discriminant(&one.stage()),
+                stage: discriminant(&container.stage()),
                 cause,
                 in_hooks,
-                has_started: one.has_started(),
-                is_ready: one.is_ready(),
+                has_started: container.has_started(),
+                is_ready: container.is_ready(),
             }
         };
         Checkpoint {

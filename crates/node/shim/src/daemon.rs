@@ -110,7 +110,8 @@ impl Daemon {
         let receiver = forwarder.and_then(Forwarder::pending);
         watched.extend(receiver.map(|socket| (Event::LogReceiver, socket, PollFlags::POLLOUT)));
         for (index, output) in self.outputs.iter().enumerate() {
-            let is_blocked = |one: &Attachment| one.stream() == output.stream() && one.has_pending();
+            let is_blocked =
+                |attachment: &Attachment| attachment.stream() == output.stream() && attachment.has_pending();
             if !self.attached.iter().any(is_blocked) && !forwarder.is_some_and(Forwarder::is_blocked) {
                 watched.push((Event::Output(index), output.fd(), input));
             }

@@ -62,7 +62,10 @@ impl Output {
             Ok(0) => ReadStatus::Eof,
             Ok(length) => {
                 self.accept(&chunk[..length], log);
-                for attachment in attached.iter_mut().filter(|one| one.stream == self.stream) {
+                for attachment in attached
+                    .iter_mut()
+                    .filter(|attachment| attachment.stream == self.stream)
+                {
                     attachment.send(&chunk[..length]);
                 }
                 ReadStatus::More

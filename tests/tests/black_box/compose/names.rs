@@ -141,13 +141,15 @@ fn a_command_runs_once_per_apply_and_a_server_keeps_running() {
     let seeds = || -> Vec<Value> {
         let all = cluster.json(&["ps", "-a"]).expect("replicas");
         let all = all.as_array().into_iter().flatten();
-        all.filter(|one| one["service_name"] == "seed").cloned().collect()
+        all.filter(|replica| replica["service_name"] == "seed")
+            .cloned()
+            .collect()
     };
     for runs in [1, 2] {
         apply(cluster, ONCE, &["--wait", "--timeout", "50s"]);
         let _ = cluster.until_ready("server", runs);
         let seeds = seeds();
-        let is_completed = |one: &Value| one["observed"]["phase"] == "completed";
+        let is_completed = |replica: &Value| replica["observed"]["phase"] == "completed";
         assert!(seeds.len() == runs && seeds.iter().all(is_completed), "{seeds:?}");
         // The second apply must keep this count.
         let _ = cluster.gantry(&["service", "scale", "once/server=2"]).ok();
@@ -157,7 +159,7 @@ fn a_command_runs_once_per_apply_and_a_server_keeps_running() {
     let _ = cluster.gantry(&["node", "drain", &cluster.host_of(&drained)]).ok();
     until("the server has been replaced", || {
         let servers = cluster.until_ready("server", 2);
-        let is_replaced = servers.iter().all(|one| one["id"] != drained["id"]);
+        let is_replaced = servers.iter().all(|replica| replica["id"] != drained["id"]);
         is_replaced.then_some(()).ok_or(format!("{servers:?}"))
     });
     assert_eq!(seeds().len(), 2, "a drain does not repeat a completed command");

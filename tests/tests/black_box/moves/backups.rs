@@ -93,7 +93,7 @@ impl Site {
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(|one| one["id"].as_str());
+            .filter_map(|backup| backup["id"].as_str());
         Ok(ids.map(String::from).collect())
     }
 

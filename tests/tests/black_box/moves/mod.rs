@@ -90,7 +90,7 @@ impl Shop {
             let mut moves = moves
                 .map_err(|error| error.to_string())?
                 .flatten()
-                .map(|one| one.path());
+                .map(|entry| entry.path());
             let copying = moves.find(|dir| dir.join("volumes/shop_data/_data").exists());
             copying.ok_or_else(|| "no copy".to_string())
         })
@@ -112,8 +112,8 @@ impl Shop {
         until(&format!("the replicas run on {host}"), || {
             let is_written = self.write();
             let replicas = [cluster.replicas("db")?, cluster.replicas("reader")?].concat();
-            let ready = replicas.iter().filter(|one| one["observed"]["ready"] == true);
-            match ready.filter(|one| cluster.host_of(one) == host).count() {
+            let ready = replicas.iter().filter(|replica| replica["observed"]["ready"] == true);
+            match ready.filter(|replica| cluster.host_of(replica) == host).count() {
                 2 if is_written => Ok(()),
                 _ => Err(format!("{replicas:?}\n{}", cluster.gantry(&["events"]).out)),
             }
@@ -152,8 +152,12 @@ fn mount_volumes(lab: &Lab, host: &str, source: &str) {
 
 /// Calls `DescribeMove` on `h2` with the certificate of the agent on `host`, and returns the response with its headers.
 fn describe_as(cluster: &Cluster, host: &str, id: &str) -> String {
-    let digit = |one: char| "0123456789abcdefghjkmnpqrstvwxyz".find(one).expect("a digit of an id") as u64;
-    let id = id.chars().fold(0, |value, one| value << 5 | digit(one));
+    let digit = |character: char| {
+        "0123456789abcdefghjkmnpqrstvwxyz"
+            .find(character)
+            .expect("a digit of an id") as u64
+    };
+    let id = id.chars().fold(0, |value, character| value << 5 | digit(character));
     // An uncompressed message of 9 bytes, with field 1 as a fixed64.
     let body = cluster.dir().join("request");
     fs::write(&body, [&[0, 0, 0, 0, 9, 9][..], &id.to_le_bytes()].concat()).expect("the request can be written");

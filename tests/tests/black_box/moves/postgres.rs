@@ -116,7 +116,7 @@ impl Bank {
                 .into_iter()
                 .flatten()
                 .flatten()
-                .any(|one| one.path().join(record).exists())
+                .any(|entry| entry.path().join(record).exists())
             {
                 return;
             }
@@ -157,7 +157,9 @@ impl Bank {
         self.inject(victim, is_partition);
         within(DRAIN_TIME_MAX, "the database runs on the target alone", || {
             let replicas = cluster.replicas("db")?;
-            let is_there = |one: &serde_json::Value| one["observed"]["ready"] == true && cluster.host_of(one) == target;
+            let is_there = |replica: &serde_json::Value| {
+                replica["observed"]["ready"] == true && cluster.host_of(replica) == target
+            };
             let is_retired = !volumes_dir(cluster, source).join("bank_data").exists();
             (is_retired && replicas.iter().any(is_there))
                 .then_some(())

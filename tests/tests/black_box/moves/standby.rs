@@ -48,7 +48,7 @@ fn data(cluster: &Cluster, host: &str) -> PathBuf {
 
 fn numbers(file: &Path) -> Vec<f64> {
     let text = fs::read_to_string(file).unwrap_or_default();
-    text.split_whitespace().filter_map(|one| one.parse().ok()).collect()
+    text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
 fn until_writing(data: &Path) {
@@ -63,8 +63,12 @@ fn until_writing(data: &Path) {
 fn until_copied(cluster: &Cluster, time_ms: u64) -> u64 {
     until("a standby copy is reported", || {
         let volumes = cluster.json(&["volume", "ls"])?;
-        let mut copies = volumes.as_array().into_iter().flatten().map(|one| &one["standby"]);
-        let taken_at = copies.find_map(|one| one["taken_at"].as_u64());
+        let mut copies = volumes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|volume| &volume["standby"]);
+        let taken_at = copies.find_map(|copy| copy["taken_at"].as_u64());
         taken_at.filter(|at| *at > time_ms).ok_or(volumes.to_string())
     })
 }
@@ -90,7 +94,7 @@ fn until_promoted(cluster: &Cluster) -> f64 {
 fn until_retired(cluster: &Cluster) -> PathBuf {
     until("the former source retires its volume", || {
         let entries = fs::read_dir(volumes_dir(cluster, "h2")).map_err(|error| error.to_string())?;
-        let mut names = entries.flatten().map(|one| one.path());
+        let mut names = entries.flatten().map(|entry| entry.path());
         let old = names.find(|path| path.extension().is_some_and(|name| name == "shop_data"));
         let old = old.filter(|_| !data(cluster, "h2").exists());
         old.map(|dir| dir.join("_data"))

@@ -102,8 +102,8 @@ fn until_exited(process: Process) {
 fn web_containers(cluster: &Cluster) -> Vec<(String, u32)> {
     let replicas = cluster.until_ready("web", 2);
     let all = cluster.all_containers().into_iter();
-    let web = all.filter(|one| replicas.iter().any(|replica| replica["id"] == one.replica));
-    let web: Vec<_> = web.map(|one| (one.replica, one.pid)).collect();
+    let web = all.filter(|container| replicas.iter().any(|replica| replica["id"] == container.replica));
+    let web: Vec<_> = web.map(|container| (container.replica, container.pid)).collect();
     assert_eq!(web.len(), 2);
     web
 }

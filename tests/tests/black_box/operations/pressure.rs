@@ -117,7 +117,7 @@ fn memory_pressure_evicts_the_lowest_priority_that_exceeds_its_reservation_and_h
     until_prints(&cluster, &["events"], "evicted because of memory pressure");
     let replacement = until("low is replaced", || {
         Some(replica(&cluster, "low"))
-            .filter(|one| one["id"] != low["id"])
+            .filter(|replacement| replacement["id"] != low["id"])
             .ok_or_else(String::new)
     });
     assert_eq!(cluster.host_of(&replacement), SPARE);

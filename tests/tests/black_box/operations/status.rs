@@ -309,8 +309,8 @@ fn doctor_finds_network_faults_and_its_bundle_has_no_secrets() {
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|one| one["service_name"] == "web")
-        .map(|one| one["state"].as_str())
+        .filter(|replica| replica["service_name"] == "web")
+        .map(|replica| replica["state"].as_str())
         .collect();
     assert!(
         states.contains(&Some("unknown")) && !states.contains(&Some("running")),

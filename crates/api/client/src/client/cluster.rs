@@ -57,7 +57,10 @@ impl Client {
     /// As [`Self::apply`], with all the options of a request.
     pub async fn apply_request(&self, request: api::ApplyRequest) -> Result<api::ApplyReply, ApiError> {
         // A one-off command may have finished and been deleted before a retry, which would run it again.
-        let specs = request.application.iter().flat_map(|one| one.services.values());
+        let specs = request
+            .application
+            .iter()
+            .flat_map(|application| application.services.values());
         let has_one_off = specs
             .filter_map(|spec| spec.job.as_ref())
             .any(|job| job.one_off.is_some());

@@ -454,8 +454,8 @@ mod tests {
         };
         let steps = plan(&mut application, &sources, &cluster_images, args)?;
         let options = application.services.values().flat_map(|spec| &spec.image_pull.images);
-        let options = options.filter(|(_, one)| one.policy != PullPolicy::Build);
-        let policies = options.map(|(image, one)| format!("{image}: {:?}", one.policy));
+        let options = options.filter(|(_, image_options)| image_options.policy != PullPolicy::Build);
+        let policies = options.map(|(image, image_options)| format!("{image}: {:?}", image_options.policy));
         Ok(steps.iter().map(|step| step.line(false)).chain(policies).collect())
     }
 

@@ -37,7 +37,7 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
         Err(problem) if problem.code == ErrorCode::NotFound && !one_offs.is_empty() => Vec::new(),
         selected => selected?.containers(),
     };
-    replicas.extend(one_offs.into_iter().map(|one| (one, String::new())));
+    replicas.extend(one_offs.into_iter().map(|replica| (replica, String::new())));
     match direction {
         Direction::Out(..) => replicas.truncate(1),
         Direction::In("-", _) if replicas.len() > 1 => {

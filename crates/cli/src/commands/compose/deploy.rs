@@ -128,7 +128,11 @@ impl Plan {
         let is_up = |(service, status): &&(Service, Option<ServiceStatus>)| {
             service.suspension.is_none() && status.as_ref().is_some_and(ServiceStatus::is_converged)
         };
-        let up: Names = listed.iter().filter(is_up).map(|(one, _)| one.name.clone()).collect();
+        let up: Names = listed
+            .iter()
+            .filter(is_up)
+            .map(|(service, _)| service.name.clone())
+            .collect();
         let stored: Vec<Service> = listed.into_iter().map(|(service, _)| service).collect();
         let mut deployed = selection::declared(&stored);
         deployed.retain(|service| !service.deleting && service.spec.template.pod.is_none());
@@ -265,8 +269,8 @@ impl Plan {
             let mut changes = reply
                 .changes
                 .iter()
-                .filter(|one| one.kind() == Kind::Service && one.name == name.as_str());
-            changes.any(|one| matches!(one.action(), Action::Create | Action::Update))
+                .filter(|change| change.kind() == Kind::Service && change.name == name.as_str());
+            changes.any(|change| matches!(change.action(), Action::Create | Action::Update))
         };
         tracker.unchanged = self.selected.iter().filter(|name| !is_changed(name)).cloned().collect();
         Ok(Deployment {
@@ -350,7 +354,7 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
         }
         // The loader has warned of a file with several replicas.
         let hooks = &spec.template.init_containers;
-        let has_hooks = |main: &spec::Container| hooks.iter().any(|one| one.has_volumes_of(&main.name));
+        let has_hooks = |main: &spec::Container| hooks.iter().any(|hook| hook.has_volumes_of(&main.name));
         if replicas > 1 && spec.mode.slots() <= Some(1) && spec.template.containers.iter().any(has_hooks) {
             let label = style::warning("warning:", style::on_stderr());
             output::note(&format!(

@@ -125,8 +125,11 @@ async fn stored_images(
     (names, deployed): (&Names, &[Service]),
     which: Images,
 ) -> Result<Vec<String>, Failure> {
-    let declared = project.manifest.iter().flat_map(|one| &one.application.services);
-    let specs = declared.chain(deployed.iter().map(|one| (&one.name, &*one.spec)));
+    let declared = project
+        .manifest
+        .iter()
+        .flat_map(|manifest| &manifest.application.services);
+    let specs = declared.chain(deployed.iter().map(|service| (&service.name, &*service.spec)));
     let images: BTreeSet<String> = specs
         .filter(|(name, _)| names.contains(*name))
         .flat_map(|(name, spec)| images(&project.namespace, name, spec, which))
@@ -137,10 +140,12 @@ async fn stored_images(
 
 fn images(namespace: &str, service: &Name, spec: &ServiceSpec, which: Images) -> Vec<String> {
     let is_unnamed = |name: &Name, image: &str| image == format!("{namespace}-{name}").to_lowercase();
-    let selected = spec.template.all().filter(|one| {
-        which == Images::All || is_unnamed(service, &one.spec.image) || is_unnamed(&one.name, &one.spec.image)
+    let selected = spec.template.all().filter(|container| {
+        which == Images::All
+            || is_unnamed(service, &container.spec.image)
+            || is_unnamed(&container.name, &container.spec.image)
     });
-    selected.map(|one| one.spec.image.clone()).collect()
+    selected.map(|container| container.spec.image.clone()).collect()
 }
 
 /// Returns the services that are not among `defined`, and the one-off commands that have exited and do not delete themselves.

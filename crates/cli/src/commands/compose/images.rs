@@ -308,7 +308,7 @@ async fn push_one(global: &Global, options: &ProjectOptions, images: &Images, im
 
 /// Returns a ready node that has the image, or `None` for the default: the local agent, which may push to any address, is preferred.
 async fn holder(client: &Client, image: &str) -> Result<Option<String>, ApiError> {
-    let reference = image.parse::<ImageReference>().ok().map(|one| one.to_string());
+    let reference = image.parse::<ImageReference>().ok().map(|parsed| parsed.to_string());
     let ((records, tags), nodes) = tokio::try_join!(client.images(), client.nodes())?;
     let tag = tags.iter().find(|tag| Some(&tag.reference) == reference.as_ref());
     if let Some(tag) = tag
@@ -316,11 +316,11 @@ async fn holder(client: &Client, image: &str) -> Result<Option<String>, ApiError
     {
         return Ok(None);
     }
-    let record = tag.and_then(|tag| records.iter().find(|one| one.digest == tag.digest));
+    let record = tag.and_then(|tag| records.iter().find(|record| record.digest == tag.digest));
     let mut ready = nodes
         .into_iter()
         .filter(|node| node.status == gantry_model::object::NodeStatus::Ready);
-    let node = ready.find(|node| record.is_some_and(|one| one.nodes.contains(&node.id)));
+    let node = ready.find(|node| record.is_some_and(|record| record.nodes.contains(&node.id)));
     Ok(node.map(|node| node.name))
 }
 

@@ -145,7 +145,7 @@ pub async fn start_quietly(client: &Client, namespace: &str, name: &Name) -> Out
     let mut deployed = selection::deployed(client, namespace).await?;
     deployed.retain(|service| !service.deleting);
     let mut names = Services::of(None, &deployed).with_dependencies(&Names::from([name.clone()]));
-    names.retain(|one| one == name || deployed.iter().any(|service| service.name == *one));
+    names.retain(|listed| listed == name || deployed.iter().any(|service| service.name == *listed));
     let version = request_start(client, namespace, strings(&names)).await?;
     let mut tracker = Tracker::new(client, namespace, version, Mode::Quiet);
     tracker.wait(&names.into_iter().collect(), Goal::Started).await
@@ -255,7 +255,7 @@ pub async fn stop_services(
     let replicas = client.replicas(namespace, "").await?;
     let unconfirmed = replicas
         .iter()
-        .filter(|one| names.contains(&one.service_name) && one.holds_resources());
+        .filter(|replica| names.contains(&replica.service_name) && replica.holds_resources());
     for replica in unconfirmed {
         let label = style::warning("warning:", style::on_stderr());
         let object = replica.object();

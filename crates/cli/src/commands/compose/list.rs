@@ -88,7 +88,7 @@ fn state_filter(text: &str) -> Result<String, String> {
 fn name_filter(text: &str) -> Result<String, String> {
     let is_plain = |name: &&str| {
         name.chars()
-            .all(|one| one.is_ascii_alphanumeric() || "-_^$".contains(one))
+            .all(|character| character.is_ascii_alphanumeric() || "-_^$".contains(character))
     };
     let name = text.strip_prefix("name=").filter(is_plain);
     name.map(str::to_string)
@@ -109,22 +109,23 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let named = Services::of(project.manifest.as_ref(), &services).named(&args.names)?;
     let shows_others = args.names.is_empty() && args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
-    replicas.sort_by_cached_key(|one| (one.service_name.clone(), one.slot, Reverse(one.created_at)));
+    replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
     let mut table = ps_table();
     let mut slots = BTreeSet::new();
     let mut shown = BTreeSet::<&str>::new();
     for replica in &replicas {
         let is_newest = slots.insert((replica.service, replica.slot));
-        let Some(service) = services.iter().find(|one| one.id == replica.service) else {
+        let Some(service) = services.iter().find(|service| service.id == replica.service) else {
             continue;
         };
-        let is_revision = |one: &&RevisionRecord| one.service == service.id && one.number == replica.revision;
+        let is_revision =
+            |revision: &&RevisionRecord| revision.service == service.id && revision.number == replica.revision;
         let row = Row {
             spec: revisions
                 .iter()
                 .find(is_revision)
-                .map_or(&service.spec, |one| &one.spec),
-            node: nodes.iter().find(|one| Some(one.id) == replica.node),
+                .map_or(&service.spec, |revision| &revision.spec),
+            node: nodes.iter().find(|node| Some(node.id) == replica.node),
             service,
             replica,
         };

@@ -110,11 +110,11 @@ async fn narrow(project: &Project, client: &Client, request: &mut LogsRequest, i
         let declared = project.manifest.iter().flat_map(|manifest| manifest.images.keys());
         let further = deployed
             .iter()
-            .flat_map(|one| one.spec.template.containers.iter().skip(1));
-        let mut all = (deployed.iter().map(|one| &one.name))
-            .chain(further.map(|one| &one.name))
+            .flat_map(|service| service.spec.template.containers.iter().skip(1));
+        let mut all = (deployed.iter().map(|service| &service.name))
+            .chain(further.map(|container| &container.name))
             .chain(declared);
-        all.any(|one| one.as_str() == name)
+        all.any(|known| known.as_str() == name)
     };
     let unknown = request.services.iter().find(|name| !is_service(name));
     request.replica = match (request.services.as_slice(), index, unknown) {

@@ -280,7 +280,11 @@ impl RunArgs {
             job.endpoint_mode = spec.endpoint_mode;
         }
         for (key, network) in job.networks.iter_mut().filter(|_| self.use_aliases) {
-            let own = spec.networks.get(key).into_iter().flat_map(|one| &one.aliases);
+            let own = spec
+                .networks
+                .get(key)
+                .into_iter()
+                .flat_map(|attachment| &attachment.aliases);
             network.aliases = own.cloned().chain([service.to_string()]).collect();
         }
         let container = &mut job.template.first_mut().spec;
@@ -323,9 +327,12 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
         ..ServiceSpec::default()
     };
     job.restart.condition = RestartCondition::None;
-    job.depends_on.values_mut().for_each(|one| one.restart = false);
+    job.depends_on
+        .values_mut()
+        .for_each(|dependency| dependency.restart = false);
     let affinities = &mut job.placement.service_affinity;
-    affinities.retain(|one| one.service != one_off.service || one.rule != ServiceAffinityRule::AntiAffinity);
+    affinities
+        .retain(|affinity| affinity.service != one_off.service || affinity.rule != ServiceAffinityRule::AntiAffinity);
     for network in job.networks.values_mut() {
         network.aliases.clear();
         (network.ipv4_address, network.ipv6_address, network.subnet) = (None, None, None);
@@ -338,7 +345,7 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
     for main in &spec.template.containers {
         job.template
             .init_containers
-            .retain(|one| !one.has_volumes_of(&main.name));
+            .retain(|init_container| !init_container.has_volumes_of(&main.name));
     }
     let images: Vec<String> = job.images().map(|(image, _)| image.clone()).collect();
     job.image_pull.images.retain(|image, _| images.contains(image));

@@ -28,8 +28,14 @@ impl Running {
     pub async fn read(global: &Global, client: &Client) -> Result<Self, ApiError> {
         let namespace = global.namespace();
         let (services, mut replicas) = tokio::try_join!(client.services(&namespace), client.replicas(&namespace, ""))?;
-        replicas.retain(|one| one.is_active() && one.observed.phase == Phase::Running);
-        replicas.sort_by_key(|one| (one.service_name.clone(), one.slot, std::cmp::Reverse(one.created_at)));
+        replicas.retain(|replica| replica.is_active() && replica.observed.phase == Phase::Running);
+        replicas.sort_by_key(|replica| {
+            (
+                replica.service_name.clone(),
+                replica.slot,
+                std::cmp::Reverse(replica.created_at),
+            )
+        });
         Ok(Self {
             global: global.clone(),
             services,
@@ -41,7 +47,7 @@ impl Running {
     pub fn service(&self, name: &str) -> Option<&Service> {
         let hosts = |service: &&Service| {
             let mut further = service.spec.template.containers.iter().skip(1);
-            further.any(|one| one.name.as_str() == name)
+            further.any(|container| container.name.as_str() == name)
         };
         let named = self.services.iter().find(|service| service.name.as_str() == name);
         named.or_else(|| self.services.iter().find(hosts))
@@ -51,7 +57,7 @@ impl Running {
     pub fn one_offs(&self, name: &str) -> Vec<Replica> {
         let is_one_off = |service: &Service| service.spec.one_off_of().is_some_and(|of| of.as_str() == name);
         let mut replicas = self.replicas.clone();
-        replicas.retain(|one| self.service(one.service_name.as_str()).is_some_and(is_one_off));
+        replicas.retain(|replica| self.service(replica.service_name.as_str()).is_some_and(is_one_off));
         replicas
     }
 
@@ -63,7 +69,7 @@ impl Running {
         let mut replicas = self.replicas.clone();
         let mut container = String::new();
         if let Some(service) = self.service(name) {
-            replicas.retain(|one| one.service == service.id);
+            replicas.retain(|replica| replica.service == service.id);
             if service.name.as_str() != name {
                 container = name.to_string();
             }
@@ -73,9 +79,9 @@ impl Running {
                 Err(problem) if problem.code == ErrorCode::NotFound => None,
                 Err(problem) => return Err(problem),
             };
-            replicas.retain(|one| Some(one.id) == id);
+            replicas.retain(|replica| Some(replica.id) == id);
         }
-        replicas.retain(|one| index.is_none_or(|index| one.slot == Slot::Index(index)));
+        replicas.retain(|replica| index.is_none_or(|index| replica.slot == Slot::Index(index)));
         if !replicas.is_empty() {
             return Ok(Selected { replicas, container });
         }
@@ -104,7 +110,10 @@ impl Selected {
     /// Returns each replica with the selected container.
     pub fn containers(self) -> Vec<(Replica, String)> {
         let Self { replicas, container } = self;
-        replicas.into_iter().map(|one| (one, container.clone())).collect()
+        replicas
+            .into_iter()
+            .map(|replica| (replica, container.clone()))
+            .collect()
     }
 
     /// Returns the replicas, for an operation that reaches only their first container.

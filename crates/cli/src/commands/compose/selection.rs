@@ -25,7 +25,7 @@ impl<'a> Services<'a> {
     pub fn of(manifest: Option<&'a Manifest>, deployed: &'a [Service]) -> Self {
         match manifest {
             Some(manifest) => Self::declared(&manifest.application),
-            None => Self(deployed.iter().map(|one| (&one.name, &*one.spec)).collect()),
+            None => Self(deployed.iter().map(|service| (&service.name, &*service.spec)).collect()),
         }
     }
 
@@ -47,7 +47,7 @@ impl<'a> Services<'a> {
     pub fn named_to_stop(&self, names: &[String]) -> Result<Names, ApiError> {
         for name in names {
             let owner = self.find(name)?;
-            if !names.iter().any(|one| one == owner.as_str()) {
+            if !names.iter().any(|name| name == owner.as_str()) {
                 let reason = format!("runs in the replicas of service {owner}, and cannot be stopped separately");
                 let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
                 return Err(problem.hint(format!("name {owner} to act on both")));
@@ -63,7 +63,7 @@ impl<'a> Services<'a> {
     pub fn find(&self, text: &str) -> Result<Name, ApiError> {
         let has_container = |spec: &ServiceSpec| {
             let mut colocated = spec.template.containers.iter().skip(1);
-            colocated.any(|one| one.name.as_str() == text)
+            colocated.any(|container| container.name.as_str() == text)
         };
         let exact = self.0.iter().find(|(name, _)| name.as_str() == text);
         let found = exact.or_else(|| self.0.iter().find(|(_, spec)| has_container(spec)));
@@ -158,9 +158,13 @@ pub fn narrow(application: &mut Application, names: &Names) {
     let used = |application: &Application| -> (Names, Names) {
         let containers = || application.services.values().flat_map(ServiceSpec::containers);
         let rules = application.services.values().flat_map(|spec| &spec.ingress);
-        let certificates = rules.flat_map(|rule| rule.secrets()).map(|one| &one.source);
-        let configs = containers().flat_map(|one| &one.configs).map(|one| &one.source);
-        let secrets = containers().flat_map(|one| &one.secrets).map(|one| &one.source);
+        let certificates = rules.flat_map(|rule| rule.secrets()).map(|secret| &secret.source);
+        let configs = containers()
+            .flat_map(|container| &container.configs)
+            .map(|config| &config.source);
+        let secrets = containers()
+            .flat_map(|container| &container.secrets)
+            .map(|secret| &secret.source);
         (
             configs.cloned().collect(),
             secrets.chain(certificates).cloned().collect(),
@@ -179,7 +183,7 @@ pub fn narrow(application: &mut Application, names: &Names) {
         .values()
         .flat_map(|spec| spec.volume_policies.iter());
     let of_backups: Names = policies
-        .filter_map(|one| Some(one.backup.as_ref()?.secret.clone()))
+        .filter_map(|policy| Some(policy.backup.as_ref()?.secret.clone()))
         .collect();
     application.secrets.retain(|name, spec| {
         stays(name, &before.1, &after.1) || of_backups.contains(spec.shared_name.as_ref().unwrap_or(name))

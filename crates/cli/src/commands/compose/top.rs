@@ -44,8 +44,8 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
             let service = running.service(replica.service_name.as_str());
             let further = service
                 .into_iter()
-                .flat_map(|one| one.spec.template.containers.iter().skip(1));
-            replicas.extend(further.map(|one| (replica.clone(), one.name.to_string())));
+                .flat_map(|service| service.spec.template.containers.iter().skip(1));
+            replicas.extend(further.map(|container| (replica.clone(), container.name.to_string())));
         }
     }
     let calls = stream::iter(&replicas).map(|(replica, container)| processes(&client, replica, container));
@@ -62,7 +62,12 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
             container.as_str()
         };
         let own = [name.to_string(), replica.slot.to_string()];
-        rows.extend(reply.processes.iter().map(|one| [&own[..], &one.fields[..]].concat()));
+        rows.extend(
+            reply
+                .processes
+                .iter()
+                .map(|process| [&own[..], &process.fields[..]].concat()),
+        );
     }
     let object = |row: &Vec<String>| json!(BTreeMap::from_iter(titles.iter().zip(row)));
     let json = serde_json::Value::Array(rows.iter().map(object).collect());

@@ -92,7 +92,7 @@ impl Tracker {
         let mut is_late = false;
         let mut display = Display::new(self.mode, &self.namespace);
         let mut all = BTreeMap::new();
-        let is_failed = |one: &Progress| matches!(one, Progress::Failed(_));
+        let is_failed = |progress: &Progress| matches!(progress, Progress::Failed(_));
         loop {
             if self.is_synced() {
                 all = self.progress(names, goal, &all);
@@ -100,7 +100,7 @@ impl Tracker {
                     all = self.confirm(names, goal, &all).await?;
                 }
             }
-            let is_done = !all.is_empty() && all.values().all(|one| matches!(one, Progress::Done(_)));
+            let is_done = !all.is_empty() && all.values().all(|progress| matches!(progress, Progress::Done(_)));
             if !is_done && is_late {
                 all = names
                     .iter()
@@ -147,7 +147,7 @@ impl Tracker {
                 self.are_services_synced = matches!(update, Update::Synced);
                 match update {
                     // The services that still exist follow.
-                    Update::Reset => self.view.services.values_mut().for_each(|one| one.is_deleted = true),
+                    Update::Reset => self.view.services.values_mut().for_each(|seen| seen.is_deleted = true),
                     Update::Applied((service, status)) => self.view.set_service(service, status, false),
                     Update::Deleted((service, _)) => self.view.set_service(service, None, true),
                     Update::Synced => {}
@@ -180,21 +180,21 @@ impl Tracker {
             code: exit.code,
         });
         let earlier = self.view.set_replica(replica);
-        if earlier.is_none_or(|one| *one.observed.last_exit != exit) {
+        if earlier.is_none_or(|previous| *previous.observed.last_exit != exit) {
             self.exits.extend(exited);
         }
     }
 
     /// A service that is done stays so, as its container may exit at any time.
     fn progress(&self, names: &Names, goal: Goal, before: &BTreeMap<Name, Progress>) -> BTreeMap<Name, Progress> {
-        let one = |name: &Name| match (before.get(name), self.view.progress(name, goal)) {
+        let progress_of = |name: &Name| match (before.get(name), self.view.progress(name, goal)) {
             (Some(done @ Progress::Done(_)), _) if goal == Goal::Started => done.clone(),
             (None, Progress::Done(_)) if goal == Goal::Started && self.unchanged.contains(name) => {
                 Progress::Done(if self.view.has_ended(name) { "Exited" } else { "Running" })
             }
             (_, progress) => progress,
         };
-        names.iter().map(|name| (name.clone(), one(name))).collect()
+        names.iter().map(|name| (name.clone(), progress_of(name))).collect()
     }
 
     /// Judges the services with the current replicas. Their watch may be behind a status that reports the exit of a container.

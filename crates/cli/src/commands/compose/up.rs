@@ -228,8 +228,8 @@ impl Session<'_> {
         deployment.tracker.changed().await?;
         // This machine's clock may be ahead of the cluster's.
         let replicas = deployment.tracker.view.replicas.values().flat_map(BTreeMap::values);
-        let new = replicas.filter(|one| one.is_active() && !has_started(one));
-        let since = new.map(|one| one.created_at).fold(began, Timestamp::min);
+        let new = replicas.filter(|replica| replica.is_active() && !has_started(replica));
+        let since = new.map(|replica| replica.created_at).fold(began, Timestamp::min);
         let starting = async {
             self.args
                 .readiness
@@ -332,7 +332,7 @@ impl Session<'_> {
                     .view
                     .services
                     .get(*name)
-                    .is_some_and(|one| !one.is_deleted && !one.service.deleting)
+                    .is_some_and(|seen| !seen.is_deleted && !seen.service.deleting)
             };
             let names: Names = selected.iter().filter(exists).cloned().collect();
             // Logs are printed meanwhile, so the lines cannot be redrawn.
@@ -373,9 +373,9 @@ impl Session<'_> {
         let replicas = self.deployment.client.replicas(&self.deployment.namespace, "").await?;
         let newest = replicas
             .iter()
-            .filter(|one| one.service_name == *name)
-            .max_by_key(|one| one.created_at);
-        let exit = newest.and_then(|one| *one.observed.last_exit);
+            .filter(|replica| replica.service_name == *name)
+            .max_by_key(|replica| replica.created_at);
+        let exit = newest.and_then(|replica| *replica.observed.last_exit);
         let unknown = || {
             ApiError::new(
                 ErrorCode::NotFound,

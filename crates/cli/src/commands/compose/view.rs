@@ -49,9 +49,9 @@ impl View {
     /// Records the state of a service.
     pub fn set_service(&mut self, service: Service, status: Option<ServiceStatus>, is_deleted: bool) {
         let earlier = self.services.get(&service.name);
-        let earlier = earlier.filter(|one| one.service.id == service.id);
+        let earlier = earlier.filter(|seen| seen.service.id == service.id);
         let seen = Seen {
-            expected: earlier.map_or(0, |one| one.expected).max(service.revision),
+            expected: earlier.map_or(0, |seen| seen.expected).max(service.revision),
             status: status.filter(|status| status.observed_generation == service.generation()),
             service,
             is_deleted,
@@ -72,11 +72,11 @@ impl View {
 
     /// Returns whether no container of the service runs or is about to.
     pub fn has_ended(&self, name: &Name) -> bool {
-        let Some(Seen { service, .. }) = self.services.get(name).filter(|one| !one.is_deleted) else {
+        let Some(Seen { service, .. }) = self.services.get(name).filter(|seen| !seen.is_deleted) else {
             return true;
         };
         let mut replicas = self.replicas_of(name);
-        if !replicas.clone().all(|one| one.observed.phase.is_terminal()) {
+        if !replicas.clone().all(|replica| replica.observed.phase.is_terminal()) {
             return false;
         }
         if service.suspension == Some(Suspension::Stopped) || service.spec.mode.slots() == Some(0) {
@@ -85,16 +85,18 @@ impl View {
         if service.spec.mode.is_job() {
             return service.job.ended.is_some() && service.job.revision == service.revision;
         }
-        let has_exited = |one: &Replica| matches!(one.observed.phase, Phase::Completed | Phase::Failed);
-        replicas.any(|one| one.revision == service.revision && one.desired == Desired::Run && has_exited(one))
+        let has_exited = |replica: &Replica| matches!(replica.observed.phase, Phase::Completed | Phase::Failed);
+        replicas.any(|replica| {
+            replica.revision == service.revision && replica.desired == Desired::Run && has_exited(replica)
+        })
     }
 
     /// Returns how far a service is from the goal.
     pub fn progress(&self, name: &Name, goal: Goal) -> Progress {
         let seen = self.services.get(name);
-        let Some(seen) = seen.filter(|one| !one.is_deleted) else {
+        let Some(seen) = seen.filter(|seen| !seen.is_deleted) else {
             // A job is deleted after its TTL.
-            let outcome = seen.and_then(|one| one.service.job.ended.as_deref());
+            let outcome = seen.and_then(|seen| seen.service.job.ended.as_deref());
             return match goal {
                 Goal::Stopped | Goal::Removed => Progress::Done("Removed"),
                 Goal::Started | Goal::Ready if outcome.is_some_and(|end| end.failure.is_none()) => {
@@ -134,9 +136,9 @@ impl View {
         let available = seen
             .status
             .as_ref()
-            .and_then(|one| one.condition(ConditionKind::Available));
-        let is_available = available.is_some_and(|one| one.holds) && !service.spec.mode.is_job();
-        let serves = |one: &Replica| one.is_ready() || one.observed.phase == Phase::Completed;
+            .and_then(|status| status.condition(ConditionKind::Available));
+        let is_available = available.is_some_and(|condition| condition.holds) && !service.spec.mode.is_job();
+        let serves = |replica: &Replica| replica.is_ready() || replica.observed.phase == Phase::Completed;
         if is_converged || (is_available && self.fills(seen, serves)) {
             return Progress::Done(if self.has_ended(&service.name) {
                 "Exited"
@@ -151,8 +153,9 @@ impl View {
             return seen.failed("is being deleted");
         }
         let mut replicas = self.replicas_of(&service.name);
-        let is_unhealthy =
-            |one: &&Replica| one.revision == seen.expected && one.is_active() && one.observed.is_unhealthy();
+        let is_unhealthy = |replica: &&Replica| {
+            replica.revision == seen.expected && replica.is_active() && replica.observed.is_unhealthy()
+        };
         match replicas.find(is_unhealthy) {
             Some(replica) if goal == Goal::Ready => seen.failed(&format!("{} is unhealthy", replica.name())),
             Some(_) | None => seen.working(if has_started { "Waiting" } else { "Starting" }),
@@ -166,14 +169,16 @@ impl View {
         let Some(count) = service.spec.mode.slots().or(per_node.filter(|count| *count > 0)) else {
             return false;
         };
-        let is_current =
-            |one: &Replica| one.revision == service.revision && one.slot.index().is_none_or(|index| index < count);
-        let is_outgoing = |one: &Replica| !is_current(one) && one.desired < Desired::Stop && one.holds_resources();
+        let is_current = |replica: &Replica| {
+            replica.revision == service.revision && replica.slot.index().is_none_or(|index| index < count)
+        };
+        let is_outgoing =
+            |replica: &Replica| !is_current(replica) && replica.desired < Desired::Stop && replica.holds_resources();
         let mut replicas = self.replicas_of(&service.name);
-        let filled = replicas
-            .clone()
-            .filter(|one| is_current(one) && one.desired == Desired::Run && !one.held && accepts(one));
-        let filled: BTreeSet<Slot> = filled.map(|one| one.slot).collect();
+        let filled = replicas.clone().filter(|replica| {
+            is_current(replica) && replica.desired == Desired::Run && !replica.held && accepts(replica)
+        });
+        let filled: BTreeSet<Slot> = filled.map(|replica| replica.slot).collect();
         let needed = if service.spec.mode.is_job() {
             count.min(1)
         } else {

@@ -152,8 +152,8 @@ pub async fn instead(
 /// Returns whether the replica's service asks for no other replica.
 async fn is_alone(client: &Client, replica: &Replica) -> Result<bool, ApiError> {
     let services = client.services(replica.namespace.as_str()).await?;
-    let service = services.iter().find(|one| one.id == replica.service);
-    Ok(service.is_some_and(|one| one.spec.mode == Mode::Replicated { replicas: 1 }))
+    let service = services.iter().find(|service| service.id == replica.service);
+    Ok(service.is_some_and(|service| service.spec.mode == Mode::Replicated { replicas: 1 }))
 }
 
 async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome {
@@ -190,7 +190,9 @@ async fn is_standalone(engine: &Engine, text: &str) -> bool {
     let container = text.to_string();
     let request = engine.request(ContainerRequest { container });
     let response = engine.client().inspect_container(request).await;
-    response.is_ok_and(|response| Container::from_proto(response.into_inner()).is_ok_and(|one| one.service.is_none()))
+    response.is_ok_and(|response| {
+        Container::from_proto(response.into_inner()).is_ok_and(|container| container.service.is_none())
+    })
 }
 
 async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
@@ -207,7 +209,7 @@ async fn exit_code(client: &Client, replica: &Replica) -> Result<i32, ApiError> 
     let unknown = |reason: &str| ApiError::new(ErrorCode::Conflict, replica.object(), reason);
     loop {
         let slot = client.replicas(replica.namespace.as_str(), &replica.name()).await?;
-        let now = slot.iter().find(|one| one.id == replica.id);
+        let now = slot.iter().find(|current| current.id == replica.id);
         let observed = &now.ok_or_else(|| unknown("was removed"))?.observed;
         let exit = *observed.last_exit;
         if observed.phase.is_terminal() || exit != before {

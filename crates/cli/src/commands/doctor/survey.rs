@@ -69,7 +69,7 @@ async fn ask_servers(client: &Client) -> Survey {
             Err(failure) => survey.failures.push(failure),
         }
     }
-    survey.failures.sort_by(|one, other| one.0.cmp(&other.0));
+    survey.failures.sort_by(|first, other| first.0.cmp(&other.0));
     survey.rank_views();
     survey
 }

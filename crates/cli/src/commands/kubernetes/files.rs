@@ -49,7 +49,12 @@ fn expand(path: &Path) -> Result<Vec<PathBuf>, ApiError> {
     }
     let entries = std::fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = entries.map_err(|error| file_error("be read", path, &error))?;
-    paths.retain(|path| path.is_file() && EXTENSIONS.iter().any(|one| path.extension() == Some(one.as_ref())));
+    paths.retain(|path| {
+        path.is_file()
+            && EXTENSIONS
+                .iter()
+                .any(|extension| path.extension() == Some(extension.as_ref()))
+    });
     paths.sort();
     Ok(paths)
 }

@@ -73,7 +73,7 @@ async fn poll(client: &Client, object: &Object, goal: Goal) -> Result<Progress, 
 fn progress(live: &Value) -> Progress {
     let condition = |kind: &str, status: &str| {
         let mut all = live.items("status.conditions").iter();
-        all.find(|one| one.text("type") == kind && one.text("status") == status)
+        all.find(|condition| condition.text("type") == kind && condition.text("status") == status)
     };
     let failure = condition("Failed", "True").or_else(|| condition("Progressing", "False"));
     let count = |path: &str| live.integer(path).unwrap_or_default();

@@ -163,7 +163,7 @@ fn fields(text: &str, known: &[(&str, &str)]) -> Result<Value, String> {
     let mut mapping = json!({});
     for field in split_fields(text) {
         let (name, value) = field.split_once('=').unwrap_or((field.as_str(), "true"));
-        let is_spelling = |spellings: &str| spellings.split(' ').any(|one| one.eq_ignore_ascii_case(name));
+        let is_spelling = |spellings: &str| spellings.split(' ').any(|spelling| spelling.eq_ignore_ascii_case(name));
         let Some(&(_, path)) = known.iter().find(|(spellings, _)| is_spelling(spellings)) else {
             let names: Vec<&str> = known.iter().flat_map(|(spellings, _)| spellings.split(' ')).collect();
             return Err(format!("unsupported field '{name}': expected {}", names.join(", ")));

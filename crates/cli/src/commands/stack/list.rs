@@ -44,12 +44,15 @@ pub struct PsArgs {
 pub async fn stacks(global: &Global, client: &Client) -> Outcome {
     let mut table = Table::new(["NAME", "SERVICES"].map(Column::new).into());
     let namespaces = client.namespaces(&global.namespace()).await?;
-    for one in namespaces.iter().filter(|one| one.services > 0) {
-        let json = json!({ "name": one.name, "services": one.services });
+    for namespace in namespaces.iter().filter(|namespace| namespace.services > 0) {
+        let json = json!({ "name": namespace.name, "services": namespace.services });
         push(
             &mut table,
-            &one.name,
-            &[("Name", one.name.clone()), ("Services", one.services.to_string())],
+            &namespace.name,
+            &[
+                ("Name", namespace.name.clone()),
+                ("Services", namespace.services.to_string()),
+            ],
             json,
         );
     }
@@ -63,18 +66,23 @@ pub async fn services(global: &Global, client: &Client, stack: &str, args: &List
             .map(Column::new)
             .into(),
     );
-    for (one, status) in service::select(client, stack, args).await? {
+    for (service, status) in service::select(client, stack, args).await? {
         let counts = status.as_ref().map(|status| status.replicas).unwrap_or_default();
-        let name = format!("{stack}_{}", one.name);
+        let name = format!("{stack}_{}", service.name);
         let fields = [
-            ("ID", one.id.to_string()),
+            ("ID", service.id.to_string()),
             ("Name", name.clone()),
-            ("Mode", service::mode(&one).to_string()),
-            ("Replicas", service::replica_counts(&one, counts)),
-            ("Image", one.spec.template.first().spec.image.clone()),
-            ("Ports", ports(&one, PortMode::Ingress)),
+            ("Mode", service::mode(&service).to_string()),
+            ("Replicas", service::replica_counts(&service, counts)),
+            ("Image", service.spec.template.first().spec.image.clone()),
+            ("Ports", ports(&service, PortMode::Ingress)),
         ];
-        push(&mut table, &name, &fields, service::with_status(&one, status.as_ref()));
+        push(
+            &mut table,
+            &name,
+            &fields,
+            service::with_status(&service, status.as_ref()),
+        );
     }
     if table.rows.is_empty() && !args.quiet {
         output::note(&format!("Nothing found in stack: {stack}"));
@@ -95,7 +103,7 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
     let images = images(client, &services, &replicas).await?;
     let host_ports: BTreeMap<_, _> = services
         .iter()
-        .map(|one| (one.id, ports(one, PortMode::Host)))
+        .map(|service| (service.id, ports(service, PortMode::Host)))
         .collect();
     let nodes = client.nodes().await?;
     let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
@@ -160,12 +168,17 @@ async fn images(
     services: &[Service],
     replicas: &[Replica],
 ) -> Result<BTreeMap<(ServiceId, u32), String>, ApiError> {
-    let current = |one: &Service| ((one.id, one.revision), one.spec.template.first().spec.image.clone());
+    let current = |service: &Service| {
+        (
+            (service.id, service.revision),
+            service.spec.template.first().spec.image.clone(),
+        )
+    };
     let mut images: BTreeMap<_, _> = services.iter().map(current).collect();
     let older = replicas
         .iter()
-        .filter(|one| !images.contains_key(&(one.service, one.revision)));
-    let older: BTreeSet<ServiceId> = older.map(|one| one.service).collect();
+        .filter(|replica| !images.contains_key(&(replica.service, replica.revision)));
+    let older: BTreeSet<ServiceId> = older.map(|replica| replica.service).collect();
     for service in services.iter().filter(|service| older.contains(&service.id)) {
         for revision in client.revisions(service).await? {
             let image = revision.spec.template.first().spec.image.clone();

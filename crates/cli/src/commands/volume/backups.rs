@@ -185,7 +185,10 @@ pub async fn promote(global: &Global, args: &ReplaceArgs) -> Outcome {
     if !args.detach {
         reply = follow(&client, reply).await?;
     }
-    let taken_at = reply.volume_move.as_ref().and_then(|one| one.taken_at_ms);
+    let taken_at = reply
+        .volume_move
+        .as_ref()
+        .and_then(|volume_move| volume_move.taken_at_ms);
     let age = taken_at.map(|at| format!(", {}", taken(Timestamp(at))));
     print(global, &reply, &format!("the standby copy{}", age.unwrap_or_default()))
 }

@@ -225,9 +225,13 @@ fn recorded_name(summary: &VolumeSummary) -> &str {
 /// Pairs volumes with their records, in order of name and node.
 fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
     let place = |name: &str, node: &str| (name.to_string(), node.to_string());
-    let records = summaries.iter().map(|one| (place(recorded_name(one), &one.node), one));
+    let records = summaries
+        .iter()
+        .map(|summary| (place(recorded_name(summary), &summary.node), summary));
     let records: BTreeMap<_, _> = records.collect();
-    let unlisted = records.iter().map(|(key, one)| (key.clone(), Entry::Recorded(one)));
+    let unlisted = records
+        .iter()
+        .map(|(key, summary)| (key.clone(), Entry::Recorded(summary)));
     let mut entries: BTreeMap<_, _> = unlisted.collect();
     let is_disputed = |volume: &&VolumeSummary| volume.status.as_ref().is_some_and(|status| status.label == DISPUTED);
     let disputed: Vec<&str> = summaries.iter().filter(is_disputed).map(recorded_name).collect();
@@ -323,18 +327,18 @@ fn add_policy(json: &mut Value, summary: &VolumeSummary) {
     if let Some(limit) = summary.size_limit_bytes {
         json["size_limit"] = json!(ByteSize(limit));
     }
-    let Some(one) = &summary.protection else { return };
-    if one.has_backup_policy {
+    let Some(protection) = &summary.protection else { return };
+    if protection.has_backup_policy {
         json["backup"] = json!({
-            "succeeded_at": one.backed_up_at_ms, "failed_at": one.backup_failed_at_ms,
-            "failure": text(&summary.backup_failure), "overdue": one.is_backup_overdue,
-            "running_since": one.backup_started_at_ms, "obstacle": BackupObstacle::from_proto(one.backup_obstacle).ok(),
-            "checked_at": one.checked_at_ms, "check_failure": text(&summary.check_failure),
+            "succeeded_at": protection.backed_up_at_ms, "failed_at": protection.backup_failed_at_ms,
+            "failure": text(&summary.backup_failure), "overdue": protection.is_backup_overdue,
+            "running_since": protection.backup_started_at_ms, "obstacle": BackupObstacle::from_proto(protection.backup_obstacle).ok(),
+            "checked_at": protection.checked_at_ms, "check_failure": text(&summary.check_failure),
         });
     }
-    if one.has_standby_policy {
+    if protection.has_standby_policy {
         json["standby"] = json!({
-            "node": text(&one.standby_node), "taken_at": one.standby_taken_at_ms, "failure": text(&summary.standby_failure),
+            "node": text(&protection.standby_node), "taken_at": protection.standby_taken_at_ms, "failure": text(&summary.standby_failure),
         });
     }
 }

@@ -510,13 +510,13 @@ pub(super) fn update_service(
     let earlier = builder
         .state
         .revisions_of(service.id)
-        .find(|one| one.number == service.revision);
+        .find(|revision| revision.number == service.revision);
     let revision = RevisionRecord {
         service: service.id,
         number: service.revision,
         spec: service.spec.clone(),
-        created_at: earlier.map_or(service.updated_at, |one| one.created_at),
-        cause: earlier.map_or_else(|| cause.to_string(), |one| one.cause.clone()),
+        created_at: earlier.map_or(service.updated_at, |revision| revision.created_at),
+        cause: earlier.map_or_else(|| cause.to_string(), |revision| revision.cause.clone()),
     };
     builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
     builder.ops.push(Op::put(service));
@@ -528,8 +528,8 @@ pub(super) fn update_service(
 fn reassess_failure(builder: &mut TransactionBuilder<'_>, existing: &Service) {
     let status = builder.state.status_of(existing.id);
     let reason = status
-        .and_then(|one| one.condition(ConditionKind::Failed))
-        .map(|one| one.reason);
+        .and_then(|status| status.condition(ConditionKind::Failed))
+        .map(|condition| condition.reason);
     let is_timed = matches!(
         reason,
         Some(ConditionReason::CrashLoop | ConditionReason::ProgressDeadlineExceeded)
@@ -660,7 +660,9 @@ fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, servi
 fn rollback_target(state: &State, existing: &Service) -> u32 {
     // Probes prove an update before its monitor period ends.
     let is_proven = |status: &ServiceStatus| {
-        let reason = status.condition(ConditionKind::Converged).map(|one| one.reason);
+        let reason = status
+            .condition(ConditionKind::Converged)
+            .map(|condition| condition.reason);
         status.observed_revision == existing.revision && reason == Some(ConditionReason::ReplicasReady)
     };
     if state.status_of(existing.id).is_some_and(is_proven) {

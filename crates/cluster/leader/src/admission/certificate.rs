@@ -101,7 +101,7 @@ pub fn due(state: &State, now: Timestamp) -> Vec<DueCertificate> {
     let waits = |status: &CertificateStatus| status.retry_at.is_some_and(|at| at > now);
     for claimant in state
         .claimants_with_routes()
-        .filter(|one| !one.is_deleting() && !one.certificates().is_some_and(waits))
+        .filter(|claimant| !claimant.is_deleting() && !claimant.certificates().is_some_and(waits))
     {
         for rule in claimant.rules() {
             let (HostPattern::Exact(host), Some(tls)) = (&rule.host, &rule.tls) else {
@@ -271,7 +271,7 @@ pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason
 }
 
 fn claimant<'a>(state: &'a State, due: &DueCertificate) -> Result<Claimant<'a>, ApiError> {
-    let claimant = state.claimant(due.claimant).filter(|one| !one.is_deleting());
+    let claimant = state.claimant(due.claimant).filter(|claimant| !claimant.is_deleting());
     let object = || format!("ingress rule for {}", due.host);
     claimant.ok_or_else(|| ApiError::new(ErrorCode::NotFound, object(), "no longer exists"))
 }

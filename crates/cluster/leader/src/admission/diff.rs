@@ -62,7 +62,7 @@ fn by_container(mut spec: ServiceSpec) -> serde_json::Result<Value> {
         template.labels.clear();
     }
     let names = |list: &[Container]| {
-        let names: Vec<&str> = list.iter().map(|one| one.name.as_str()).collect();
+        let names: Vec<&str> = list.iter().map(|entry| entry.name.as_str()).collect();
         Some(names.join(", ")).filter(|names| !names.is_empty())
     };
     let policies = std::mem::take(&mut spec.volume_policies);

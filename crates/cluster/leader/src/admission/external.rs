@@ -22,7 +22,7 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
         .services
         .values()
         .flat_map(|service| service.networks.values());
-    let attached: BTreeSet<&str> = attachments.map(|one| one.network.as_str()).collect();
+    let attached: BTreeSet<&str> = attachments.map(|attachment| attachment.network.as_str()).collect();
     for (name, spec) in external {
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();

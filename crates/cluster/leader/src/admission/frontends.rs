@@ -26,7 +26,10 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
         }
         let RouteSpec { rules, certificates } = route.as_mut();
         *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
-        for secret in rules.iter_mut().flat_map(|one| one.rule.secrets_mut()) {
+        for secret in rules
+            .iter_mut()
+            .flat_map(|frontend_rule| frontend_rule.rule.secrets_mut())
+        {
             secret.id = None;
         }
     }
@@ -44,7 +47,7 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
     let Some(service_pools) = state.cluster().map(|cluster| &cluster.config.service_pools) else {
         return Ok(());
     };
-    let mut requested = spec.networks.iter().filter_map(|one| one.address);
+    let mut requested = spec.networks.iter().filter_map(|attachment| attachment.address);
     match requested.find(|address| pools::containing(service_pools, *address).is_none()) {
         Some(address) => {
             let reason = format!(
@@ -66,7 +69,7 @@ fn check_ports(state: &State, route: Claimant<'_>) -> Result<(), ApiError> {
             && !mappings.is_empty()
             && !mappings
                 .iter()
-                .any(|one| (one.protocol, one.port) == (Protocol::Tcp, port))
+                .any(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port))
         {
             let reason = format!("frontend {}/{name} has no TCP port {port}", route.namespace);
             return Err(ApiError::new(ErrorCode::Invalid, route.object(), reason)
@@ -101,7 +104,9 @@ pub fn check_server_ports(state: &State, resource: &Resource, server_ports: &[u1
     let Some(frontend) = Claimant::of_resource(resource).and_then(Claimant::frontend) else {
         return Ok(());
     };
-    let stored = state.frontend(frontend.id).map_or(&[][..], |one| one.published);
+    let stored = state
+        .frontend(frontend.id)
+        .map_or(&[][..], |existing| existing.published);
     for port in frontend.published.iter().filter(|port| !stored.contains(port)) {
         if let Some(number) = port.published.filter(|number| server_ports.contains(number)) {
             let reason = system_ports::reason(number, port.protocol, SERVER_USE);

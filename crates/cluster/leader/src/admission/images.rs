@@ -28,9 +28,9 @@ pub fn pin(
     let keeps_digests = existing.is_some_and(|old| has_same_pods(old, spec));
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
-        let policy = settings.images.get(image).map(|one| one.policy);
+        let policy = settings.images.get(image).map(|options| options.policy);
         let mut earlier = existing.into_iter().flat_map(ServiceSpec::images);
-        let earlier = earlier.find(|(one, _)| one.as_str() == image);
+        let earlier = earlier.find(|(earlier_image, _)| earlier_image.as_str() == image);
         *digest = earlier.and_then(|(_, digest)| digest.clone());
         if keeps_digests && digest.as_deref().is_some_and(|digest| is_held(state, digest)) {
             continue;
@@ -41,7 +41,7 @@ pub fn pin(
             policy.unwrap_or_default(),
             (namespace, object, now),
         )?;
-        if pulls.iter().all(|one| one.image != image) {
+        if pulls.iter().all(|pull| pull.image != image) {
             pulls.extend(pull);
         }
     }
@@ -50,7 +50,7 @@ pub fn pin(
     settings.pending = !pulls.is_empty() && !existing.is_some_and(is_same_revision);
     if settings.pending {
         for (image, digest) in spec.images_mut() {
-            if pulls.iter().any(|one| one.image == *image) {
+            if pulls.iter().any(|pull| pull.image == *image) {
                 *digest = None;
             }
         }

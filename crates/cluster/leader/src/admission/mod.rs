@@ -123,7 +123,7 @@ impl Decision {
         match self
             .changes
             .iter_mut()
-            .find(|one| one.kind == "service" && one.name == name)
+            .find(|change| change.kind == "service" && change.name == name)
         {
             Some(change) => change.details.push(line),
             None => self.changes.push(Change {
@@ -139,10 +139,13 @@ impl Decision {
 
 /// Returns the position of each service's first change, by name.
 fn service_positions(changes: &[Change]) -> BTreeMap<String, usize> {
-    let services = changes.iter().enumerate().filter(|(_, one)| one.kind == "service");
+    let services = changes
+        .iter()
+        .enumerate()
+        .filter(|(_, change)| change.kind == "service");
     services
         .rev()
-        .map(|(position, one)| (one.name.clone(), position))
+        .map(|(position, change)| (change.name.clone(), position))
         .collect()
 }
 
@@ -220,7 +223,7 @@ impl<'a> TransactionBuilder<'a> {
         }
         let claims: Vec<Precondition> = self
             .services()
-            .flat_map(|one| unclaimed(self.state, one.into()))
+            .flat_map(|service| unclaimed(self.state, service.into()))
             .collect();
         self.require.extend(claims);
         Decision {

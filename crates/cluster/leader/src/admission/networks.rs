@@ -15,7 +15,7 @@ pub fn declared(state: &State) -> Vec<Resource> {
     let attached = state.nodes().flat_map(|node| &node.facts.attached);
     let names: BTreeSet<&str> = state
         .declared_networks()
-        .chain(attached.map(|one| one.network.as_str()))
+        .chain(attached.map(|container| container.network.as_str()))
         .collect();
     let unstored = names.into_iter().filter(|name| state.network(name).is_none());
     let resource = |name: Name| Resource::new(None, name, Spec::Network(ClusterNetwork::default()));
@@ -120,8 +120,12 @@ fn services(state: &State, name: &str) -> Vec<String> {
 fn containers(state: &State, name: &str) -> Vec<String> {
     let mut containers = Vec::new();
     for node in state.nodes() {
-        let attached = node.facts.attached.iter().filter(|one| one.network.as_str() == name);
-        containers.extend(attached.map(|one| format!("{}/{}", node.name, one.name)));
+        let attached = node
+            .facts
+            .attached
+            .iter()
+            .filter(|container| container.network.as_str() == name);
+        containers.extend(attached.map(|container| format!("{}/{}", node.name, container.name)));
     }
     containers
 }

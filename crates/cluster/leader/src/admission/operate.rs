@@ -95,7 +95,7 @@ fn set_count(
         template
             .init_containers
             .iter()
-            .any(|one| one.has_volumes_of(&main.name))
+            .any(|init_container| init_container.has_volumes_of(&main.name))
     };
     let before = service.spec.mode.slots().unwrap_or_default();
     if replicas > before.max(1) && template.containers.iter().any(has_hooks) {

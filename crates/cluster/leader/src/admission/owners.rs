@@ -72,7 +72,10 @@ pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested
         ..ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}"))
     };
     if let Some(stored) = stored.filter(|stored| stored.deleted_at.is_some())
-        && requested.finalizers.iter().any(|one| !stored.finalizers.contains(one))
+        && requested
+            .finalizers
+            .iter()
+            .any(|finalizer| !stored.finalizers.contains(finalizer))
     {
         return Err(invalid(
             "metadata.finalizers",
@@ -192,7 +195,7 @@ pub fn orphan_dependents(state: &State, owner: Uid, transaction: &mut Transactio
         transaction.require.push(unchanged(state, stored.object.key()));
         transaction
             .ops
-            .push(retain_owners(&stored.object, |one| one.uid != owner));
+            .push(retain_owners(&stored.object, |reference| reference.uid != owner));
     }
 }
 
@@ -231,7 +234,7 @@ pub fn collect_garbage(state: &State, env: &dyn Env, cursor: &Cursor) -> (Transa
 #[must_use]
 pub fn has_settings(key: &ResourceKey) -> bool {
     let generic = key.generic_type.as_ref();
-    generic.is_some_and(|one| SETTINGS_TYPES.contains(&(one.group.as_str(), one.kind.as_str())))
+    generic.is_some_and(|resource| SETTINGS_TYPES.contains(&(resource.group.as_str(), resource.kind.as_str())))
 }
 
 fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {

@@ -61,14 +61,18 @@ impl Pull {
             .secrets
             .iter()
             .filter_map(named)
-            .flat_map(|one| one.data.values());
+            .flat_map(|secret| secret.data.values());
         let options = settings.images.get(image);
         Some(Self {
             service: service.id,
             namespace: service.namespace.clone(),
             image: image.to_string(),
-            platform: options.map(|one| one.platform.clone()).unwrap_or_default(),
-            refresh: service.pull.images.iter().any(|one| one.image == image && one.refresh),
+            platform: options.map(|options| options.platform.clone()).unwrap_or_default(),
+            refresh: service
+                .pull
+                .images
+                .iter()
+                .any(|pull| pull.image == image && pull.refresh),
             auth: values.find_map(|value| RegistryAuth::from_pull_secret(&value.0, reference.registry())),
             reference,
         })
@@ -168,7 +172,7 @@ impl Pull {
         builder.record(existing.object(), "pulled", format!("image {} is {digest}", self.image));
         let mut service = existing.clone();
         let mut images = std::mem::take(&mut service.pull).into_inner().images;
-        images.retain(|one| one.image != self.image);
+        images.retain(|pull| pull.image != self.image);
         images.push(PendingImage {
             image: self.image.clone(),
             refresh: false,
@@ -246,8 +250,8 @@ fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<
     let pulled = std::mem::take(&mut service.pull).into_inner().images;
     let mut spec = ServiceSpec::clone(&service.spec);
     for (image, digest) in spec.images_mut() {
-        if let Some(one) = pulled.iter().find(|one| one.image == *image) {
-            digest.clone_from(&one.digest);
+        if let Some(result) = pulled.iter().find(|result| result.image == *image) {
+            digest.clone_from(&result.digest);
         }
     }
     if spec == *service.spec {
@@ -289,7 +293,7 @@ fn requests_refresh(state: &State, service: &Service) -> bool {
     let is_same = |stored: &Service| {
         stored.pull.images == service.pull.images && stored.spec.image_pull == service.spec.image_pull
     };
-    service.pull.images.iter().any(|one| one.refresh) && !state.service(service.id).is_some_and(is_same)
+    service.pull.images.iter().any(|pull| pull.refresh) && !state.service(service.id).is_some_and(is_same)
 }
 
 /// Turns the refreshes that a decision requests into pulls of missing images, with a warning, unless its user may move
@@ -306,7 +310,7 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str)
             && requests_refresh(state, service)
             && service.pull.images.iter().any(is_refused)
         {
-            service.pull.images.iter_mut().for_each(|one| one.refresh = false);
+            service.pull.images.iter_mut().for_each(|pull| pull.refresh = false);
             restricted.push(service.clone());
         }
     }

@@ -160,7 +160,9 @@ fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, A
         network_policies::check_budget(&mut builder, &resource)?;
         builder.require.push(unchanged(state, Key::Resource(resource.key())));
         let claimant = Claimant::of_resource(&resource).into_iter();
-        builder.require.extend(claimant.flat_map(|one| unclaimed(state, one)));
+        builder
+            .require
+            .extend(claimant.flat_map(|claimant| unclaimed(state, claimant)));
         builder.ops.push(Op::put(resource.clone()));
     }
     let transaction = builder.finish().transaction;

@@ -60,7 +60,7 @@ pub fn start_applied(state: &State, application: &Application, decision: &mut De
 
 /// Makes an apply create its new services as stopped.
 pub fn stop_created(state: &State, decision: &mut Decision) {
-    for service in written(&mut decision.transaction).filter(|one| state.service(one.id).is_none()) {
+    for service in written(&mut decision.transaction).filter(|service| state.service(service.id).is_none()) {
         service.suspension = Some(Suspension::Stopped);
     }
 }
@@ -78,7 +78,7 @@ pub fn set_stop_timeout(
     let timeout = Some(DurationMs::secs(u64::from(seconds)));
     let transaction = &mut decision.transaction;
     let mut done = BTreeSet::new();
-    for service in written(transaction).filter(|one| state.service(one.id).is_some()) {
+    for service in written(transaction).filter(|service| state.service(service.id).is_some()) {
         service.metadata.stop_timeout = timeout;
         done.insert(service.id);
     }
@@ -107,7 +107,7 @@ fn resume(service: &mut Service, now: Timestamp) {
     if service.spec.template.pod.is_some() && service.job.started_at.is_some() && service.job.ended.is_none() {
         service.job.started_at = Some(now);
     }
-    if let Some(rollout) = service.rollout.as_deref_mut().filter(|one| one.is_running()) {
+    if let Some(rollout) = service.rollout.as_deref_mut().filter(|rollout| rollout.is_running()) {
         rollout.resumed_at = Some(now);
         // Time without replicas does not count towards the hold of a canary or blue-green stage.
         rollout.stage_reached_at = rollout.stage_reached_at.and(Some(now));
@@ -137,13 +137,13 @@ fn named<'a>(state: &'a State, namespace: &Name, names: &[Name]) -> Result<Vec<&
 
 /// Adds the unfinished runs of the cron jobs among `services`, which are in one namespace.
 fn with_runs<'a>(state: &'a State, mut services: Vec<&'a Service>) -> Vec<&'a Service> {
-    let Some(cron_job) = services.iter().copied().find(|one| one.spec.cron.is_some()) else {
+    let Some(cron_job) = services.iter().copied().find(|service| service.spec.cron.is_some()) else {
         return services;
     };
-    let ids: BTreeSet<ServiceId> = services.iter().map(|one| one.id).collect();
+    let ids: BTreeSet<ServiceId> = services.iter().map(|service| service.id).collect();
     let runs = state
         .services_in(&cron_job.namespace)
-        .filter(|one| one.owner.is_some_and(|owner| ids.contains(&owner)) && !ids.contains(&one.id));
+        .filter(|service| service.owner.is_some_and(|owner| ids.contains(&owner)) && !ids.contains(&service.id));
     services.extend(runs.filter(|run| !run.deleting && run.job.ended.is_none()));
     services
 }
@@ -154,12 +154,12 @@ fn exited<'a>(state: &'a State, service: &'a Service) -> Vec<&'a Replica> {
         return Vec::new();
     }
     let mut replicas: Vec<&Replica> = state.replicas_of(service.id).collect();
-    replicas.sort_by_key(|one| (one.created_at, one.id));
-    let latest: BTreeMap<Slot, &Replica> = replicas.into_iter().map(|one| (one.slot, one)).collect();
+    replicas.sort_by_key(|replica| (replica.created_at, replica.id));
+    let latest: BTreeMap<Slot, &Replica> = replicas.into_iter().map(|replica| (replica.slot, replica)).collect();
     let repeats = !is_migration(state, service);
-    let has_exited = |one: &&Replica| {
-        let phase = one.observed.phase;
-        one.desired == Desired::Run && (phase == Phase::Failed || (phase == Phase::Completed && repeats))
+    let has_exited = |replica: &&Replica| {
+        let phase = replica.observed.phase;
+        replica.desired == Desired::Run && (phase == Phase::Failed || (phase == Phase::Completed && repeats))
     };
     latest.into_values().filter(has_exited).collect()
 }
@@ -186,7 +186,7 @@ fn write(
         return;
     }
     let Decision { transaction, changes } = decision;
-    let already: BTreeSet<ServiceId> = written(transaction).map(|one| one.id).collect();
+    let already: BTreeSet<ServiceId> = written(transaction).map(|service| service.id).collect();
     let positions = service_positions(changes);
     for &stored in &services {
         if !already.contains(&stored.id) {
@@ -211,9 +211,9 @@ fn write(
             }),
         }
     }
-    let ids: BTreeSet<ServiceId> = services.iter().map(|one| one.id).collect();
+    let ids: BTreeSet<ServiceId> = services.iter().map(|service| service.id).collect();
     let now: _ = transaction.at;
-    for service in written(transaction).filter(|one| ids.contains(&one.id)) {
+    for service in written(transaction).filter(|service| ids.contains(&service.id)) {
         edit(service, now);
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn acyclic<'a>(
     written: impl Fn(&Name) -> Option<&'a ServiceSpec>,
 ) -> Result<(), ApiError> {
     let stored = |name: &Name| {
-        let service = state.service_named(namespace, name).filter(|one| !one.deleting);
+        let service = state.service_named(namespace, name).filter(|service| !service.deleting);
         service.map(|service| &*service.spec)
     };
     let Some(cycle) = dependency_cycle(roots, |name| written(name).or_else(|| stored(name))) else {

@@ -58,9 +58,9 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
 
 fn check_source(state: &State, id: NodeId) -> Result<(), String> {
     let node = state.node(id).ok_or("its node was removed")?;
-    let outgoing = state
-        .volume_moves()
-        .filter(|one| one.transfer.source == id && one.phase.is_running() && !one.transfer.is_failover());
+    let outgoing = state.volume_moves().filter(|volume_move| {
+        volume_move.transfer.source == id && volume_move.phase.is_running() && !volume_move.transfer.is_failover()
+    });
     let problem = if !state.is_ready(id) {
         "is down".to_string()
     } else if outgoing.count() >= OUTGOING_MAX {
@@ -92,7 +92,10 @@ pub fn promote(
             format!("cannot promote: {reason}"),
         )
     };
-    if let Some(current) = state.move_of(key).filter(|one| !one.phase.has_outcome()) {
+    if let Some(current) = state
+        .move_of(key)
+        .filter(|volume_move| !volume_move.phase.has_outcome())
+    {
         return match current.transfer.origin {
             Origin::Standby => Ok((current.id(), decision(Transaction::new(now, Vec::new())))),
             Origin::Source | Origin::Backup | Origin::Adopted => {
@@ -102,8 +105,9 @@ pub fn promote(
     }
     let complete = state
         .standby_of(key)
-        .filter(|one| state.standby_taken_at(one).is_some());
-    let Some((record, target)) = complete.and_then(|one| Some((one, state.node(one.transfer.target)?))) else {
+        .filter(|standby| state.standby_taken_at(standby).is_some());
+    let Some((record, target)) = complete.and_then(|standby| Some((standby, state.node(standby.transfer.target)?)))
+    else {
         if let Some(adoption) = volume_adoption::promote_unowned(state, now, id, volume, is_forced) {
             return Ok((id, adoption?));
         }
@@ -153,10 +157,10 @@ pub fn plan_restore(state: &State, request: &RestoreRequest) -> Result<RestorePl
     let record = new_restore(state, Timestamp::default(), MoveId(0), request)?;
     let volumes = record.transfer.names.iter().filter_map(|name| state.volume(name));
     let mut volumes: Vec<VolumeRecord> = volumes
-        .filter(|one| state.backup_policy(one).is_some())
+        .filter(|volume| state.backup_policy(volume).is_some())
         .cloned()
         .collect();
-    volumes.sort_by_key(|one| one.key != request.key);
+    volumes.sort_by_key(|volume| volume.key != request.key);
     let target = record.transfer.target;
     Ok(RestorePlan { target, volumes })
 }
@@ -226,10 +230,10 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
 
 fn check_backed_up(state: &State, group: &MoveGroup) -> Result<(), String> {
     let mut volumes = group.keys.iter().filter_map(|key| state.volume(key));
-    let has_data = |one: &VolumeRecord| one.kind != LocalKind::Memory && one.lost.is_none();
-    let missing = volumes.find(|one| has_data(one) && state.backup_policy(one).is_none());
-    missing.map_or(Ok(()), |one| {
-        Err(format!("its replicas also use {}, without a backup", one.describe()))
+    let has_data = |volume: &VolumeRecord| volume.kind != LocalKind::Memory && volume.lost.is_none();
+    let missing = volumes.find(|volume| has_data(volume) && state.backup_policy(volume).is_none());
+    missing.map_or(Ok(()), |volume| {
+        Err(format!("its replicas also use {}, without a backup", volume.describe()))
     })
 }
 

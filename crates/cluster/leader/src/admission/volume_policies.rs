@@ -13,7 +13,7 @@ use crate::backups;
 
 /// Iterates over the secrets that the backups of a service's volumes use.
 pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {
-    let backups = spec.volume_policies.iter().filter_map(|one| one.backup.as_ref());
+    let backups = spec.volume_policies.iter().filter_map(|policy| policy.backup.as_ref());
     backups.map(|backup| &backup.secret)
 }
 
@@ -70,7 +70,7 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
         return Ok(());
     }
     // A run keeps the policies that its cron job had. Those of pods all come from one claim, whose change updates them in turn.
-    let is_pod = |one: &Service| one.spec.template.pod.is_some();
+    let is_pod = |service: &Service| service.spec.template.pod.is_some();
     let is_compared = |other: &&Service| other.owner.is_none() && !(is_pod(service) && is_pod(other));
     for (volume, own) in policies(service) {
         for other in after.volume_users(&volume).filter(is_compared) {
@@ -98,7 +98,7 @@ fn policies(service: &Service) -> impl Iterator<Item = (String, &VolumePolicy)> 
             return None;
         };
         let mut policies = service.spec.volume_policies.iter();
-        let policy = policies.find(|one| Some(&one.volume) == name.as_ref())?;
+        let policy = policies.find(|policy| Some(&policy.volume) == name.as_ref())?;
         let own = || format!("{}_{}", service.namespace, policy.volume);
         Some((node_name.clone().unwrap_or_else(own), policy))
     })

@@ -21,13 +21,13 @@ const STOPS_FIRST: &str = "warning: updates stop the old replica first, so that 
 pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError> {
     check_conflicts(builder)?;
     let is_overridden =
-        |one: &&Service| one.spec.is_single_writer() && one.spec.update.order == UpdateOrder::StartFirst;
+        |service: &&Service| service.spec.is_single_writer() && service.spec.update.order == UpdateOrder::StartFirst;
     let overridden = builder.services().filter(has_data).filter(is_overridden);
     let warn = |service: &Service| (service.name.to_string(), STOPS_FIRST.to_string());
     let mut warnings: Vec<(String, String)> = overridden.map(warn).collect();
     if let Some(service) = builder.services().find(has_bind_mount) {
         let shared = host_path_warnings(&resulting_state(builder), &service.namespace);
-        let stored: BTreeSet<&Name> = builder.services().map(|one| &one.name).collect();
+        let stored: BTreeSet<&Name> = builder.services().map(|service| &service.name).collect();
         let shared = shared.into_iter().filter(|(name, _)| stored.contains(name));
         warnings.extend(shared.map(|(name, warning)| (name.to_string(), warning)));
     }

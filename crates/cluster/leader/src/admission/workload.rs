@@ -21,11 +21,11 @@ pub(super) fn prepare_update(
         existing.metadata.owners.push(owner.clone());
     }
     spec.restart_generation = existing.spec.restart_generation;
-    let retained = state.revisions_of(existing.id).map(|one| &*one.spec);
+    let retained = state.revisions_of(existing.id).map(|revision| &*revision.spec);
     // A pull belongs to the current revision, so an earlier one can be used only if neither needs one.
-    let retained = retained.filter(|one| !one.image_pull.pending && existing.pull.images.is_empty());
-    let retained = retained.filter(|one| has_same_template(one, spec)).last();
-    let current = Some(&*existing.spec).filter(|one| has_same_template(one, spec));
+    let retained = retained.filter(|earlier| !earlier.image_pull.pending && existing.pull.images.is_empty());
+    let retained = retained.filter(|earlier| has_same_template(earlier, spec)).last();
+    let current = Some(&*existing.spec).filter(|earlier| has_same_template(earlier, spec));
     let Some(known) = current.or(retained) else {
         return UpdateCause::Image;
     };
@@ -37,10 +37,10 @@ pub(super) fn prepare_update(
     UpdateCause::Update
 }
 
-fn has_same_template(one: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let [first, second] = [one, other].map(|spec| spec.template.pod.as_ref().map(|pod| &pod.document));
+fn has_same_template(left: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let [first, second] = [left, other].map(|spec| spec.template.pod.as_ref().map(|pod| &pod.document));
     first == second
-        && one
+        && left
             .images()
             .map(|(image, _)| image)
             .eq(other.images().map(|(image, _)| image))
@@ -51,9 +51,9 @@ pub(super) fn equivalent_revision(state: &State, service: &Service) -> Option<u3
     let spec = &service.spec;
     let retained = state
         .revisions_of(service.id)
-        .filter(|one| !one.spec.image_pull.pending);
-    let equivalent = retained.filter(|one| !spec.mode.is_job() && !one.spec.replaces_replicas(spec));
-    equivalent.last().map(|one| one.number)
+        .filter(|revision| !revision.spec.image_pull.pending);
+    let equivalent = retained.filter(|revision| !spec.mode.is_job() && !revision.spec.replaces_replicas(spec));
+    equivalent.last().map(|revision| revision.number)
 }
 
 /// Rejects a native change that the object would not show.

@@ -72,7 +72,7 @@ impl Controller {
             // Do not make the writer wait for a potentially large plan.
             if !ahead
                 .service(service)
-                .is_some_and(|one| one.quarantine.is_empty() && is_small(one.spec.mode, &ahead))
+                .is_some_and(|service| service.quarantine.is_empty() && is_small(service.spec.mode, &ahead))
             {
                 return None;
             }

@@ -98,7 +98,7 @@ impl Quarantine {
         match plan
             .require
             .iter()
-            .find_map(|one| view.state.check_precondition(one, 0))
+            .find_map(|precondition| view.state.check_precondition(precondition, 0))
         {
             Some(failure) => Err(format!("internal error: its plan is always rejected: {failure}")),
             None => Ok(plan),

@@ -73,12 +73,17 @@ impl StatusWriter {
             let service = state.service(id);
             let assessment = service.and_then(|service| contain(|| assess(state, service, now)).ok());
             self.expirations
-                .set(id, assessment.as_ref().and_then(|one| one.expires_at));
-            let status = assessment.map(|one| one.status);
+                .set(id, assessment.as_ref().and_then(|assessment| assessment.expires_at));
+            let status = assessment.map(|assessment| assessment.status);
             let Some(status) = status.filter(|status| state.status_of(id) != Some(status)) else {
                 continue;
             };
-            bytes += status.summary.len() + status.conditions.iter().map(|one| one.message.len()).sum::<usize>();
+            bytes += status.summary.len()
+                + status
+                    .conditions
+                    .iter()
+                    .map(|condition| condition.message.len())
+                    .sum::<usize>();
             changed.push(status);
             if bytes > TEXT_BYTES_MAX {
                 break;

@@ -46,7 +46,9 @@ pub fn assignment(
             let used = replicas_on(state, node).any(|replica| data_keys(state, replica).contains(key));
             let is_served = || {
                 ingress::runs_on(state, node)
-                    && shared.everywhere().any(|one| ingress::secrets(state, one).contains(id))
+                    && shared
+                        .everywhere()
+                        .any(|service| ingress::secrets(state, service).contains(id))
             };
             (used || is_served()).then(|| shared.assignment(state, key))?
         }
@@ -160,7 +162,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
     let node = state.node(id)?;
     let cluster = state.cluster()?;
     // Rejected networks are listed too: the agent waits for the name, and then finds no service that it may attach to.
-    let requested = node.facts.attached.iter().map(|one| &one.network);
+    let requested = node.facts.attached.iter().map(|container| &container.network);
     let attached: BTreeSet<String> = requested.chain(&node.facts.refused_networks).cloned().collect();
     let user_defined = || {
         let user_defined = attached.iter().filter_map(|name| Some((name, state.network(name)?)));
@@ -183,7 +185,7 @@ fn node_assignment(state: &State, id: NodeId) -> Option<NodeAssignment> {
             .facts
             .attached
             .iter()
-            .filter_map(|one| one.static_address)
+            .filter_map(|container| container.static_address)
             .collect(),
         refused_addresses: node.facts.refused_addresses.clone(),
         volume_moves: state.move_assignments(id),
@@ -225,12 +227,12 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
 }
 
 fn pod_assignment(state: &State, node: &Node) -> Arc<PodAssignment> {
-    let disk = node.facts.generic.iter().find(|one| one.kind == "disk");
+    let disk = node.facts.generic.iter().find(|resource| resource.kind == "disk");
     Arc::new(PodAssignment {
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
         node_memory: node.facts.memory,
-        node_disk: ByteSize(disk.map_or(0, |one| one.value)),
+        node_disk: ByteSize(disk.map_or(0, |resource| resource.value)),
         ca_certificate: state.cluster().map(ClusterRecord::trusted_pem).unwrap_or_default(),
     })
 }
@@ -248,7 +250,11 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     // Fencing relies on the grace periods of the spec.
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     let fenced = spec.template.long_running().filter(|_| spec.is_leased());
-    Some(fenced.map(|one| one.spec.stop_grace()).fold(timeout, DurationMs::min))
+    Some(
+        fenced
+            .map(|container| container.spec.stop_grace())
+            .fold(timeout, DurationMs::min),
+    )
 }
 
 fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {

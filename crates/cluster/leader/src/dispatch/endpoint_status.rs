@@ -53,7 +53,7 @@ impl EndpointStatus {
             None => status.problem = None,
             Some(port) => {
                 if !frontend.vip_ports.is_empty()
-                    && !mappings.any(|one| (one.protocol, one.port) == (Protocol::Tcp, port))
+                    && !mappings.any(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port))
                 {
                     return broken(&format!("has no TCP port {port}"));
                 }
@@ -77,21 +77,21 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
     revisions.retain(|revision| {
         state
             .service(revision.service)
-            .is_some_and(|one| one.revision == revision.number)
+            .is_some_and(|service| service.revision == revision.number)
             || state
                 .replicas_of(revision.service)
-                .any(|one| one.revision == revision.number && one.is_active())
+                .any(|replica| replica.revision == revision.number && replica.is_active())
     });
     if revisions.is_empty() {
         return Some(format!(
             "the selector of frontend {namespace}/{name} matches no service"
         ));
     }
-    if frontend.networks.contains_key(POD_NETWORK) && revisions.iter().any(|one| is_host_pod(&one.spec)) {
+    if frontend.networks.contains_key(POD_NETWORK) && revisions.iter().any(|revision| is_host_pod(&revision.spec)) {
         return None;
     }
     let mut attachments = revisions.iter().flat_map(|revision| &revision.spec.networks);
-    if attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(namespace, key))) {
+    if attachments.any(|(key, attachment)| frontend.networks.contains_key(&attachment.name_in(namespace, key))) {
         return None;
     }
     let networks: Vec<&str> = frontend.networks.iter().map(|(network, _)| network.as_str()).collect();

@@ -20,11 +20,11 @@ use super::{ingress, network_policy, node_access, targets};
 pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPolicy>) -> FrontendAssignment {
     let replicas: Vec<&Replica> = match frontend.backend {
         Backend::Service(service) => state.replicas_of(service.id).collect(),
-        Backend::Selector(_) => targets::selected_replicas(state, frontend, |one| is_served(frontend, one)),
+        Backend::Selector(_) => targets::selected_replicas(state, frontend, |replica| is_served(frontend, replica)),
     };
     let owner = frontend.owner();
     // Allocate exactly: this is retained until the frontend changes, for all nodes that route to it.
-    let mut endpoints = Vec::with_capacity(replicas.iter().filter(|one| one.is_endpoint()).count());
+    let mut endpoints = Vec::with_capacity(replicas.iter().filter(|replica| replica.is_endpoint()).count());
     endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, frontend, replica)));
     let (vip_ports, target_overrides) = targets::mappings(state, frontend, &endpoints);
     let mut members = members(state, frontend, &replicas);
@@ -33,13 +33,13 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
         members.retain(|name, _| networks.contains_key(name));
         if let Some(addresses) = members.get_mut(POD_NETWORK) {
             // Pods on the host network are endpoints without being members.
-            addresses.extend(endpoints.iter().map(|one| one.address));
+            addresses.extend(endpoints.iter().map(|endpoint| endpoint.address));
             addresses.sort_unstable();
             addresses.dedup();
         }
         for (name, network) in networks.iter_mut() {
             let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
-            network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|one| one.ipv6));
+            network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|attachment| attachment.ipv6));
         }
     }
     FrontendAssignment {
@@ -106,7 +106,7 @@ fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<Replica
     let with_hostname = |spec: &&ServiceSpec| spec.template.first().spec.hostname.is_some() && !spec.is_one_off();
     let revisions = state.revisions_of(service.id);
     let named: BTreeMap<u32, &ServiceSpec> = revisions
-        .filter_map(|one| Some((one.number, Some(&*one.spec).filter(with_hostname)?)))
+        .filter_map(|revision| Some((revision.number, Some(&*revision.spec).filter(with_hostname)?)))
         .collect();
     let host = |replica: &&Replica| {
         let spec = named.get(&replica.revision);
@@ -189,11 +189,15 @@ fn earlier_ports(state: &State, service: &Service, replica: &Replica) -> Option<
     if service.revision == replica.revision {
         return None;
     }
-    let ports = match service.retained().iter().find(|one| one.revision == replica.revision) {
+    let ports = match service
+        .retained()
+        .iter()
+        .find(|retained| retained.revision == replica.revision)
+    {
         Some(retained) => retained.ports.clone(),
         // Its node was down until the rollout completed: ports that were closed then stay closed.
         None => {
-            let is_open = |port: &&PortSpec| service.ports.iter().any(|one| one.published == port.published);
+            let is_open = |port: &&PortSpec| service.ports.iter().any(|current| current.published == port.published);
             let earlier = state.revision_of(service.id, replica.revision)?;
             earlier.spec.ports.iter().filter(is_open).cloned().collect()
         }

@@ -21,17 +21,17 @@ pub fn of(
         if !mappings.is_empty() {
             let mapping = mappings
                 .iter()
-                .find(|one| one.protocol == Protocol::Tcp && Some(one.port) == rule.port);
-            let name = mapping.and_then(|one| one.target_name.as_ref());
+                .find(|mapping| mapping.protocol == Protocol::Tcp && Some(mapping.port) == rule.port);
+            let name = mapping.and_then(|mapping| mapping.target_name.as_ref());
             let differing = overrides
                 .iter()
-                .filter(|one| one.protocol == Protocol::Tcp && Some(&one.name) == name);
-            earlier.extend(differing.map(|one| PreviousRoute {
-                replica: one.replica,
+                .filter(|port_override| port_override.protocol == Protocol::Tcp && Some(&port_override.name) == name);
+            earlier.extend(differing.map(|port_override| PreviousRoute {
+                replica: port_override.replica,
                 rule: rules.len(),
-                port: one.port,
+                port: port_override.port,
             }));
-            rule.port = mapping.map(|one| one.target);
+            rule.port = mapping.map(|mapping| mapping.target);
         }
         rules.push(rule);
     }
@@ -59,7 +59,7 @@ pub fn has_rules(state: &State, frontend: Frontend<'_>) -> bool {
 
 /// The rules of a service, followed by those that its rollout retains for outgoing revisions.
 fn own_rules(service: &Service) -> impl Iterator<Item = &IngressRule> {
-    let retained = service.retained().iter().flat_map(|one| &one.ingress);
+    let retained = service.retained().iter().flat_map(|revision| &revision.ingress);
     service.spec.ingress.iter().chain(retained)
 }
 
@@ -77,41 +77,43 @@ fn stored_rules(state: &State, frontend: Frontend<'_>) -> Vec<IngressRule> {
     all.filter(|(name, _)| *name == frontend.name).map(resolve).collect()
 }
 
-fn is_same_route(one: &IngressRule, other: &IngressRule) -> bool {
-    (&one.host, &one.path) == (&other.host, &other.path)
+fn is_same_route(first: &IngressRule, other: &IngressRule) -> bool {
+    (&first.host, &first.path) == (&other.host, &other.path)
 }
 
 /// The rules in effect, and the endpoints that serve one on another port or not at all because their revision differs.
 fn routes(state: &State, service: &Service) -> (Vec<IngressRule>, Vec<PreviousRoute>) {
     let mut rules = service.spec.ingress.clone();
-    let is_live = |one: &&Replica| one.is_endpoint() && one.node.is_some_and(|node| state.is_ready(node));
+    let is_live = |replica: &&Replica| replica.is_endpoint() && replica.node.is_some_and(|node| state.is_ready(node));
     let endpoints: Vec<&Replica> = state.replicas_of(service.id).filter(is_live).collect();
-    if endpoints.iter().all(|one| one.revision == service.revision) {
+    if endpoints.iter().all(|replica| replica.revision == service.revision) {
         return (rules, Vec::new());
     }
     let retained = service.retained().iter();
-    let serving = retained.filter(|one| endpoints.iter().any(|replica| replica.revision == one.revision));
-    for rule in serving.flat_map(|one| &one.ingress) {
+    let serving = retained.filter(|revision| endpoints.iter().any(|replica| replica.revision == revision.revision));
+    for rule in serving.flat_map(|revision| &revision.ingress) {
         let is_taken = state
             .claimants_of_route(&rule.host, &rule.path)
-            .any(|one| !one.is_deleting());
-        if !is_taken && !rules.iter().any(|one| is_same_route(one, rule)) {
+            .any(|claimant| !claimant.is_deleting());
+        if !is_taken && !rules.iter().any(|existing| is_same_route(existing, rule)) {
             rules.push(rule.clone());
         }
     }
     let mut earlier = Vec::new();
     for (index, rule) in rules.iter_mut().enumerate().filter(|(_, rule)| rule.port.is_some()) {
-        let upstreams: Vec<_> = endpoints.iter().map(|one| upstream(state, one, rule)).collect();
+        let upstreams: Vec<_> = endpoints.iter().map(|replica| upstream(state, replica, rule)).collect();
         // If no revision declares the port, any replica may listen on it.
         let Some((_, first)) = upstreams.iter().flatten().next() else {
             continue;
         };
         // A route has one protocol: the old one until a replica speaks the new one.
-        if !upstreams.iter().flatten().any(|one| one.1 == rule.protocol) {
+        if !upstreams.iter().flatten().any(|target| target.1 == rule.protocol) {
             rule.protocol = *first;
         }
         for (replica, upstream) in endpoints.iter().zip(upstreams) {
-            let port = upstream.filter(|one| one.1 == rule.protocol).map(|one| one.0);
+            let port = upstream
+                .filter(|target| target.1 == rule.protocol)
+                .map(|target| target.0);
             earlier.extend((port != rule.port).then_some(PreviousRoute {
                 replica: replica.id,
                 rule: index,
@@ -125,14 +127,14 @@ fn routes(state: &State, service: &Service) -> (Vec<IngressRule>, Vec<PreviousRo
 /// The container port and protocol with which a replica serves a rule, according to its own revision.
 fn upstream(state: &State, replica: &Replica, rule: &IngressRule) -> Option<(u16, UpstreamProtocol)> {
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
-    let proxied = || spec.ingress.iter().filter(|one| one.port.is_some());
-    let own = proxied().find(|one| is_same_route(one, rule));
-    match own.or_else(|| proxied().find(|one| one.port == rule.port)) {
+    let proxied = || spec.ingress.iter().filter(|declared| declared.port.is_some());
+    let own = proxied().find(|declared| is_same_route(declared, rule));
+    match own.or_else(|| proxied().find(|declared| declared.port == rule.port)) {
         Some(own) => Some((own.port?, own.protocol)),
         None => {
             let port = rule
                 .port
-                .filter(|port| spec.ports.iter().any(|one| one.target == *port));
+                .filter(|port| spec.ports.iter().any(|declared| declared.target == *port));
             Some((port?, rule.protocol))
         }
     }

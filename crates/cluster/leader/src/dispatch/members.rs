@@ -61,7 +61,7 @@ fn place(replica: &Replica) -> Option<(ServiceId, NodeId)> {
 impl Counts {
     /// Counts the nodes of entries that are sorted by node.
     fn of<T>(entries: &[(T, NodeId)]) -> Self {
-        let runs = entries.chunk_by(|one, other| one.1 == other.1);
+        let runs = entries.chunk_by(|first, other| first.1 == other.1);
         let counts = runs.map(|run| (run[0].1, u32::try_from(run.len()).unwrap_or(u32::MAX)));
         Self(counts.collect())
     }
@@ -100,7 +100,7 @@ impl Members {
     fn place_all(&mut self, mut places: Vec<(ServiceId, NodeId)>) {
         places.sort_unstable();
         let mut memberships: Vec<(NetworkId, NodeId)> = Vec::with_capacity(places.len());
-        for same_service in places.chunk_by(|one, other| one.0 == other.0) {
+        for same_service in places.chunk_by(|first, other| first.0 == other.0) {
             let presence = self.services.entry(same_service[0].0).or_default();
             presence.nodes = Counts::of(same_service);
             for network in &presence.networks {
@@ -109,7 +109,7 @@ impl Members {
         }
         memberships.sort_unstable();
         let mut by_node: IdMap<NodeId, Vec<(NetworkId, ())>> = IdMap::default();
-        for same_network in memberships.chunk_by(|one, other| one.0 == other.0) {
+        for same_network in memberships.chunk_by(|first, other| first.0 == other.0) {
             let id = same_network[0].0;
             let nodes = Counts::of(same_network);
             for node in nodes.0.keys() {
@@ -129,19 +129,23 @@ impl Members {
         let index = &mut self.index;
         let nodes: Vec<NodeId> = presence.nodes.0.keys().copied().collect();
         // A pod on the host network uses the names and virtual IPs of the pod network through its node.
-        let is_guest = |one: &Frontend<'_>| {
-            one.owner().is_some_and(|service| is_host_pod(&service.spec)) && !one.networks.contains_key(POD_NETWORK)
+        let is_guest = |frontend: &Frontend<'_>| {
+            frontend.owner().is_some_and(|service| is_host_pod(&service.spec))
+                && !frontend.networks.contains_key(POD_NETWORK)
         };
-        let names = record.iter().flat_map(|one| one.networks.keys()).map(String::as_str);
+        let names = record
+            .iter()
+            .flat_map(|service| service.networks.keys())
+            .map(String::as_str);
         let names = names.chain(record.filter(is_guest).map(|_| POD_NETWORK));
         let before = std::mem::replace(&mut presence.networks, names.map(|name| index.id(name)).collect());
-        for &network in presence.networks.iter().filter(|one| !before.contains(one)) {
+        for &network in presence.networks.iter().filter(|network| !before.contains(network)) {
             index.edit(network, |network| network.services.insert(id));
             for node in &nodes {
                 index.enter(network, *node);
             }
         }
-        for &network in before.iter().filter(|one| !presence.networks.contains(one)) {
+        for &network in before.iter().filter(|network| !presence.networks.contains(network)) {
             for node in &nodes {
                 index.leave(network, *node);
             }
@@ -155,7 +159,7 @@ impl Members {
         if self
             .services
             .get(&id)
-            .is_some_and(|one| one.networks.is_empty() && one.nodes.0.is_empty())
+            .is_some_and(|presence| presence.networks.is_empty() && presence.nodes.0.is_empty())
         {
             self.services.remove(&id);
         }
@@ -163,7 +167,7 @@ impl Members {
 
     /// The networks of a service.
     pub fn of_service(&self, service: ServiceId) -> &[NetworkId] {
-        self.services.get(&service).map_or(&[], |one| &one.networks)
+        self.services.get(&service).map_or(&[], |presence| &presence.networks)
     }
 
     /// The services on a network.
@@ -172,7 +176,7 @@ impl Members {
             .networks
             .get(&network)
             .into_iter()
-            .flat_map(|one| &one.services)
+            .flat_map(|members| &members.services)
             .copied()
     }
 

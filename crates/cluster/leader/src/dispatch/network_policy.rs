@@ -49,7 +49,10 @@ impl PolicyCache {
         let mut all: Vec<PodPolicy> = Vec::new();
         for group in groups(state, service) {
             let labels = &group.spec.template.labels;
-            let selecting: Vec<&Resolved> = policies.iter().filter(|one| one.selector.matches(labels)).collect();
+            let selecting: Vec<&Resolved> = policies
+                .iter()
+                .filter(|policy| policy.selector.matches(labels))
+                .collect();
             let ingress = union(selecting.iter().flat_map(|policy| policy.ingress_of(&group)));
             let egress = union(selecting.iter().filter_map(|policy| policy.egress.clone()));
             let addresses = match all.first() {
@@ -72,7 +75,7 @@ impl PolicyCache {
     /// Returns the policies of a namespace; `None` if it has none.
     fn resolve(&mut self, state: &State, namespace: &Name) -> Option<Arc<[Resolved]>> {
         let revision = Some(state.revision());
-        if let Some(cached) = self.0.get(namespace).filter(|one| one.revision == revision) {
+        if let Some(cached) = self.0.get(namespace).filter(|cached| cached.revision == revision) {
             return Some(Arc::clone(&cached.resolved));
         }
         let from = state.resources_from(NetworkPolicy::first_key(namespace.as_str()));
@@ -153,7 +156,10 @@ impl PolicyNamespaces {
             differs
         });
         let services = affected.iter().flat_map(|namespace| state.services_in(namespace));
-        services.filter(|one| is_pod(one)).map(|one| one.id).collect()
+        services
+            .filter(|service| is_pod(service))
+            .map(|service| service.id)
+            .collect()
     }
 }
 
@@ -169,7 +175,9 @@ fn changes_peers(change: &Change) -> bool {
 
 /// Returns whether a policy may match only some replicas of a service, and so lists their addresses.
 fn has_differing_pods(state: &State, id: ServiceId) -> bool {
-    let service = state.service(id).filter(|one| one.networks.contains_key(POD_NETWORK));
+    let service = state
+        .service(id)
+        .filter(|service| service.networks.contains_key(POD_NETWORK));
     service.is_some_and(|service| {
         let current = &service.spec.template;
         groups(state, service).iter().any(|group| {

@@ -38,7 +38,11 @@ impl Referrers {
         let bound = |service, revision| (data.kind, data.name.clone(), ServiceId(service), revision);
         let referring = self.0.range(bound(0, 0)..=bound(u64::MAX, u32::MAX));
         let services: BTreeSet<ServiceId> = referring.map(|(_, _, service, _)| *service).collect();
-        let is_local = |id: &ServiceId| state.service(*id).is_some_and(|one| one.namespace == data.namespace);
+        let is_local = |id: &ServiceId| {
+            state
+                .service(*id)
+                .is_some_and(|service| service.namespace == data.namespace)
+        };
         let replicas = services
             .into_iter()
             .filter(is_local)

@@ -107,9 +107,9 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         earlier_ports,
     } in endpoints
     {
-        let one =
+        let endpoint_hash =
             BuildHasherDefault::<IdHasher>::default().hash_one((replica, node, address.to_bits(), slot, earlier_ports));
-        all = mix(all ^ one);
+        all = mix(all ^ endpoint_hash);
     }
     hasher.write_u64(all);
     let rest = (

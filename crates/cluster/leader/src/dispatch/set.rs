@@ -130,7 +130,7 @@ impl NodeSet {
                 keys.extend(shared.members.on(*network).map(AssignmentKey::Frontend));
             }
             // Some services may no longer share a network with the node.
-            if pending.left || self.networks.keys().any(|one| !networks.contains_key(one)) {
+            if pending.left || self.networks.keys().any(|network| !networks.contains_key(network)) {
                 keys.extend(self.sent.services().map(AssignmentKey::Frontend));
             }
             self.networks = networks;
@@ -633,8 +633,8 @@ mod tests {
                 }
                 let others = state
                     .nodes()
-                    .filter(|one| one.id != HERE)
-                    .map(|one| AssignmentKey::Peer(one.id));
+                    .filter(|node| node.id != HERE)
+                    .map(|node| AssignmentKey::Peer(node.id));
                 assert!(held.keys().copied().eq(others), "step {index}");
                 let (_, whole) = NodeSet::full(&state, subscriptions.parts().1, (HERE, None), 1);
                 assert_eq!(held, peer_hashes(&whole), "step {index}");

@@ -91,7 +91,7 @@ impl SharedAssignments {
                 .members
                 .of_service(service)
                 .iter()
-                .any(|one| networks.contains_key(one))
+                .any(|network| networks.contains_key(network))
     }
 
     /// Whether every node can receive traffic for the service.
@@ -250,7 +250,10 @@ impl SharedAssignments {
 
     /// Updates whether every node routes to a frontend. Returns whether they did before.
     pub fn update_scope(&mut self, state: &State, id: ServiceId) -> bool {
-        if state.frontend(id).is_some_and(|one| is_routed_everywhere(state, one)) {
+        if state
+            .frontend(id)
+            .is_some_and(|frontend| is_routed_everywhere(state, frontend))
+        {
             !self.everywhere.insert(id)
         } else {
             self.everywhere.remove(&id)

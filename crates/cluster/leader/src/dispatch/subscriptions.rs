@@ -147,7 +147,10 @@ impl Subscriptions {
     pub fn announce_peers(&mut self) -> BTreeSet<NodeId> {
         let end = self.shared.peers.end();
         self.announced = end;
-        let outdated = self.sessions.iter().filter(|(_, one)| one.known_peers < end);
+        let outdated = self
+            .sessions
+            .iter()
+            .filter(|(_, subscriber)| subscriber.known_peers < end);
         outdated.map(|(node, _)| *node).collect()
     }
 
@@ -218,7 +221,7 @@ impl Subscriptions {
             .iter()
             .flat_map(selecting)
             .flatten()
-            .map(|one| one.id)
+            .map(|service| service.id)
             .collect();
         let policed =
             self.policy_namespaces
@@ -240,9 +243,13 @@ impl Subscriptions {
             for id in &ids {
                 let secrets = ingress::secrets(state, *id).into_iter();
                 fanout.all_nodes.extend(secrets.map(AssignmentKey::Data));
-                if let Some(frontend) = state.frontend(*id).filter(|one| one.owner().is_none()) {
+                if let Some(frontend) = state.frontend(*id).filter(|frontend| frontend.owner().is_none()) {
                     let behind = state.services_behind(frontend).into_iter();
-                    policed.extend(behind.filter(|one| may_be_policed(one)).map(|one| one.id));
+                    policed.extend(
+                        behind
+                            .filter(|service| may_be_policed(service))
+                            .map(|service| service.id),
+                    );
                 }
             }
         }
@@ -259,8 +266,8 @@ impl Subscriptions {
         let objects = (change.before.as_deref(), change.after.as_deref());
         match objects {
             (Some(Object::Replica(_)), _) | (_, Some(Object::Replica(_))) => self.note_replica(state, change, fanout),
-            (Some(Object::Service(one)), _) | (_, Some(Object::Service(one))) => {
-                note_replica_settings(state, one.id, change, fanout);
+            (Some(Object::Service(service)), _) | (_, Some(Object::Service(service))) => {
+                note_replica_settings(state, service.id, change, fanout);
                 self.note_claimant(state, change, fanout);
             }
             (Some(Object::Resource(_)), _) | (_, Some(Object::Resource(_))) => {
@@ -316,7 +323,8 @@ impl Subscriptions {
     fn note_data(&self, state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
         note_secret(state, data, fanout);
         for node in self.shared.referrers.nodes(state, data) {
-            let newest = [&self.state, state].map(|one| one.data_named(data.kind, &data.namespace, &data.name));
+            let newest =
+                [&self.state, state].map(|snapshot| snapshot.data_named(data.kind, &data.namespace, &data.name));
             let keys = newest
                 .into_iter()
                 .flatten()
@@ -334,7 +342,7 @@ impl Subscriptions {
         let membership_changed = self.shared.members.replace(before, after);
         let was_there = before.is_some_and(|before| before.node.is_some() && before.holds_resources());
         // A replica's service never changes, nor does its node once assigned. No node knows an unassigned replica.
-        let Some((replica, node)) = after.or(before).and_then(|one| Some((one, one.node?))) else {
+        let Some((replica, node)) = after.or(before).and_then(|replica| Some((replica, replica.node?))) else {
             return;
         };
         fanout.services.insert(replica.service);
@@ -342,7 +350,7 @@ impl Subscriptions {
         pending.networks |= membership_changed;
         pending.left |= membership_changed && was_there;
         // Do not echo the node's own reports back to it.
-        let desired = |replica: Option<&Replica>| replica.map(|one| (one.node, one.desired));
+        let desired = |replica: Option<&Replica>| replica.map(|replica| (replica.node, replica.desired));
         if desired(before) != desired(after) {
             pending.keys.insert(AssignmentKey::Replica(replica.id));
             pending.keys.extend(data_keys(state, replica));
@@ -357,22 +365,22 @@ impl Subscriptions {
     fn note_claimant(&mut self, state: &State, change: &Change, fanout: &mut ChangeFanout) {
         let [before, after] = [&change.before, &change.after].map(|object| Claimant::of(object.as_deref()?));
         let Some(claimant) = after.or(before) else { return };
-        let [old_rules, new_rules] = [before, after].map(|one| one.into_iter().flat_map(Claimant::rules));
+        let [old_rules, new_rules] = [before, after].map(|claimant| claimant.into_iter().flat_map(Claimant::rules));
         if old_rules.ne(new_rules) {
             // It may take over a route that a service retains for an outgoing revision.
-            let routed = self.shared.everywhere().filter_map(|one| state.service(one));
-            let retaining = routed.filter(|one| !one.retained().is_empty());
-            fanout.services.extend(retaining.map(|one| one.id));
+            let routed = self.shared.everywhere().filter_map(|id| state.service(id));
+            let retaining = routed.filter(|service| !service.retained().is_empty());
+            fanout.services.extend(retaining.map(|service| service.id));
         }
         if claimant.frontend().is_none() {
             for (name, _) in [before, after].into_iter().flatten().flat_map(Claimant::routed) {
                 let frontend = state.frontend_named(claimant.namespace, name);
-                fanout.reconfigured.extend(frontend.map(|one| one.id));
+                fanout.reconfigured.extend(frontend.map(|frontend| frontend.id));
             }
             return;
         }
         fanout.reconfigured.insert(claimant.id);
-        let [before, after] = [before, after].map(|one| one?.frontend());
+        let [before, after] = [before, after].map(|claimant| claimant?.frontend());
         if before
             .zip(after)
             .is_some_and(|(before, after)| before.networks.keys().eq(after.networks.keys()))
@@ -407,18 +415,18 @@ impl Subscriptions {
                 affected.insert(*node);
             }
         }
-        for (node, one) in fanout.nodes {
+        for (node, changes) in fanout.nodes {
             if let Some(subscriber) = self.sessions.get_mut(&node)
-                && !one.is_empty()
+                && !changes.is_empty()
             {
                 if subscriber.pending.keys.is_empty() {
-                    subscriber.pending.keys = one.keys;
+                    subscriber.pending.keys = changes.keys;
                 } else {
                     // Not `append`, which rebuilds the whole set: a slow session may have many pending keys.
-                    subscriber.pending.keys.extend(one.keys);
+                    subscriber.pending.keys.extend(changes.keys);
                 }
-                subscriber.pending.networks |= one.networks;
-                subscriber.pending.left |= one.left;
+                subscriber.pending.networks |= changes.networks;
+                subscriber.pending.left |= changes.left;
                 affected.insert(node);
             }
         }
@@ -434,7 +442,7 @@ fn note_credentials(state: &State, change: &Change, fanout: &mut ChangeFanout) {
     {
         let workloads = state.services().filter(|service| service.spec.template.pod.is_some());
         let replicas = workloads.flat_map(|service| state.replicas_of(service.id));
-        for (replica, node) in replicas.filter_map(|one| Some((one.id, one.node?))) {
+        for (replica, node) in replicas.filter_map(|replica| Some((replica.id, replica.node?))) {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
         }
     }
@@ -466,7 +474,10 @@ fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: 
                     && before.metadata.stop_timeout != after.metadata.stop_timeout)
         })
     {
-        for (replica, node) in state.replicas_of(id).filter_map(|one| Some((one.id, one.node?))) {
+        for (replica, node) in state
+            .replicas_of(id)
+            .filter_map(|replica| Some((replica.id, replica.node?)))
+        {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));
         }
     }
@@ -481,7 +492,7 @@ fn note_secret(state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
     for (name, rule) in routes.flat_map(Claimant::routed) {
         if rule.secrets().any(|secret| secret.source == data.name) {
             let frontend = state.frontend_named(&data.namespace, name);
-            fanout.reconfigured.extend(frontend.map(|one| one.id));
+            fanout.reconfigured.extend(frontend.map(|frontend| frontend.id));
         }
     }
 }

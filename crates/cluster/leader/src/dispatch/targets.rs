@@ -17,9 +17,12 @@ pub fn selected_replicas<'a>(
     filter: impl Fn(&Replica) -> bool,
 ) -> Vec<&'a Replica> {
     let mut replicas: Vec<&Replica> = Vec::new();
-    for same_service in revisions(state, frontend).chunk_by(|one, other| one.service == other.service) {
-        let passing = state.replicas_of(same_service[0].service).filter(|one| filter(one));
-        replicas.extend(passing.filter(|replica| same_service.iter().any(|one| one.number == replica.revision)));
+    for same_service in revisions(state, frontend).chunk_by(|first, other| first.service == other.service) {
+        let passing = state
+            .replicas_of(same_service[0].service)
+            .filter(|replica| filter(replica));
+        replicas
+            .extend(passing.filter(|replica| same_service.iter().any(|revision| revision.number == replica.revision)));
     }
     replicas.sort_unstable_by_key(|replica| replica.id);
     replicas
@@ -32,8 +35,11 @@ fn revisions<'a>(state: &'a State, frontend: Frontend<'_>) -> Vec<&'a RevisionRe
     };
     revisions.retain(|revision| {
         let mut attachments = revision.spec.networks.iter();
-        attachments.any(|(key, one)| frontend.networks.contains_key(&one.name_in(frontend.namespace, key)))
-            || (is_host_pod(&revision.spec) && frontend.networks.contains_key(POD_NETWORK))
+        attachments.any(|(key, attachment)| {
+            frontend
+                .networks
+                .contains_key(&attachment.name_in(frontend.namespace, key))
+        }) || (is_host_pod(&revision.spec) && frontend.networks.contains_key(POD_NETWORK))
     });
     revisions
 }
@@ -77,13 +83,14 @@ pub(super) fn mappings(
             continue;
         };
         let protocol = mapping.protocol;
-        let port_of = |one: &Endpoint| named_port(spec_of(state, state.replica(one.replica)?)?, &name, protocol);
+        let port_of =
+            |endpoint: &Endpoint| named_port(spec_of(state, state.replica(endpoint.replica)?)?, &name, protocol);
         // Without endpoints, the port that they will have keeps the first one from being more than a change of the replicas.
         let expected = || {
             revisions(state, frontend)
                 .iter()
                 .rev()
-                .find_map(|one| named_port(&one.spec, &name, protocol))
+                .find_map(|revision| named_port(&revision.spec, &name, protocol))
         };
         mapping.target = endpoints
             .iter()
@@ -91,7 +98,7 @@ pub(super) fn mappings(
             .or_else(expected)
             .unwrap_or(mapping.target);
         if seen.insert((protocol, name.clone())) {
-            let ports = endpoints.iter().map(|one| (one.replica, port_of(one)));
+            let ports = endpoints.iter().map(|endpoint| (endpoint.replica, port_of(endpoint)));
             let differing = ports.filter(|(_, port)| *port != Some(mapping.target));
             overrides.extend(differing.map(|(replica, port)| TargetOverride {
                 replica,

@@ -26,10 +26,14 @@ pub(super) fn start(
     node: &Node,
     fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
 ) -> Option<Transaction> {
-    let outgoing = || state.volume_moves().filter(|one| one.transfer.source == node.id);
+    let outgoing = || {
+        state
+            .volume_moves()
+            .filter(|volume_move| volume_move.transfer.source == node.id)
+    };
     if !is_evacuating(node)
         || outgoing()
-            .filter(|one| one.phase.is_running() && !one.transfer.is_failover())
+            .filter(|volume_move| volume_move.phase.is_running() && !volume_move.transfer.is_failover())
             .count()
             >= MOVES_PER_DRAIN
     {
@@ -54,12 +58,14 @@ pub(super) fn start(
 
 /// Counts only the failures since the volume last left the node.
 fn is_backing_off<'a>(moves: impl Iterator<Item = &'a VolumeMove>, key: &str, now: Timestamp) -> bool {
-    let own: Vec<&VolumeMove> = moves.filter(|one| one.keys.contains(key)).collect();
-    let done = own.iter().filter(|one| one.phase == MovePhase::Done);
-    let left_at = done.map(|one| one.phase_since).max();
-    let failed = own.iter().filter(|one| one.is_drain && one.phase == MovePhase::Aborted);
+    let own: Vec<&VolumeMove> = moves.filter(|volume_move| volume_move.keys.contains(key)).collect();
+    let done = own.iter().filter(|volume_move| volume_move.phase == MovePhase::Done);
+    let left_at = done.map(|volume_move| volume_move.phase_since).max();
+    let failed = own
+        .iter()
+        .filter(|volume_move| volume_move.is_drain && volume_move.phase == MovePhase::Aborted);
     let times: Vec<Timestamp> = failed
-        .map(|one| one.phase_since)
+        .map(|volume_move| volume_move.phase_since)
         .filter(|at| Some(*at) > left_at)
         .collect();
     times.iter().max().is_some_and(|last| {

@@ -62,8 +62,8 @@ impl Mover {
                 .collect(),
             services: state
                 .services()
-                .filter(|one| has_policies(one))
-                .map(|one| one.id)
+                .filter(|service| has_policies(service))
+                .map(|service| service.id)
                 .collect(),
             has_policies: true,
             ..Self::default()
@@ -114,9 +114,11 @@ impl Mover {
         let state = view.state;
         let now = view.now;
         let nodes = || self.nodes.iter().filter_map(|id| state.node(*id));
-        let mut step = nodes()
-            .find_map(|node| recovery::adopt(state, now, node))
-            .or_else(|| state.volume_moves().find_map(|one| phases::advance(view, one)));
+        let mut step = nodes().find_map(|node| recovery::adopt(state, now, node)).or_else(|| {
+            state
+                .volume_moves()
+                .find_map(|volume_move| phases::advance(view, volume_move))
+        });
         if step.is_none() && is_scan_due {
             step = adoption::reconcile(state, now, fresh_id)
                 .or_else(|| {
@@ -147,13 +149,17 @@ impl Mover {
         now: Timestamp,
         fresh_id: &mut dyn FnMut(NodeId) -> MoveId,
     ) -> Option<Transaction> {
-        let mut standbys = state.volume_moves().filter(|one| one.phase == MovePhase::Standby);
-        standbys.find_map(|one| standby::maintain(state, now, one)).or_else(|| {
-            let mut volumes = self.has_policies.then(|| state.volumes(""))?;
-            volumes.find_map(|one| {
-                backups::maintain(state, now, one).or_else(|| standby::start(state, now, one, fresh_id))
+        let mut standbys = state
+            .volume_moves()
+            .filter(|volume_move| volume_move.phase == MovePhase::Standby);
+        standbys
+            .find_map(|volume_move| standby::maintain(state, now, volume_move))
+            .or_else(|| {
+                let mut volumes = self.has_policies.then(|| state.volumes(""))?;
+                volumes.find_map(|volume| {
+                    backups::maintain(state, now, volume).or_else(|| standby::start(state, now, volume, fresh_id))
+                })
             })
-        })
     }
 }
 
@@ -167,12 +173,15 @@ fn is_watched(node: &Node) -> bool {
 
 /// Deletes the oldest ended move that no node has a record of, if it is due.
 fn expire(state: &State, now: Timestamp) -> Option<Transaction> {
-    let is_forgotten = |one: &&VolumeMove| {
-        let nodes = [one.transfer.source, one.transfer.target];
-        one.phase.has_ended() && nodes.iter().all(|node| state.move_report(*node, one.id()).is_none())
+    let is_forgotten = |volume_move: &&VolumeMove| {
+        let nodes = [volume_move.transfer.source, volume_move.transfer.target];
+        volume_move.phase.has_ended()
+            && nodes
+                .iter()
+                .all(|node| state.move_report(*node, volume_move.id()).is_none())
     };
     let ended: Vec<&VolumeMove> = state.volume_moves().filter(is_forgotten).collect();
-    let oldest = ended.iter().min_by_key(|one| one.phase_since)?;
+    let oldest = ended.iter().min_by_key(|volume_move| volume_move.phase_since)?;
     let key = Key::VolumeMove(oldest.id());
     (ended.len() > ENDED_MAX || now.since(oldest.phase_since) >= RETENTION)
         .then(|| Transaction::new(now, vec![Op::Delete(key.clone())]).requiring(unchanged(state, key)))

@@ -131,9 +131,9 @@ fn have_users_stopped(view: &View<'_>, record: &VolumeMove) -> Result<bool, Stri
         return Err(format!("{} may still be running", replica.object()));
     }
     let mut users = users(state, source, &record.keys);
-    users.retain(|one| !is_given_up(view, record, one));
+    users.retain(|replica| !is_given_up(view, record, replica));
     let is_late = state.is_ready(source) && now.since(record.phase_since) > STOP_WAIT_MAX;
-    match users.iter().find(|one| is_late && one.is_active()) {
+    match users.iter().find(|replica| is_late && replica.is_active()) {
         Some(replica) => Err(format!("{} could not be stopped for {STOP_WAIT_MAX}", replica.object())),
         None => Ok(users.is_empty()),
     }

@@ -60,7 +60,7 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
         Ok(true) => return Some(promote(state, now, record.clone())),
         Ok(false) if !state.is_ready(target.id) => Some(format!("node {} is down", target.name)),
         Ok(false) => {
-            let error = target.move_report(record.id()).and_then(|one| one.error.as_ref());
+            let error = target.move_report(record.id()).and_then(|report| report.error.as_ref());
             let error = error.map(|error| format!("node {}: {error}", target.name));
             error.or_else(|| ineligibility(state, record, target))
         }
@@ -107,7 +107,7 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     if has_copy && !state.is_source_intact(record) && !is_abandoned(state, record) {
         return Ok(target);
     }
-    let mut wanted = volumes(state, record).filter(|one| state.standby_policy(one).is_some());
+    let mut wanted = volumes(state, record).filter(|volume| state.standby_policy(volume).is_some());
     let volume = wanted.next().ok_or("no service requests it any more")?;
     if state.has_lost_volume(record) {
         return Err("the volumes are lost".to_string());
@@ -150,9 +150,9 @@ fn supersedes(other: &VolumeMove, standby: &VolumeMove) -> bool {
 
 /// Whether a user has deleted the volumes, or has chosen to run without their lost data by removing the policy.
 fn is_abandoned(state: &State, record: &VolumeMove) -> bool {
-    let kept = || volumes(state, record).filter(|one| one.deleted_at.is_none());
-    let is_released = state.has_lost_volume(record) && kept().any(|one| state.has_users(one));
-    (is_released || kept().next().is_none()) && kept().all(|one| state.standby_policy(one).is_none())
+    let kept = || volumes(state, record).filter(|volume| volume.deleted_at.is_none());
+    let is_released = state.has_lost_volume(record) && kept().any(|volume| state.has_users(volume));
+    (is_released || kept().next().is_none()) && kept().all(|volume| state.standby_policy(volume).is_none())
 }
 
 /// Returns why the target could not run the users.

@@ -223,7 +223,7 @@ fn automatic_host_port_is_exclusive_and_stable() {
     let on_host = with("ports", json!([port(80, "host"), port(81, "host")]));
     let mut cluster = Cluster::new();
     let numbers =
-        |cluster: &Cluster, name| Vec::from_iter(cluster.service(name).ports.iter().filter_map(|one| one.published));
+        |cluster: &Cluster, name| Vec::from_iter(cluster.service(name).ports.iter().filter_map(|port| port.published));
     cluster.apply(&application(&[("one", on_host.clone())]));
     cluster.apply(&application(&[("two", with("ports", json!([port(80, "ingress")])))]));
     cluster.apply(&application(&[("three", on_host.clone())]));

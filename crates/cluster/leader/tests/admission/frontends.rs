@@ -114,7 +114,11 @@ impl Cluster {
     }
 
     fn endpoints(&self, id: ServiceId) -> Vec<u64> {
-        self.assigned(id).endpoints.iter().map(|one| one.replica.0).collect()
+        self.assigned(id)
+            .endpoints
+            .iter()
+            .map(|endpoint| endpoint.replica.0)
+            .collect()
     }
 
     /// Commits a transaction, and returns the assignments that it makes pending for a node.
@@ -210,7 +214,7 @@ fn deleting_a_service_drains_its_replicas_from_every_frontend() {
     assert_eq!(ids.map(|id| cluster.endpoints(id)), [vec![2], vec![]]);
     let unacknowledged = step(&cluster);
     cluster.commit(&unacknowledged);
-    let desired = cluster.state.replica(ReplicaId(1)).map(|one| one.desired);
+    let desired = cluster.state.replica(ReplicaId(1)).map(|replica| replica.desired);
     assert_eq!(desired, Some(Desired::Drain));
 
     let all = admission::delete(&cluster.state, &cluster.env, &name("shop"), &DeleteScope::All).expect("it exists");

@@ -309,13 +309,13 @@ fn external_volume_must_exist() {
 fn external_network_must_exist() {
     let mut cluster = Cluster::new();
     let on = |network: &str, external: bool| {
-        let mut one = spec();
+        let mut service_spec = spec();
         let attachment = NetworkAttachment {
             network: "yard".to_string(),
             ..NetworkAttachment::default()
         };
-        one.networks = [(name(network), attachment)].into();
-        let mut application = application(&[("web", one)]);
+        service_spec.networks = [(name(network), attachment)].into();
+        let mut application = application(&[("web", service_spec)]);
         let yard = NetworkSpec {
             external,
             shared_name: Some(name("yard")),
@@ -621,7 +621,7 @@ fn unreferenced_secret_version_is_deleted() {
         let shop = name("shop");
         let token = name("token");
         let versions = cluster.state.versions_of(DataKind::Secret, &shop, &token);
-        versions.map(|one| one.version).collect::<Vec<_>>()
+        versions.map(|data| data.version).collect::<Vec<_>>()
     };
     rotate(&mut cluster, &[], "one", 0);
     rotate(&mut cluster, &[("web", token_user())], "two", 0);

@@ -307,7 +307,10 @@ fn an_editor_may_join_the_pod_network_but_not_configure_it() {
     };
     assert_eq!(admit(pod("web", 80)), Ok(()));
     let mut internal = pod("web", 80);
-    internal.networks.values_mut().for_each(|one| one.internal = true);
+    internal
+        .networks
+        .values_mut()
+        .for_each(|attachment| attachment.internal = true);
     let error = admit(internal).expect_err("it would cut off all pods");
     assert!(error.reason.contains("shared by all namespaces"), "{error}");
 }

@@ -124,7 +124,9 @@ fn transient_errors_back_off_and_a_permanent_one_waits_for_an_apply() {
     cluster.apply(&application);
     let failure = |cluster: &Cluster| {
         let status = assess(&cluster.state, &cluster.service("web"), cluster.env.now()).status;
-        status.failure(1).map(|one| (one.reason, one.message.to_string()))
+        status
+            .failure(1)
+            .map(|failure| (failure.reason, failure.message.to_string()))
     };
     for wait in [1_000, 2_000] {
         cluster.fail(ErrorCode::Unavailable);

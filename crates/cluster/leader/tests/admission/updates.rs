@@ -76,7 +76,8 @@ impl Site {
                 return;
             }
             let placed = SchedulerCache::from_state(state).place(&plan.place, now);
-            plan.ops.extend(placed.iter().filter_map(|one| one.op(state)));
+            plan.ops
+                .extend(placed.iter().filter_map(|placement| placement.op(state)));
             self.cluster.commit(&Transaction::new(now, plan.ops));
             check(self);
             self.step_agent();
@@ -137,21 +138,21 @@ impl Site {
             let spec = &self.started[&replica];
             match spec.ingress.iter().find(|rule| rule.port == Some(port)) {
                 Some(rule) => protocol.is_none_or(|protocol| protocol == rule.protocol),
-                None => spec.ports.iter().any(|one| one.target == port),
+                None => spec.ports.iter().any(|port_spec| port_spec.target == port),
             }
         };
         for port in assignment.ports.iter().chain(assignment.retained_ports()) {
             let backends = assignment.backends(port).into_iter();
-            let backends = backends.map(|(one, target)| listens(one.replica, target, None));
+            let backends = backends.map(|(endpoint, target)| listens(endpoint.replica, target, None));
             add(format!("port {:?}", port.published), backends.collect());
         }
         if let Some(ingress) = &assignment.ingress {
             for (index, rule) in ingress.rules.iter().enumerate() {
-                let backends = assignment.endpoints.iter().filter_map(|one| {
+                let backends = assignment.endpoints.iter().filter_map(|endpoint| {
                     let mut earlier = ingress.earlier.iter();
-                    let own = earlier.find(|own| (own.replica, own.rule) == (one.replica, index));
+                    let own = earlier.find(|own| (own.replica, own.rule) == (endpoint.replica, index));
                     let port = own.map_or(rule.port, |own| own.port)?;
-                    Some(listens(one.replica, port, Some(rule.protocol)))
+                    Some(listens(endpoint.replica, port, Some(rule.protocol)))
                 });
                 add(format!("route {rule}"), backends.collect());
             }
@@ -312,14 +313,19 @@ fn assert_no_drop(site: &mut Site, case: &str, change: impl FnOnce(&mut Cluster)
     change(&mut site.cluster);
     let mut steps = Vec::new();
     site.settle(|site| {
-        let serving = site.cluster.state.replicas().filter(|one| one.is_endpoint());
-        steps.push((serving.map(|one| one.revision).collect::<Vec<_>>(), site.addresses()));
+        let serving = site.cluster.state.replicas().filter(|replica| replica.is_endpoint());
+        steps.push((
+            serving.map(|replica| replica.revision).collect::<Vec<_>>(),
+            site.addresses(),
+        ));
     });
     let after = site.addresses();
     for (revisions, addresses) in steps {
         assert!(!revisions.is_empty(), "{case}: no replica serves");
         let of_old = before.keys().filter(|_| revisions.contains(&old));
-        let of_new = after.keys().filter(|_| revisions.iter().any(|one| *one != old));
+        let of_new = after
+            .keys()
+            .filter(|_| revisions.iter().any(|revision| *revision != old));
         for address in of_old.chain(of_new) {
             assert_eq!(
                 addresses.get(address),
@@ -329,7 +335,7 @@ fn assert_no_drop(site: &mut Site, case: &str, change: impl FnOnce(&mut Cluster)
         }
     }
     let service = site.cluster.service("web");
-    let names: usize = service.networks.values().map(|one| one.names.len()).sum();
+    let names: usize = service.networks.values().map(|membership| membership.names.len()).sum();
     assert_eq!(
         (service.retained().len(), names),
         (0, 2 * service.spec.networks.len()),
@@ -429,7 +435,7 @@ fn applying_again_restarts_failed_replicas_and_keeps_the_others() {
         site.cluster.apply(&application(&[("web", base(3))]));
         site.settle(|_| {});
         let endpoints = site.assignment().endpoints;
-        let kept = endpoints.iter().filter(|one| first.contains(&one.replica));
+        let kept = endpoints.iter().filter(|endpoint| first.contains(&endpoint.replica));
         assert_eq!((endpoints.len(), kept.count()), (3, survivors));
     }
 }

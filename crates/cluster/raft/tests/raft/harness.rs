@@ -41,10 +41,10 @@ impl Net {
     /// Partitions the two groups in both directions.
     pub fn partition(&self, left: &[ServerId], right: &[ServerId]) {
         let mut cut = self.cut.lock().unwrap();
-        for one in left {
+        for source in left {
             for other in right {
-                cut.insert((*one, *other));
-                cut.insert((*other, *one));
+                cut.insert((*source, *other));
+                cut.insert((*other, *source));
             }
         }
     }

@@ -94,7 +94,7 @@ impl<'a> AddressAllocator<'a> {
             }
         }
         let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);
-        let stored: BTreeMap<_, _> = stored.map(|one| ((one.target, one.protocol), key(one))).collect();
+        let stored: BTreeMap<_, _> = stored.map(|port| ((port.target, port.protocol), key(port))).collect();
         let former = |port: &PortSpec| stored.get(&(port.target, port.protocol)).copied().flatten();
         let mut numbered = ports.to_vec();
         // Container ports that were published before choose first, so that adding or reordering ports renumbers none of them.
@@ -305,7 +305,7 @@ impl<'a> AddressAllocator<'a> {
             self.claim_static_addresses(object, existing.map(|frontend| frontend.id), attachment)?;
             let kept = existing
                 .and_then(|frontend| frontend.networks.get(&attachment.network))
-                .and_then(|one| one.vip)
+                .and_then(|attachment| attachment.vip)
                 .filter(|vip| self.is_in_pool(*vip))
                 .or(shared_vip.filter(|_| vips == VipScope::Service));
             let vip = match mode {
@@ -390,7 +390,7 @@ impl<'a> AddressAllocator<'a> {
                 return refused(address.into(), reason);
             }
             let mut containers = self.state.nodes().flat_map(|node| &node.facts.attached);
-            if let Some(container) = containers.find(|one| one.static_address == Some(address)) {
+            if let Some(container) = containers.find(|container| container.static_address == Some(address)) {
                 return refused(address.into(), format!("already used by container {}", container.name));
             }
         }
@@ -594,12 +594,12 @@ mod tests {
     fn released_port_is_found_again() {
         let state = State::default();
         let mut taken = empty(&state);
-        let one = [ranged(10_000, None)];
+        let single_port = [ranged(10_000, None)];
         for id in [1, 2] {
-            taken.ports("a", ServiceId(id), &one).expect("a free port");
+            taken.ports("a", ServiceId(id), &single_port).expect("a free port");
         }
         taken.ports("a", ServiceId(1), &[]).expect("nothing to allocate");
-        let given = taken.ports("c", ServiceId(3), &one).expect("a free port");
+        let given = taken.ports("c", ServiceId(3), &single_port).expect("a free port");
         assert_eq!(given[0].published, Some(10_000));
     }
 

@@ -15,34 +15,42 @@ pub(super) fn check_ingress<'a>(
     state: &'a State,
     decided: impl IntoIterator<Item = Claimant<'a>>,
 ) -> Result<(), ApiError> {
-    let decided: BTreeMap<ServiceId, Claimant<'_>> = decided.into_iter().map(|one| (one.id, one)).collect();
+    let decided: BTreeMap<ServiceId, Claimant<'_>> =
+        decided.into_iter().map(|claimant| (claimant.id, claimant)).collect();
     if decided
         .values()
-        .all(|one| published_ports(*one).is_empty() && !has_rules(*one))
+        .all(|claimant| published_ports(*claimant).is_empty() && !has_rules(*claimant))
     {
         return Ok(());
     }
     let ports: BTreeSet<u16> = state.nodes().flat_map(|node| &node.facts.ingress).copied().collect();
-    let published = |one: Claimant<'_>| -> BTreeSet<u16> {
+    let published = |claimant: Claimant<'_>| -> BTreeSet<u16> {
         // A port bound to loopback takes no ingress traffic.
         let is_open = |port: &&PortSpec| {
             let is_local = port.host_ip.is_some_and(|address| address.is_loopback());
             port.mode == PortMode::Ingress && port.protocol == Protocol::Tcp && !is_local
         };
-        let open = published_ports(one)
+        let open = published_ports(claimant)
             .iter()
             .filter(is_open)
             .filter_map(|port| port.published);
         open.filter(|port| ports.contains(port)).collect()
     };
-    let is_relevant = |one: &Claimant<'_>| !one.is_deleting() && (has_rules(*one) || !published(*one).is_empty());
+    let is_relevant =
+        |claimant: &Claimant<'_>| !claimant.is_deleting() && (has_rules(*claimant) || !published(*claimant).is_empty());
     if !decided.values().any(is_relevant) {
         return Ok(());
     }
-    let others = state.all_claimants().filter(|one| !decided.contains_key(&one.id));
+    let others = state
+        .all_claimants()
+        .filter(|claimant| !decided.contains_key(&claimant.id));
     let relevant: Vec<Claimant<'_>> = decided.values().copied().chain(others).filter(is_relevant).collect();
-    let all_routed: Vec<Claimant<'_>> = relevant.iter().copied().filter(|one| has_rules(*one)).collect();
-    let is_new = |one: &Claimant<'_>| !state.claimant(one.id).is_some_and(has_rules);
+    let all_routed: Vec<Claimant<'_>> = relevant
+        .iter()
+        .copied()
+        .filter(|claimant| has_rules(*claimant))
+        .collect();
+    let is_new = |claimant: &Claimant<'_>| !state.claimant(claimant.id).is_some_and(has_rules);
     let newly_routed: Vec<Claimant<'_>> = all_routed.iter().copied().filter(is_new).collect();
     for publisher in &relevant {
         let now = published(*publisher);
@@ -50,14 +58,14 @@ pub(super) fn check_ingress<'a>(
         let Some(first) = now.first() else { continue };
         let new = now.difference(&before.unwrap_or_default()).next().copied();
         if let Some(port) = new
-            && let Some(routed) = all_routed.iter().find(|one| one.id != publisher.id)
+            && let Some(routed) = all_routed.iter().find(|claimant| claimant.id != publisher.id)
         {
             let owner = routed.object();
             let reason = format!("port {port}/tcp is the ingress port that serves the rules of {owner}");
             return Err(ApiError::new(ErrorCode::Conflict, publisher.object(), reason)
                 .hint("give it an ingress rule as well (x-gantry.ingress), or publish another port"));
         }
-        if let Some(routed) = newly_routed.iter().find(|one| one.id != publisher.id) {
+        if let Some(routed) = newly_routed.iter().find(|claimant| claimant.id != publisher.id) {
             let owner = publisher.object();
             let reason = format!("its ingress rules would receive no requests: {owner} publishes port {first}");
             return Err(ApiError::new(ErrorCode::Conflict, routed.object(), reason)

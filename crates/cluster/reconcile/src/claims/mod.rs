@@ -18,9 +18,9 @@ pub use routes::RouteAllocator;
 /// Fails if storing the `decided` claimants would create such a conflict.
 pub fn check_conflicts<'a>(state: &'a State, decided: impl IntoIterator<Item = Claimant<'a>>) -> Result<(), ApiError> {
     let decided: Vec<Claimant<'_>> = decided.into_iter().collect();
-    for claimant in decided.iter().filter(|one| !one.is_deleting()) {
+    for claimant in decided.iter().filter(|claimant| !claimant.is_deleting()) {
         for claim in Claim::of(*claimant).filter(|claim| matches!(claim, Claim::Name(..))) {
-            if let Some(holder) = state.claimants(&claim).iter().find(|one| one.id != claimant.id) {
+            if let Some(holder) = state.claimants(&claim).iter().find(|other| other.id != claimant.id) {
                 let reason = format!("{claim} belongs to {}", holder.object());
                 return Err(ApiError::new(ErrorCode::Conflict, claimant.object(), reason)
                     .hint("choose another name, or give the service `endpoint_mode: none` and no ingress rules"));
@@ -34,7 +34,7 @@ pub fn check_conflicts<'a>(state: &'a State, decided: impl IntoIterator<Item = C
 /// chosen the same ones.
 pub fn unclaimed<'a>(state: &State, claimant: Claimant<'a>) -> impl Iterator<Item = Precondition> + use<'a> {
     let is_alike = |stored: Claimant<'_>| {
-        stored.frontend().map(|one| one.published) == claimant.frontend().map(|one| one.published)
+        stored.frontend().map(|frontend| frontend.published) == claimant.frontend().map(|frontend| frontend.published)
             && Claim::of(stored).eq(Claim::of(claimant))
     };
     let is_new = !state.claimant(claimant.id).is_some_and(is_alike);

@@ -12,9 +12,19 @@ use crate::strategy::config_of;
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let lost = &step.serving(step.before) - &step.serving(step.after);
-    let is_replaced = |one: &&&Replica| lost.contains(&one.slot) && one.desired_reason.is(StopCause::Replaced);
-    let taken: BTreeSet<Slot> = step.changed.iter().filter(is_replaced).map(|one| one.slot).collect();
-    let slots: BTreeSet<Slot> = step.before.replicas_of(step.service.id).map(|one| one.slot).collect();
+    let is_replaced =
+        |replica: &&&Replica| lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced);
+    let taken: BTreeSet<Slot> = step
+        .changed
+        .iter()
+        .filter(is_replaced)
+        .map(|replica| replica.slot)
+        .collect();
+    let slots: BTreeSet<Slot> = step
+        .before
+        .replicas_of(step.service.id)
+        .map(|replica| replica.slot)
+        .collect();
     let size = wanted(step.before, step.service).slots.len();
     let batch = match step.service.spec.update.limits {
         Some(limits) if limits.replacement == Replacement::Recreate => return None,

@@ -13,11 +13,11 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     if !was_exclusive || !is_exclusive(&step.service.spec) {
         return None;
     }
-    let runs = |one: &Replica| one.holds_resources() && one.node.is_some_and(|node| state.is_ready(node));
+    let runs = |replica: &Replica| replica.holds_resources() && replica.node.is_some_and(|node| state.is_ready(node));
     step.created().chain(step.placed()).find_map(|new| {
         let other = state
             .replicas_of(id)
-            .find(|one| one.slot == new.slot && one.id != new.id && runs(one))?;
+            .find(|other| other.slot == new.slot && other.id != new.id && runs(other))?;
         Some(format!(
             "{} is created or placed while {} may run in its slot",
             new.object(),

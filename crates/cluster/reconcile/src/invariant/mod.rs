@@ -56,7 +56,7 @@ impl<'a> Step<'a> {
         self.changed
             .iter()
             .copied()
-            .filter(|one| self.before.replica(one.id).is_none())
+            .filter(|replica| self.before.replica(replica.id).is_none())
     }
 
     /// Iterates over the replicas that the decision assigns to a node.
@@ -65,14 +65,14 @@ impl<'a> Step<'a> {
         self.changed
             .iter()
             .copied()
-            .filter(move |one| one.node.is_some() && had_none(one.id))
+            .filter(move |replica| replica.node.is_some() && had_none(replica.id))
     }
 
     /// Returns the service's serving slots in `state`.
     fn serving(&self, state: &State) -> BTreeSet<Slot> {
         let own = state.replicas_of(self.service.id);
-        own.filter(|one| crate::budget::serves(state, one))
-            .map(|one| one.slot)
+        own.filter(|replica| crate::budget::serves(state, replica))
+            .map(|replica| replica.slot)
             .collect()
     }
 }

@@ -9,7 +9,10 @@ use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause};
 use super::Step;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
-    let distinct: BTreeMap<_, _> = step.placed().map(|one| ((one.node, one.revision), one)).collect();
+    let distinct: BTreeMap<_, _> = step
+        .placed()
+        .map(|replica| ((replica.node, replica.revision), replica))
+        .collect();
     distinct.into_values().find_map(|replica| {
         let node = replica.node?;
         let reason = violation(step, replica, node)?;
@@ -21,13 +24,13 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     let state = step.after;
     // Node pressure does not reject the successor of a replica that has terminated on the node.
     let is_predecessor =
-        |one: &Replica| (one.service, one.slot) == (replica.service, replica.slot) && !one.holds_resources();
+        |other: &Replica| (other.service, other.slot) == (replica.service, replica.slot) && !other.holds_resources();
     let takes_successor = |node: &Node| {
         node.status == NodeStatus::Ready
             && node.availability == Availability::Active
             && step.before.replicas_on(id).any(is_predecessor)
     };
-    let was_moving = |one: &Replica| is_predecessor(one) && one.desired_reason.is(StopCause::VolumeMoved);
+    let was_moving = |other: &Replica| is_predecessor(other) && other.desired_reason.is(StopCause::VolumeMoved);
     let resumes = |node: &Node| node.status == NodeStatus::Ready && step.before.replicas_on(id).any(was_moving);
     let Some(node) = state
         .node(id)
@@ -40,12 +43,12 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
         return Some(format!("it {reason}"));
     }
     // Replicas of other revisions in the same decision are subject to their own limits.
-    let was_there = |one: &Replica| step.before.replica(one.id).is_some_and(|was| was.node.is_some());
+    let was_there = |other: &Replica| step.before.replica(other.id).is_some_and(|was| was.node.is_some());
     let own = state
         .replicas_on(id)
-        .filter(|one| one.service == replica.service && one.holds_resources());
+        .filter(|other| other.service == replica.service && other.holds_resources());
     let here = own
-        .filter(|one| one.revision == replica.revision || was_there(one))
+        .filter(|other| other.revision == replica.revision || was_there(other))
         .count();
     let most = spec.placement.max_replicas_per_node as usize;
     if most > 0 && here > most {
@@ -57,6 +60,6 @@ fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     state
         .node_violations(id)
         .into_iter()
-        .find(|one| !known.contains(one))
-        .map(|one| one.message)
+        .find(|violation| !known.contains(violation))
+        .map(|violation| violation.message)
 }

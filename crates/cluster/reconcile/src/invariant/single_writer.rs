@@ -7,9 +7,10 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
         let revision = step.before.revision_of(new.service, new.revision);
         let node = new
             .node
-            .filter(|_| revision.is_some_and(|one| one.spec.is_single_writer()))?;
-        let mut running = step.after.replicas_on(node).filter(|one| one.holds_resources());
-        let other = running.find(|one| (one.service, one.slot) == (new.service, new.slot) && one.id != new.id)?;
+            .filter(|_| revision.is_some_and(|revision| revision.spec.is_single_writer()))?;
+        let mut running = step.after.replicas_on(node).filter(|other| other.holds_resources());
+        let other =
+            running.find(|other| (other.service, other.slot) == (new.service, new.slot) && other.id != new.id)?;
         Some(format!(
             "{} is placed while {} may use its data",
             new.object(),

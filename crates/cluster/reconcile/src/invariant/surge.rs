@@ -7,8 +7,12 @@ use gantry_model::object::Slot;
 use super::Step;
 
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
-    let mut active: BTreeMap<Slot, usize> = step.created().map(|one| (one.slot, 0)).collect();
-    for replica in step.after.replicas_of(step.service.id).filter(|one| one.is_active()) {
+    let mut active: BTreeMap<Slot, usize> = step.created().map(|replica| (replica.slot, 0)).collect();
+    for replica in step
+        .after
+        .replicas_of(step.service.id)
+        .filter(|replica| replica.is_active())
+    {
         active.entry(replica.slot).and_modify(|count| *count += 1);
     }
     let (slot, count) = active.into_iter().find(|(_, count)| *count > 2)?;

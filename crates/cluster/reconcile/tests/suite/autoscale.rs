@@ -57,7 +57,7 @@ impl Fixture {
             memory: ByteSize::mib(32),
         };
         let serving = self.world.endpoints(self.service);
-        let metrics: BTreeMap<_, _> = serving.iter().take(known).map(|one| (one.id, usage)).collect();
+        let metrics: BTreeMap<_, _> = serving.iter().take(known).map(|replica| (replica.id, usage)).collect();
         let moment = ScaleClocks {
             now: NOON,
             monotonic: DurationMs(self.clock),
@@ -98,7 +98,7 @@ fn count_follows_ratio_of_usage_to_target() {
     ] {
         let mut fixture = Fixture::new(10, cpu(50));
         let scaled = fixture.step(0, used, 10);
-        assert_eq!(scaled.as_ref().map(|one| one.0), count, "{used}: {scaled:?}");
+        assert_eq!(scaled.as_ref().map(|scaled| scaled.0), count, "{used}: {scaled:?}");
     }
     let mut fixture = Fixture::new(10, cpu(50));
     let (_, reason) = fixture.step(0, 100, 10).expect("it is scaled");
@@ -108,10 +108,10 @@ fn count_follows_ratio_of_usage_to_target() {
 #[test]
 fn scale_up_is_rate_limited() {
     let mut fixture = Fixture::new(2, cpu(50));
-    assert_eq!(fixture.step(0, 1000, 99).map(|one| one.0), Some(6));
+    assert_eq!(fixture.step(0, 1000, 99).map(|scaled| scaled.0), Some(6));
     assert_eq!(fixture.step(5, 1000, 99), None, "15 s between two steps");
-    assert_eq!(fixture.step(10, 1000, 99).map(|one| one.0), Some(12));
-    assert_eq!(fixture.step(15, 1000, 99).map(|one| one.0), Some(20));
+    assert_eq!(fixture.step(10, 1000, 99).map(|scaled| scaled.0), Some(12));
+    assert_eq!(fixture.step(15, 1000, 99).map(|scaled| scaled.0), Some(20));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn scale_down_waits_for_stabilization_window() {
         steps += 1;
     }
     assert_eq!(
-        first.map(|one| one.0),
+        first.map(|scaled| scaled.0),
         Some(8),
         "the burst's recommendation is still in the window"
     );
@@ -147,7 +147,7 @@ fn missing_metrics_never_cause_scaling() {
     // One of ten reports 400%: the others may be idle.
     assert_eq!(fixture.step(5, 200, 1), None);
     // Five of ten at 300 %: 15 if all others idle.
-    assert_eq!(fixture.step(15, 150, 5).map(|one| one.0), Some(15));
+    assert_eq!(fixture.step(15, 150, 5).map(|scaled| scaled.0), Some(15));
     // One of fifteen reports idle: the others may be on target.
     for _ in 0..100 {
         assert_eq!(fixture.step(5, 0, 1), None);
@@ -157,7 +157,7 @@ fn missing_metrics_never_cause_scaling() {
     for _ in 0..100 {
         scaled = scaled.or(fixture.step(5, 0, 8));
     }
-    assert_eq!(scaled.map(|one| one.0), Some(7));
+    assert_eq!(scaled.map(|scaled| scaled.0), Some(7));
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn count_follows_request_rate() {
     for (requests, count) in [(430, None), (450, Some(5)), (790, Some(8)), (5000, Some(8))] {
         let mut fixture = Fixture::new(4, by_requests());
         let scaled = fixture.step_with_requests(0, 0, 0, requests);
-        assert_eq!(scaled.map(|one| one.0), count, "{requests}");
+        assert_eq!(scaled.map(|scaled| scaled.0), count, "{requests}");
     }
     let mut fixture = Fixture::new(4, by_requests());
     let (_, reason) = fixture.step_with_requests(0, 0, 0, 600).expect("it is scaled");
@@ -193,7 +193,7 @@ fn count_follows_request_rate() {
     // Without requests, it scales to the minimum after the stabilization window.
     let mut counts = Vec::new();
     for _ in 0..100 {
-        counts.extend(fixture.step_with_requests(5, 0, 0, 0).map(|one| one.0));
+        counts.extend(fixture.step_with_requests(5, 0, 0, 0).map(|scaled| scaled.0));
     }
     assert_eq!(counts.last(), Some(&1), "{counts:?}");
 }
@@ -222,12 +222,12 @@ fn bounds_follow_schedule() {
     assert_eq!((count, reason.as_str()), (6, "at least 6 since '0 8 * * mon-fri'"));
     let mut fixture = Fixture::new(6, scheduled(vec![from("0 8 * * *", 6, 9), from("30 11 * * *", 2, 3)]));
     assert_eq!(
-        fixture.step(0, 0, 0).map(|one| one.0),
+        fixture.step(0, 0, 0).map(|scaled| scaled.0),
         Some(2),
         "the later entry applies"
     );
     let mut fixture = Fixture::new(6, scheduled(Vec::new()));
-    assert_eq!(fixture.step(0, 0, 0).map(|one| one.0), Some(1));
+    assert_eq!(fixture.step(0, 0, 0).map(|scaled| scaled.0), Some(1));
 
     let mut measured = cpu(50);
     measured.schedule = vec![from("0 8 * * *", 1, 4)];
@@ -272,5 +272,5 @@ fn held_replicas_do_not_count_as_idle() {
     spec.update.strategy = RolloutStrategy::BlueGreen { hold: None };
     fixture.world.apply_spec("web", spec);
     fixture.world.rounds(30);
-    assert_eq!(fixture.step(0, 100, 4).map(|one| one.0), Some(8));
+    assert_eq!(fixture.step(0, 100, 4).map(|scaled| scaled.0), Some(8));
 }

@@ -61,7 +61,10 @@ fn rollout_respects_budget() {
         update(&mut world, id);
         assert_eq!(min_serving(&mut world, id, 60), least, "{allowed:?}");
         assert_eq!(world.rollout(id).state, RolloutState::Completed, "{allowed:?}");
-        assert!(world.endpoints(id).iter().all(|one| one.revision == 2), "{allowed:?}");
+        assert!(
+            world.endpoints(id).iter().all(|replica| replica.revision == 2),
+            "{allowed:?}"
+        );
     }
 }
 
@@ -78,7 +81,7 @@ fn rollout_waits_for_budget_and_pauses_at_deadline() {
     let served = world
         .endpoints(id)
         .iter()
-        .filter(|one| one.node != Some(nodes[0]))
+        .filter(|replica| replica.node != Some(nodes[0]))
         .count();
     assert_eq!(served, 2, "{:#?}", world.describe());
     assert_eq!(world.rollout(id).state, RolloutState::Running);
@@ -111,7 +114,7 @@ fn drain_of_exclusive_replicas_respects_budget() {
     }
     assert_eq!(min_serving(&mut world, id, 60), 2, "one at a time");
     assert_eq!(world.endpoints(id).len(), 3);
-    assert!(world.endpoints(id).iter().all(|one| one.node == Some(nodes[2])));
+    assert!(world.endpoints(id).iter().all(|replica| replica.node == Some(nodes[2])));
 }
 
 #[test]
@@ -162,7 +165,11 @@ fn host_port_conflict_is_resolved_within_budget() {
             2 - usize::from(moves),
             "{allowed} of {nodes:?}"
         );
-        let new = world.endpoints(id).iter().filter(|one| one.revision == 2).count();
+        let new = world
+            .endpoints(id)
+            .iter()
+            .filter(|replica| replica.revision == 2)
+            .count();
         assert_eq!(new, if moves { 2 } else { 0 }, "{:#?}", world.describe());
     }
 }
@@ -220,7 +227,7 @@ fn relocations_that_would_use_the_budget_are_cancelled() {
     });
     let id = world.apply_spec("db", spec);
     world.rounds(6);
-    let old: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let old: Vec<_> = world.endpoints(id).iter().map(|replica| replica.id).collect();
     let reason = Some("another node is better".to_string());
     world.write(
         old.iter()
@@ -235,7 +242,7 @@ fn relocations_that_would_use_the_budget_are_cancelled() {
     assert!(
         serving
             .iter()
-            .all(|one| old.contains(&one.id) && one.relocation_reason().is_none()),
+            .all(|replica| old.contains(&replica.id) && replica.relocation_reason().is_none()),
         "{:#?}",
         world.describe()
     );

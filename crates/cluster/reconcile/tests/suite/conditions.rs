@@ -24,7 +24,7 @@ fn reason(world: &World, id: ServiceId) -> ConditionReason {
 
 /// Changes the report of the service's only active replica.
 fn report(world: &mut World, id: ServiceId, edit: impl FnOnce(&mut Observed)) {
-    let active = world.state.replicas_of(id).find(|one| one.is_active());
+    let active = world.state.replicas_of(id).find(|replica| replica.is_active());
     let active = active.expect("one is active");
     let replica = active.id;
     let mut observed = active.observed.clone();
@@ -106,7 +106,10 @@ fn rollback_fails_only_the_revision_that_it_left() {
     world.rounds(20);
     let status = status(&world, id);
     assert!(status.is_converged() && status.failure(1).is_none(), "{status:?}");
-    assert_eq!(status.failure(2).map(|one| one.kind), Some(ConditionKind::RolledBack));
+    assert_eq!(
+        status.failure(2).map(|condition| condition.kind),
+        Some(ConditionKind::RolledBack)
+    );
 }
 
 #[test]
@@ -159,7 +162,7 @@ fn old_revision_keeps_serving_while_the_new_one_waits_for_its_image() {
         world
             .state
             .replicas_of(id)
-            .all(|one| one.revision == 1 && one.is_endpoint())
+            .all(|replica| replica.revision == 1 && replica.is_endpoint())
     );
     let summary = "2/2 ready (0 new, 2 old), rolling out revision 2; pulling image app:2";
     assert_eq!(status(&world, id).summary, summary);

@@ -33,7 +33,7 @@ fn world() -> World {
 }
 
 fn runs(world: &World, id: ServiceId) -> Vec<&Service> {
-    let mut runs: Vec<&Service> = world.state.services().filter(|one| one.owner == Some(id)).collect();
+    let mut runs: Vec<&Service> = world.state.services().filter(|run| run.owner == Some(id)).collect();
     runs.sort_by_key(|run| run.created_at);
     runs
 }
@@ -80,14 +80,14 @@ fn each_scheduled_time_creates_one_job() {
         answer
             .reasons
             .iter()
-            .any(|one| one == "was last due at 2026-11-23 15:20 UTC"),
+            .any(|reason| reason == "was last due at 2026-11-23 15:20 UTC"),
         "{answer:?}"
     );
     assert!(
         answer
             .reasons
             .iter()
-            .any(|one| one == "is next due at 2026-11-23 15:30 UTC"),
+            .any(|reason| reason == "is next due at 2026-11-23 15:30 UTC"),
         "{answer:?}"
     );
 }

@@ -59,7 +59,10 @@ fn warnings(world: &World) -> Vec<String> {
 /// Returns the node that serves each slot.
 fn homes(world: &World, id: ServiceId) -> BTreeMap<Slot, NodeId> {
     let endpoints = world.endpoints(id);
-    endpoints.iter().filter_map(|one| Some((one.slot, one.node?))).collect()
+    endpoints
+        .iter()
+        .filter_map(|replica| Some((replica.slot, replica.node?)))
+        .collect()
 }
 
 #[test]
@@ -191,7 +194,11 @@ fn ordered_slots_restart_in_order_after_scale_in() {
     world.scale(id, 4);
     for _ in 0..40 {
         world.rounds(1);
-        let active = world.state.replicas_of(id).filter(|one| one.is_active()).count();
+        let active = world
+            .state
+            .replicas_of(id)
+            .filter(|replica| replica.is_active())
+            .count();
         assert!(active <= world.endpoints(id).len() + 1, "{:#?}", world.describe());
     }
     assert_eq!(world.endpoints(id).len(), 4);
@@ -302,7 +309,14 @@ fn a_start_first_update_never_has_two_writers() {
     world.apply_spec("db", spec);
     for _ in 0..12 {
         world.rounds(1);
-        assert!(world.state.replicas_of(id).filter(|one| one.holds_resources()).count() <= 1);
+        assert!(
+            world
+                .state
+                .replicas_of(id)
+                .filter(|replica| replica.holds_resources())
+                .count()
+                <= 1
+        );
     }
     assert_eq!(world.endpoints(id)[0].revision, 2);
 }
@@ -376,7 +390,12 @@ fn node_that_never_created_the_volume_pins_nothing() {
     world.rejecting.insert(nodes[0]);
     let id = world.apply_spec("db", mounting(1, &["data"]));
     world.rounds(20);
-    assert!(world.state.replicas_of(id).any(|one| one.node == Some(nodes[0])));
+    assert!(
+        world
+            .state
+            .replicas_of(id)
+            .any(|replica| replica.node == Some(nodes[0]))
+    );
     assert_eq!(nodes_of(&world, &[id]), [nodes[1]].into());
     assert_eq!(warnings(&world), [""; 0]);
 }
@@ -577,7 +596,11 @@ fn an_update_under_disk_pressure_does_not_leave_a_pinned_slot_empty() {
         spec.restart_generation = 1;
         world.apply_spec("db", spec);
         world.rounds(15);
-        let serving: Vec<_> = world.endpoints(id).iter().map(|one| (one.revision, one.node)).collect();
+        let serving: Vec<_> = world
+            .endpoints(id)
+            .iter()
+            .map(|replica| (replica.revision, replica.node))
+            .collect();
         assert_eq!(serving, [(revision, Some(home))], "{:#?}", world.describe());
     }
 }
@@ -591,7 +614,7 @@ fn replicas_that_wait_for_one_node_are_explained_once() {
     world.edit_node(home, |node| node.status = NodeStatus::Down);
     world.rounds(6);
     let mut reasons = explain(&world.state, Target::Service(id)).expect("it exists").reasons;
-    reasons.retain(|one| one.contains("waiting for node"));
+    reasons.retain(|reason| reason.contains("waiting for node"));
     assert!(
         matches!(&reasons[..], [one] if one.starts_with("db.1, db.2: ")),
         "{reasons:?}"
@@ -734,7 +757,7 @@ fn project_directory_on_a_removed_node_is_explained_without_its_constraint() {
         world.rounds(20);
         let why = explain(&world.state, Target::Service(id)).expect("it exists");
         let reason = format!("./data was on node {node}, which was removed");
-        assert!(why.reasons.iter().any(|one| one.contains(&reason)), "{why:?}");
+        assert!(why.reasons.iter().any(|line| line.contains(&reason)), "{why:?}");
         assert!(why.hint.contains("'gantry delete'"), "{why:?}");
     }
 }

@@ -57,7 +57,7 @@ fn later_dependency_outage_does_not_block_replacements() {
     let live: Vec<_> = world
         .endpoints(web)
         .into_iter()
-        .filter(|one| one.node != Some(node))
+        .filter(|replica| replica.node != Some(node))
         .collect();
     assert_eq!(live.len(), nodes.len() - 1);
 }
@@ -75,7 +75,7 @@ fn completed_job_unblocks_dependants() {
         after("migrate", DependencyCondition::CompletedSuccessfully, true),
     );
     world.reconcile_all();
-    assert!(world.state.replicas_of(web).all(|one| one.node.is_none()));
+    assert!(world.state.replicas_of(web).all(|replica| replica.node.is_none()));
     world.rounds(15);
     assert_eq!(world.endpoints(web).len(), 1);
 }
@@ -102,7 +102,7 @@ fn waiting_for_completion_of_restarting_service_has_a_hint() {
         .state
         .replicas_of(web)
         .next()
-        .and_then(|one| one.explanation.clone())
+        .and_then(|replica| replica.explanation.clone())
         .expect("an explanation");
     assert!(why.hint.contains("set restart"), "{why}");
 }
@@ -113,8 +113,11 @@ const JOB: Mode = Mode::ReplicatedJob {
 };
 
 fn revisions(world: &World, service: ServiceId) -> Vec<u32> {
-    let placed = world.state.replicas_of(service).filter(|one| one.holds_resources());
-    placed.map(|one| one.revision).collect()
+    let placed = world
+        .state
+        .replicas_of(service)
+        .filter(|replica| replica.holds_resources());
+    placed.map(|replica| replica.revision).collect()
 }
 
 /// Two nodes with `dependency` and `web` at revision 1, and revision 2 of both applied.
@@ -230,10 +233,10 @@ fn services_are_deleted_in_reverse_dependency_order() {
 #[test]
 fn a_dependency_cycle_does_not_block_deletion() {
     let (mut world, _) = World::with_nodes(1);
-    let one = world.apply_spec("one", after("two", DependencyCondition::Started, true));
+    let first = world.apply_spec("one", after("two", DependencyCondition::Started, true));
     let two = world.apply_spec("two", after("one", DependencyCondition::Started, true));
     world.rounds(2);
-    [one, two].into_iter().for_each(|id| world.delete_service(id));
+    [first, two].into_iter().for_each(|id| world.delete_service(id));
     world.rounds(4);
     assert_eq!(world.service_ids(), []);
 }

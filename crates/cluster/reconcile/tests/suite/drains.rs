@@ -24,7 +24,7 @@ fn single_replica_leaves_drained_node_without_downtime() {
     }
     assert_eq!(world.endpoints(id).len(), 1);
     assert_ne!(world.endpoints(id)[0].node, Some(node));
-    assert!(world.state.replicas_on(node).all(|one| !one.holds_resources()));
+    assert!(world.state.replicas_on(node).all(|replica| !replica.holds_resources()));
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn drained_node_keeps_replica_that_fits_nowhere_else() {
     let waiting = world
         .state
         .replicas_of(id)
-        .find(|one| one.node.is_none())
+        .find(|replica| replica.node.is_none())
         .expect("a successor waits");
     let why = waiting.explanation.as_ref().expect("an explanation");
     assert!(why.summary.contains("1 node is drained"), "{why}");
@@ -57,7 +57,7 @@ fn drained_node_keeps_replica_if_others_are_at_their_limit() {
     world.join("gamma", &Default::default());
     world.rounds(10);
     let serving = world.endpoints(id);
-    assert!(serving.len() == 2 && serving.iter().all(|one| one.node != Some(nodes[0])));
+    assert!(serving.len() == 2 && serving.iter().all(|replica| replica.node != Some(nodes[0])));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn host_port_conflict_stops_old_replica_first() {
     world.apply_spec("web", spec);
     world.rounds(60);
     assert!(
-        world.endpoints(id).iter().all(|one| one.revision == 2),
+        world.endpoints(id).iter().all(|replica| replica.revision == 2),
         "{:#?}",
         world.describe()
     );
@@ -118,9 +118,9 @@ fn scaling_in_drains_the_highest_slots_and_waits_for_acknowledgements() {
     let draining: Vec<_> = world
         .state
         .replicas_of(id)
-        .filter(|one| one.desired == Desired::Drain)
+        .filter(|replica| replica.desired == Desired::Drain)
         .collect();
-    let slots: Vec<String> = draining.iter().map(|one| one.slot.to_string()).collect();
+    let slots: Vec<String> = draining.iter().map(|replica| replica.slot.to_string()).collect();
     assert_eq!(slots, ["3", "4"]);
     world.advance(DurationMs::secs(3600));
     world.reconcile_all();
@@ -128,7 +128,7 @@ fn scaling_in_drains_the_highest_slots_and_waits_for_acknowledgements() {
         world
             .state
             .replicas_of(id)
-            .filter(|one| one.desired == Desired::Drain)
+            .filter(|replica| replica.desired == Desired::Drain)
             .count(),
         2,
         "no acknowledgement, no stop"
@@ -139,7 +139,7 @@ fn scaling_in_drains_the_highest_slots_and_waits_for_acknowledgements() {
         world
             .state
             .replicas_of(id)
-            .filter(|one| one.desired == Desired::Remove)
+            .filter(|replica| replica.desired == Desired::Remove)
             .count(),
         2
     );
@@ -164,7 +164,12 @@ fn replica_on_down_node_is_replaced_and_stopped_on_reconnect() {
         old.desired_reason
     );
     let live = world.endpoints(id);
-    assert!(live.len() == 2 && live.iter().any(|one| one.slot == lost.slot && one.id != lost.id));
+    assert!(
+        live.len() == 2
+            && live
+                .iter()
+                .any(|replica| replica.slot == lost.slot && replica.id != lost.id)
+    );
     world.edit_node(node, |node| node.status = NodeStatus::Ready);
     world.rounds(3);
     assert!(
@@ -212,7 +217,13 @@ fn partition_without_alternative_node_restarts_nothing() {
     let web = world.apply_spec("web", replicated(3));
     world.rounds(6);
     let serving = |world: &World| -> Vec<_> {
-        let of = |id| world.endpoints(id).into_iter().map(|one| one.id).collect::<Vec<_>>();
+        let of = |id| {
+            world
+                .endpoints(id)
+                .into_iter()
+                .map(|replica| replica.id)
+                .collect::<Vec<_>>()
+        };
         [of(db), of(web)].concat()
     };
     let before = serving(&world);
@@ -245,7 +256,10 @@ fn unready_draining_replica_still_waits_for_acknowledgements() {
     world.scale(id, 1);
     world.reconcile_all();
     let draining = |world: &World| {
-        let found = world.state.replicas_of(id).find(|one| one.desired == Desired::Drain);
+        let found = world
+            .state
+            .replicas_of(id)
+            .find(|replica| replica.desired == Desired::Drain);
         found.cloned()
     };
     let outgoing = draining(&world).expect("one drains");
@@ -258,7 +272,7 @@ fn unready_draining_replica_still_waits_for_acknowledgements() {
     }]);
     world.reconcile_all();
     assert_eq!(
-        draining(&world).map(|one| one.id),
+        draining(&world).map(|replica| replica.id),
         Some(outgoing.id),
         "{:#?}",
         world.describe()
@@ -267,7 +281,7 @@ fn unready_draining_replica_still_waits_for_acknowledgements() {
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     world.reconcile_all();
     assert_eq!(
-        draining(&world).map(|one| one.id),
+        draining(&world).map(|replica| replica.id),
         Some(outgoing.id),
         "its node may reconnect"
     );

@@ -28,21 +28,21 @@ fn pause_keeps_replica_and_drain_stops_it_until_reactivated() {
     let before = world
         .endpoints(id)
         .iter()
-        .find(|one| one.node == Some(nodes[0]))
-        .map(|one| one.id);
+        .find(|replica| replica.node == Some(nodes[0]))
+        .map(|replica| replica.id);
     world.edit_node(nodes[0], |node| node.availability = Availability::Pause);
     world.edit_node(nodes[1], |node| node.availability = Availability::Drain);
     world.rounds(6);
     assert_eq!(world.endpoints(id).len(), 2);
     let kept = world.state.replicas_on(nodes[1]);
-    let kept: Vec<_> = kept.map(|one| (one.desired, one.observed.phase)).collect();
+    let kept: Vec<_> = kept.map(|replica| (replica.desired, replica.observed.phase)).collect();
     assert_eq!(kept, [(Desired::Stop, Phase::Stopped)], "its logs stay readable");
     assert_eq!(
         world
             .endpoints(id)
             .iter()
-            .find(|one| one.node == Some(nodes[0]))
-            .map(|one| one.id),
+            .find(|replica| replica.node == Some(nodes[0]))
+            .map(|replica| replica.id),
         before
     );
     for node in &nodes {
@@ -57,12 +57,12 @@ fn temporarily_unreachable_node_keeps_its_replica() {
     let (mut world, nodes) = World::with_nodes(2);
     let id = world.apply_spec("agent", plain(Mode::Global));
     world.rounds(6);
-    let before: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let before: Vec<_> = world.endpoints(id).iter().map(|replica| replica.id).collect();
     world.edit_node(nodes[0], |node| node.status = NodeStatus::Down);
     world.rounds(6);
     world.edit_node(nodes[0], |node| node.status = NodeStatus::Ready);
     world.rounds(6);
-    let after: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let after: Vec<_> = world.endpoints(id).iter().map(|replica| replica.id).collect();
     assert_eq!(before, after);
 }
 
@@ -75,7 +75,7 @@ fn only_nodes_matching_constraints_get_a_replica() {
         .push("node.hostname!=beta".parse().expect("a valid constraint"));
     let id = world.apply_spec("agent", spec);
     world.rounds(6);
-    let mut on: Vec<_> = world.endpoints(id).iter().filter_map(|one| one.node).collect();
+    let mut on: Vec<_> = world.endpoints(id).iter().filter_map(|replica| replica.node).collect();
     on.sort();
     assert_eq!(on, [nodes[0], nodes[2]]);
 }
@@ -115,7 +115,7 @@ fn pending_replica_is_evaluated_only_against_its_node() {
     let pending = world
         .state
         .replicas_of(id)
-        .find(|one| one.node.is_none())
+        .find(|replica| replica.node.is_none())
         .expect("one replica is unschedulable");
     let request = gantry_reconcile::request_for(&world.state, pending, world.now).expect("a scheduling request");
     let verdicts = world.cache.evaluate_nodes(&request, world.now);
@@ -134,7 +134,7 @@ fn a_drain_stops_global_services_last() {
     world.edit_node(nodes[0], |node| node.availability = Availability::Drain);
     let app_runs = |world: &World| {
         let mut here = world.state.replicas_on(nodes[0]);
-        here.any(|one| one.service == app && one.holds_resources())
+        here.any(|replica| replica.service == app && replica.holds_resources())
     };
     assert!(app_runs(&world));
     for _ in 0..15 {
@@ -160,7 +160,7 @@ fn a_global_service_serves_while_its_constraint_moves_it() {
         world.rounds(1);
         assert!(!world.endpoints(id).is_empty(), "{:#?}", world.describe());
     }
-    let serving: Vec<_> = world.endpoints(id).iter().filter_map(|one| one.node).collect();
+    let serving: Vec<_> = world.endpoints(id).iter().filter_map(|replica| replica.node).collect();
     assert_eq!(serving, [nodes[1]]);
 }
 

@@ -20,8 +20,8 @@ fn job(completions: u32, limits: JobSpec) -> ServiceSpec {
 }
 
 fn active(world: &World, id: ServiceId) -> Vec<ReplicaId> {
-    let replicas = world.state.replicas_of(id).filter(|one| one.is_active());
-    replicas.map(|one| one.id).collect()
+    let replicas = world.state.replicas_of(id).filter(|replica| replica.is_active());
+    replicas.map(|replica| replica.id).collect()
 }
 
 fn fail_all(world: &mut World, id: ServiceId) {
@@ -75,7 +75,7 @@ fn a_one_off_command_fails_instead_of_moving_to_another_node() {
         let (mut world, _) = World::with_nodes(2);
         let id = world.apply_spec("web-run", one_off());
         world.reconcile_all();
-        let node = world.state.replicas_of(id).find_map(|one| one.node);
+        let node = world.state.replicas_of(id).find_map(|replica| replica.node);
         let node = node.expect("it is placed");
         match is_removed {
             true => world.remove_node(node),
@@ -83,7 +83,7 @@ fn a_one_off_command_fails_instead_of_moving_to_another_node() {
         }
         world.reconcile_all();
         world.rounds(10);
-        assert!(world.state.replicas_of(id).all(|one| one.node == Some(node)));
+        assert!(world.state.replicas_of(id).all(|replica| replica.node == Some(node)));
         assert!(failure(&world, id).is_some());
     }
 }
@@ -140,7 +140,14 @@ fn global_job_survives_drains_and_gets_new_deadline_for_new_node() {
     let id = world.apply_spec("clean", spec);
     world.edit_node(nodes[1], |node| node.availability = Availability::Drain);
     world.rounds(15);
-    let all = |world: &World| Vec::from_iter(world.state.replicas_of(id).map(|one| (one.id, one.observed.phase)));
+    let all = |world: &World| {
+        Vec::from_iter(
+            world
+                .state
+                .replicas_of(id)
+                .map(|replica| (replica.id, replica.observed.phase)),
+        )
+    };
     let first = all(&world);
     for availability in [Availability::Drain, Availability::Active] {
         world.advance(DurationMs::secs(600));
@@ -179,7 +186,7 @@ fn job_outlives_ttl_while_a_cron_job_depends_on_it() {
         diagnosis
             .reasons
             .iter()
-            .any(|one| one.contains("shop/report depends on it")),
+            .any(|reason| reason.contains("shop/report depends on it")),
         "{diagnosis:?}"
     );
     assert!(world.plan(migrate).wake_at.is_some());

@@ -18,7 +18,11 @@ fn job(completions: u32, parallelism: u32) -> gantry_model::spec::ServiceSpec {
 }
 
 fn active(world: &World, id: ServiceId) -> usize {
-    world.state.replicas_of(id).filter(|one| one.is_active()).count()
+    world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.is_active())
+        .count()
 }
 
 fn report(world: &mut World, replica: ReplicaId, phase: Phase) {
@@ -75,7 +79,7 @@ fn replica_lost_with_its_node_runs_again() {
         .state
         .replicas_of(id)
         .next()
-        .and_then(|one| one.node)
+        .and_then(|replica| replica.node)
         .expect("it is placed");
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     world.rounds(10);
@@ -91,7 +95,7 @@ fn a_completed_job_survives_the_removal_of_its_node() {
         .state
         .replicas_of(id)
         .next()
-        .and_then(|one| one.node)
+        .and_then(|replica| replica.node)
         .expect("it was placed");
     world.remove_node(node);
     world.rounds(10);
@@ -111,7 +115,7 @@ fn a_new_revision_runs_the_job_again() {
     let again = world
         .state
         .replicas_of(id)
-        .filter(|one| one.revision == 2 && one.observed.phase == Phase::Completed);
+        .filter(|replica| replica.revision == 2 && replica.observed.phase == Phase::Completed);
     assert_eq!(again.count(), 2);
 }
 

@@ -73,7 +73,10 @@ fn a_drain_moves_a_replica_unless_a_modified_file_pins_it() {
         });
         world.rounds(12);
         assert_eq!(node_of(&world, id) != home, moves, "{:#?}", world.describe());
-        assert_eq!(remaining(&world.state, home).iter().any(|one| one.stays), !moves);
+        assert_eq!(
+            remaining(&world.state, home).iter().any(|remaining| remaining.stays),
+            !moves
+        );
         assert_eq!(warnings(&world).len(), warned);
     }
 }
@@ -88,7 +91,7 @@ fn a_slot_waits_for_the_unreachable_node_of_its_modified_file() {
     let is_elsewhere = world
         .state
         .replicas_of(id)
-        .any(|one| one.node.is_some_and(|node| node != home));
+        .any(|replica| replica.node.is_some_and(|node| node != home));
     assert!(!is_elsewhere, "{:#?}", world.describe());
     assert!(world.state.has_pinned_service(home));
     world.remove_node(home);
@@ -107,7 +110,14 @@ fn an_update_never_has_two_writers_on_a_modified_file() {
     world.apply_spec("db", spec);
     for _ in 0..12 {
         world.rounds(1);
-        assert!(world.state.replicas_of(id).filter(|one| one.holds_resources()).count() <= 1);
+        assert!(
+            world
+                .state
+                .replicas_of(id)
+                .filter(|replica| replica.holds_resources())
+                .count()
+                <= 1
+        );
     }
     assert_eq!((world.endpoints(id)[0].revision, node_of(&world, id)), (2, home));
 }
@@ -128,7 +138,7 @@ fn a_modified_file_that_is_left_behind_stays_listed_but_pins_nothing() {
     let listed: Vec<String> = world
         .state
         .volumes_pinned_to(home)
-        .map(|one| one.name.clone())
+        .map(|volume| volume.name.clone())
         .collect();
     assert_eq!(listed, [volume]);
     assert!(!world.state.has_pinned_service(home));

@@ -123,16 +123,23 @@ fn permuted(world: &mut World) -> World {
 /// Describes a plan's actions without replica IDs.
 fn actions(world: &mut World, service: ServiceId) -> (Vec<String>, Option<Timestamp>) {
     let plan = world.plan(service);
-    let identify = |id: ReplicaId| world.state.replica(id).map(|one| (one.slot, one.created_at));
+    let identify = |id: ReplicaId| {
+        world
+            .state
+            .replica(id)
+            .map(|replica| (replica.slot, replica.created_at))
+    };
     let action = |op: &Op| match op {
         Op::Put(object) => match object.as_ref() {
-            Object::Replica(one) => format!("create {} of {} held {}", one.slot, one.revision, one.held),
-            Object::Service(one) => {
-                let rollout = one
+            Object::Replica(replica) => {
+                format!("create {} of {} held {}", replica.slot, replica.revision, replica.held)
+            }
+            Object::Service(service) => {
+                let rollout = service
                     .rollout
                     .as_deref()
-                    .map(|one| (one.to, one.state, one.stage, one.failed.len()));
-                format!("store {} {rollout:?} {}", one.revision, one.job.ended.is_some())
+                    .map(|rollout| (rollout.to, rollout.state, rollout.stage, rollout.failed.len()));
+                format!("store {} {rollout:?} {}", service.revision, service.job.ended.is_some())
             }
             other => format!("store {:?}", other.key()),
         },
@@ -142,7 +149,7 @@ fn actions(world: &mut World, service: ServiceId) -> (Vec<String>, Option<Timest
         }
         other => format!("{:?}", std::mem::discriminant(other)),
     };
-    let place = |one: &Request| format!("place {} {:?} {:?}", one.slot, one.avoid, one.volumes_on);
+    let place = |request: &Request| format!("place {} {:?} {:?}", request.slot, request.avoid, request.volumes_on);
     let mut actions: Vec<String> = plan
         .ops
         .iter()
@@ -219,9 +226,12 @@ fn change_one_thing(world: &mut World) {
         let there = world
             .endpoints(service)
             .iter()
-            .filter(|one| leaves && one.node == Some(node))
+            .filter(|replica| leaves && replica.node == Some(node))
             .count();
-        let is_exclusive = world.state.service(service).is_some_and(|one| one.spec.is_exclusive());
+        let is_exclusive = world
+            .state
+            .service(service)
+            .is_some_and(|service| service.spec.is_exclusive());
         let expected = if is_exclusive { (0, there) } else { (there, 0) };
         assert_eq!(
             effect(world, service),
@@ -245,7 +255,7 @@ fn scale_by_one(world: &mut World, service: ServiceId, replicas: u32) {
     let fewer = effect(world, service);
     assert_eq!(fewer, (0, 1), "one replica fewer");
     world.scale(service, replicas);
-    let serving = |one: &&Replica| one.desired == Desired::Run && one.is_endpoint();
+    let serving = |replica: &&Replica| replica.desired == Desired::Run && replica.is_endpoint();
     let serving = world.state.replicas_of(service).filter(serving).count();
     assert_eq!(serving, replicas as usize, "nothing was written");
 }

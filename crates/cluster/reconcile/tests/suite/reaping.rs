@@ -21,10 +21,10 @@ fn replica_and_revision_history_is_limited() {
     let ended = world
         .state
         .replicas_of(id)
-        .filter(|one| one.observed.phase.is_terminal())
+        .filter(|replica| replica.observed.phase.is_terminal())
         .count();
     assert_eq!(ended, 2 * HISTORY_PER_SLOT, "{:#?}", world.describe());
-    let revisions: Vec<u32> = world.state.revisions_of(id).map(|one| one.number).collect();
+    let revisions: Vec<u32> = world.state.revisions_of(id).map(|revision| revision.number).collect();
     assert_eq!(revisions.len(), HISTORY_REVISIONS);
     assert_eq!(revisions.last(), Some(&21));
 
@@ -46,7 +46,7 @@ fn a_slot_finds_the_one_node_that_can_run_it() {
         let attempts = (0..40).take_while(|_| {
             world.rounds(6);
             world.advance(gantry_model::DurationMs::secs(300));
-            !world.endpoints(id).iter().any(|one| one.node == Some(able))
+            !world.endpoints(id).iter().any(|replica| replica.node == Some(able))
         });
         assert!(attempts.count() < 40, "{:#?}", world.describe());
         world.scale(id, 0);
@@ -76,12 +76,12 @@ fn replicas_on_removed_node_are_lost_and_replaced() {
     world.remove_node(nodes[0]);
     world.rounds(6);
     assert_eq!(world.endpoints(id).len(), 2);
-    assert!(world.endpoints(id).iter().all(|one| one.node == Some(nodes[1])));
+    assert!(world.endpoints(id).iter().all(|replica| replica.node == Some(nodes[1])));
     assert_eq!(
         world
             .state
             .replicas_of(id)
-            .filter(|one| one.observed.phase == Phase::Lost)
+            .filter(|replica| replica.observed.phase == Phase::Lost)
             .count(),
         1
     );

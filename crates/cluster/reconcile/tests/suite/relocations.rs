@@ -63,8 +63,12 @@ fn unschedulable_relocation_is_cancelled_permanently() {
     let other = nodes.into_iter().find(|node| *node != home).expect("there are two");
     world.edit_node(other, |node| node.facts.memory = ByteSize::mib(100));
     world.rounds(4);
-    let alive: Vec<_> = world.state.replicas_of(id).filter(|one| one.is_active()).collect();
-    assert_eq!(alive.iter().map(|one| one.id).collect::<Vec<_>>(), [old.id]);
+    let alive: Vec<_> = world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.is_active())
+        .collect();
+    assert_eq!(alive.iter().map(|replica| replica.id).collect::<Vec<_>>(), [old.id]);
     assert!(
         why(&world, &old).contains("relocation was cancelled"),
         "{}",
@@ -83,7 +87,7 @@ fn failed_successor_does_not_stop_its_predecessor() {
     let successor = world
         .state
         .replicas_of(id)
-        .find(|one| one.id != old.id)
+        .find(|replica| replica.id != old.id)
         .expect("a successor");
     let mut observed = successor.observed.clone();
     let successor = successor.id;
@@ -94,8 +98,8 @@ fn failed_successor_does_not_stop_its_predecessor() {
         observed,
     }]);
     world.rounds(6);
-    let wanted = world.state.replicas_of(id).filter(|one| one.is_active());
-    assert_eq!(wanted.map(|one| one.id).collect::<Vec<_>>(), [old.id]);
+    let wanted = world.state.replicas_of(id).filter(|replica| replica.is_active());
+    assert_eq!(wanted.map(|replica| replica.id).collect::<Vec<_>>(), [old.id]);
 }
 
 #[test]
@@ -111,7 +115,10 @@ fn drain_overrides_a_failed_relocation() {
     let other = world.join("beta", &NodeSize::default());
     world.rounds(12);
     assert_eq!(world.endpoints(id)[0].node, Some(other));
-    let gone = world.state.replica(old.id).is_none_or(|one| one.desired > Desired::Run);
+    let gone = world
+        .state
+        .replica(old.id)
+        .is_none_or(|replica| replica.desired > Desired::Run);
     assert!(gone, "{:#?}", world.describe());
 }
 

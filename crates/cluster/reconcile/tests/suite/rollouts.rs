@@ -62,7 +62,11 @@ fn rollout_stays_within_bounds() {
         for _ in 0..2_000 {
             random_step(&mut world, id);
             let serving = world.endpoints(id).len() as u32;
-            let running = world.state.replicas_of(id).filter(|one| one.holds_resources()).count() as u32;
+            let running = world
+                .state
+                .replicas_of(id)
+                .filter(|replica| replica.holds_resources())
+                .count() as u32;
             let context = || {
                 format!(
                     "seed {seed}: {count} by {batch}, start first {start_first} {:#?}",
@@ -121,8 +125,8 @@ fn slots_are_replaced_in_order_with_a_delay_between_batches() {
     };
     let id = updated(&mut world, 5, update);
     let new_slots = |world: &World| -> Vec<String> {
-        let new = world.endpoints(id).into_iter().filter(|one| one.revision == 2);
-        let mut slots: Vec<String> = new.map(|one| one.slot.to_string()).collect();
+        let new = world.endpoints(id).into_iter().filter(|replica| replica.revision == 2);
+        let mut slots: Vec<String> = new.map(|replica| replica.slot.to_string()).collect();
         slots.sort();
         slots
     };
@@ -145,7 +149,13 @@ fn second_batch_waits_for_monitor_period_of_first() {
         ..UpdateConfig::default()
     };
     let id = updated(&mut world, 3, update);
-    let new = |world: &World| world.endpoints(id).iter().filter(|one| one.revision == 2).count();
+    let new = |world: &World| {
+        world
+            .endpoints(id)
+            .iter()
+            .filter(|replica| replica.revision == 2)
+            .count()
+    };
     world.rounds(50);
     assert_eq!(new(&world), 1);
     let diagnosis = explain(&world.state, Target::Service(id));
@@ -164,7 +174,14 @@ fn rollout_completes_after_monitor_period_of_last_batch() {
     };
     let id = updated(&mut world, 2, update);
     world.rounds(20);
-    assert_eq!(world.endpoints(id).iter().filter(|one| one.revision == 2).count(), 2);
+    assert_eq!(
+        world
+            .endpoints(id)
+            .iter()
+            .filter(|replica| replica.revision == 2)
+            .count(),
+        2
+    );
     assert_eq!(world.rollout(id).state, RolloutState::Running);
     assert!(!converged(&world.state, id).done);
     world.rounds(60);
@@ -213,7 +230,7 @@ fn a_failed_rollout_pauses_and_the_rest_keeps_serving() {
             "{:#?}",
             world.describe()
         );
-        assert!(serving.iter().all(|one| one.revision == 1));
+        assert!(serving.iter().all(|replica| replica.revision == 1));
         assert!(converged(&world.state, id).failed);
     }
 }
@@ -308,7 +325,7 @@ fn failure_after_monitor_period_does_not_count() {
     let first = world
         .endpoints(id)
         .into_iter()
-        .find(|one| one.revision == 2)
+        .find(|replica| replica.revision == 2)
         .expect("the first batch serves")
         .id;
     let mut observed = world.state.replica(first).expect("it exists").observed.clone();
@@ -331,7 +348,7 @@ fn newer_revision_supersedes_unfinished_rollout() {
     world.apply_spec("web", spec);
     world.rounds(150);
     assert_eq!(world.rollout(id).state, RolloutState::Completed);
-    assert!(world.endpoints(id).iter().all(|one| one.revision == 3) && world.endpoints(id).len() == 4);
+    assert!(world.endpoints(id).iter().all(|replica| replica.revision == 3) && world.endpoints(id).len() == 4);
 }
 
 #[test]
@@ -344,9 +361,9 @@ fn replica_lost_in_paused_rollout_keeps_its_revision() {
     let live = world
         .endpoints(id)
         .into_iter()
-        .filter(|one| one.desired == Desired::Run && one.node != Some(node));
+        .filter(|replica| replica.desired == Desired::Run && replica.node != Some(node));
     assert_eq!(
-        live.filter(|one| one.revision == 1).count(),
+        live.filter(|replica| replica.revision == 1).count(),
         3,
         "{:#?}",
         world.describe()
@@ -392,14 +409,17 @@ fn a_global_service_is_rolled_out_node_by_node() {
     world.apply_spec("web", spec);
     for _ in 0..60 {
         world.rounds(1);
-        let others = world.endpoints(id).into_iter().filter(|one| one.node != Some(nodes[0]));
+        let others = world
+            .endpoints(id)
+            .into_iter()
+            .filter(|replica| replica.node != Some(nodes[0]));
         assert!(others.count() >= 1);
     }
     assert_eq!(world.rollout(id).state, RolloutState::Completed);
     world.edit_node(nodes[0], |node| node.status = gantry_model::object::NodeStatus::Ready);
     world.rounds(30);
     assert!(
-        world.endpoints(id).iter().all(|one| one.revision == 2),
+        world.endpoints(id).iter().all(|replica| replica.revision == 2),
         "the reconnected node is updated"
     );
     assert_eq!(world.endpoints(id).len(), 3);

@@ -30,7 +30,11 @@ fn serves_throughout(world: &mut World, id: ServiceId, least: usize) {
 }
 
 fn serving(world: &World, id: ServiceId) -> Vec<(Slot, u32)> {
-    world.endpoints(id).iter().map(|one| (one.slot, one.revision)).collect()
+    world
+        .endpoints(id)
+        .iter()
+        .map(|replica| (replica.slot, replica.revision))
+        .collect()
 }
 
 #[test]
@@ -100,7 +104,7 @@ fn old_replicas_stop_first_only_if_that_frees_enough() {
         world.rounds(6);
         world.apply_spec("web", sized(1, cpu));
         world.rounds(40);
-        let revisions: Vec<u32> = serving(&world, id).iter().map(|one| one.1).collect();
+        let revisions: Vec<u32> = serving(&world, id).iter().map(|entry| entry.1).collect();
         assert_eq!(revisions, [revision], "{:#?}", world.describe());
     }
 }

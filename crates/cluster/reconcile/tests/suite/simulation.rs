@@ -109,7 +109,7 @@ pub fn inject_event(world: &mut World) {
 
 /// Requests the relocation of a random replica of the service.
 fn relocate(world: &mut World, service: ServiceId) {
-    let replicas: Vec<ReplicaId> = world.state.replicas_of(service).map(|one| one.id).collect();
+    let replicas: Vec<ReplicaId> = world.state.replicas_of(service).map(|replica| replica.id).collect();
     let Some(replica) = world.rng.pick(&replicas) else {
         return;
     };
@@ -162,7 +162,7 @@ fn assert_converged(world: &mut World, id: ServiceId) {
     let run: Vec<_> = world
         .state
         .replicas_of(id)
-        .filter(|one| one.desired == Desired::Run)
+        .filter(|replica| replica.desired == Desired::Run)
         .collect();
     let fills = |phase: Phase| {
         phase
@@ -174,9 +174,13 @@ fn assert_converged(world: &mut World, id: ServiceId) {
     };
     let filling = run
         .iter()
-        .filter(|one| fills(one.observed.phase) && one.revision == service.revision);
+        .filter(|replica| fills(replica.observed.phase) && replica.revision == service.revision);
     assert_eq!(filling.count(), wanted as usize, "{}", context());
-    let holding = world.state.replicas_of(id).filter(|one| one.holds_resources()).count();
+    let holding = world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.holds_resources())
+        .count();
     let expected = if service.spec.mode.is_job() { 0 } else { wanted as usize };
     assert_eq!(holding, expected, "{}", context());
     let plan = world.plan(id);

@@ -33,7 +33,11 @@ fn updating(count: u32, update: UpdateConfig) -> (World, ServiceId) {
 }
 
 fn new_endpoints(world: &World, id: ServiceId) -> usize {
-    world.endpoints(id).iter().filter(|one| one.revision == 2).count()
+    world
+        .endpoints(id)
+        .iter()
+        .filter(|replica| replica.revision == 2)
+        .count()
 }
 
 fn edit_rollout(world: &mut World, id: ServiceId, edit: impl FnOnce(&mut Rollout)) {
@@ -100,7 +104,7 @@ fn a_canary_keeps_its_share_when_the_service_is_scaled() {
 
 /// Stops an old replica, as preemption would.
 fn preempt_old_replica(world: &mut World, id: ServiceId) {
-    let old = world.endpoints(id).into_iter().find(|one| one.revision == 1);
+    let old = world.endpoints(id).into_iter().find(|replica| replica.revision == 1);
     let replica = old.expect("one serves").id;
     let desired = Desired::Stop;
     let reason = StopReason::new(StopCause::Preempted, "preempted by shop/db");
@@ -151,7 +155,7 @@ fn a_canary_that_fails_long_after_its_start_is_rolled_back() {
     world.broken.insert((id, 2));
     world.rounds(60);
     assert_eq!(world.endpoints(id).len(), 5, "{:#?}", world.describe());
-    assert!(world.endpoints(id).iter().all(|one| one.revision == 1));
+    assert!(world.endpoints(id).iter().all(|replica| replica.revision == 1));
     assert!(converged(&world.state, id).failed);
 }
 
@@ -168,14 +172,23 @@ fn blue_green(hold: Option<u64>) -> UpdateConfig {
 fn green_gets_no_traffic_until_ready_and_promoted() {
     let (mut world, id) = updating(4, blue_green(None));
     world.rounds(60);
-    let old = |world: &World| world.endpoints(id).iter().filter(|one| one.revision == 1).count();
+    let old = |world: &World| {
+        world
+            .endpoints(id)
+            .iter()
+            .filter(|replica| replica.revision == 1)
+            .count()
+    };
     assert_eq!(
         (old(&world), new_endpoints(&world, id)),
         (4, 0),
         "{:#?}",
         world.describe()
     );
-    let ready = world.state.replicas_of(id).filter(|one| one.held && one.is_ready());
+    let ready = world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.held && replica.is_ready());
     assert_eq!(ready.count(), 4);
     assert!(converged(&world.state, id).message.contains("without traffic"));
     promote(&mut world, id);
@@ -199,9 +212,12 @@ fn lost_blue_replicas_are_replaced_while_green_is_held() {
         let serving = world.endpoints(id);
         let is_blue = serving
             .iter()
-            .all(|one| one.revision == 1 && one.node.is_some_and(|node| world.state.is_ready(node)));
+            .all(|replica| replica.revision == 1 && replica.node.is_some_and(|node| world.state.is_ready(node)));
         assert!(is_blue && serving.len() == count, "{:#?}", world.describe());
-        let green = world.state.replicas_of(id).filter(|one| one.held && one.is_ready());
+        let green = world
+            .state
+            .replicas_of(id)
+            .filter(|replica| replica.held && replica.is_ready());
         assert_eq!(green.count(), count);
         assert!(world.plan(id).is_empty());
     };
@@ -217,9 +233,9 @@ fn lost_blue_replicas_are_replaced_while_green_is_held() {
     assert_eq!((new_endpoints(&world, id), world.endpoints(id).len()), (6, 6));
     assert_eq!(world.rollout(id).state, RolloutState::Completed);
     for green in world.endpoints(id) {
-        let mut own = world.state.replicas_of(id).filter(|one| one.slot == green.slot);
+        let mut own = world.state.replicas_of(id).filter(|other| other.slot == green.slot);
         assert!(
-            own.all(|one| one.created_at <= green.created_at),
+            own.all(|other| other.created_at <= green.created_at),
             "it is the newest replica of its slot: {:#?}",
             world.describe()
         );
@@ -238,7 +254,7 @@ fn failed_green_is_not_retried_after_a_later_blue() {
     world.rounds(30);
     world.broken.insert((id, 2));
     world.rounds(60);
-    let green = world.state.replicas_of(id).filter(|one| one.held);
+    let green = world.state.replicas_of(id).filter(|replica| replica.held);
     assert_eq!(
         (green.count(), world.endpoints(id).len()),
         (1, 1),
@@ -254,16 +270,20 @@ fn failed_green_gets_no_traffic_and_blue_is_unchanged() {
         ..blue_green(Some(30))
     };
     let (mut world, id) = updating(3, update);
-    let blue: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let blue: Vec<_> = world.endpoints(id).iter().map(|replica| replica.id).collect();
     world.broken.insert((id, 2));
     for _ in 0..80 {
         world.rounds(1);
         assert_eq!(new_endpoints(&world, id), 0);
         assert_eq!(world.endpoints(id).len(), 3, "{:#?}", world.describe());
     }
-    let left: Vec<_> = world.endpoints(id).iter().map(|one| one.id).collect();
+    let left: Vec<_> = world.endpoints(id).iter().map(|replica| replica.id).collect();
     assert_eq!(left, blue);
-    let holding = world.state.replicas_of(id).filter(|one| one.holds_resources()).count();
+    let holding = world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.holds_resources())
+        .count();
     assert_eq!(holding, 3, "{:#?}", world.describe());
 }
 
@@ -276,9 +296,13 @@ fn superseded_green_is_replaced() {
     spec.update = quick().into();
     world.apply_spec("web", spec);
     world.rounds(30);
-    assert!(world.endpoints(id).iter().all(|one| one.revision == 3));
+    assert!(world.endpoints(id).iter().all(|replica| replica.revision == 3));
     assert_eq!(world.endpoints(id).len(), 3, "{:#?}", world.describe());
-    let holding = world.state.replicas_of(id).filter(|one| one.holds_resources()).count();
+    let holding = world
+        .state
+        .replicas_of(id)
+        .filter(|replica| replica.holds_resources())
+        .count();
     assert_eq!(holding, 3, "{:#?}", world.describe());
 }
 
@@ -297,9 +321,9 @@ fn rounds_without_progress(world: &mut World, id: ServiceId, count: usize) {
     for _ in 0..count {
         world.reconcile_all();
         let replicas: Vec<_> = world.state.replicas_of(id).cloned().collect();
-        for one in replicas {
-            if one.revision == 1 || one.desired != Desired::Run || one.observed.phase < Phase::Preparing {
-                world.agent_step(one.id);
+        for replica in replicas {
+            if replica.revision == 1 || replica.desired != Desired::Run || replica.observed.phase < Phase::Preparing {
+                world.agent_step(replica.id);
             }
         }
         world.acknowledge_all();
@@ -332,7 +356,7 @@ fn stalled_rollout_rolls_back_if_configured() {
     rounds_without_progress(&mut world, id, 60);
     world.rounds(20);
     assert_eq!(world.endpoints(id).len(), 3, "{:#?}", world.describe());
-    assert!(world.endpoints(id).iter().all(|one| one.revision == 1));
+    assert!(world.endpoints(id).iter().all(|replica| replica.revision == 1));
 }
 
 #[test]
@@ -425,7 +449,11 @@ fn crash_looping_replica_pauses_a_resumed_rollout_again() {
             (1, 1),
             "resumed {resumed} times"
         );
-        let old = world.endpoints(id).iter().filter(|one| one.revision == 1).count();
+        let old = world
+            .endpoints(id)
+            .iter()
+            .filter(|replica| replica.revision == 1)
+            .count();
         assert_eq!(old, 2, "serving replicas are untouched: {:#?}", world.describe());
         resume(&mut world, id);
     }

@@ -21,8 +21,8 @@ fn filled(world: &World, id: ServiceId) -> Vec<Slot> {
     let mut slots: Vec<Slot> = world
         .state
         .replicas_of(id)
-        .filter(|one| one.is_active() || one.holds_resources())
-        .map(|one| one.slot)
+        .filter(|replica| replica.is_active() || replica.holds_resources())
+        .map(|replica| replica.slot)
         .collect();
     slots.sort();
     slots.dedup();
@@ -55,8 +55,11 @@ fn evicted_replica_on_down_node_does_not_block_scale_in() {
     let (mut world, _) = World::with_nodes(3);
     let id = world.apply_spec("db", stateful(3, StartOrder::Ordered, false));
     world.rounds(40);
-    let last = world.endpoints(id).into_iter().find(|one| one.slot == Slot::Index(3));
-    let node = last.and_then(|one| one.node).expect("it runs");
+    let last = world
+        .endpoints(id)
+        .into_iter()
+        .find(|replica| replica.slot == Slot::Index(3));
+    let node = last.and_then(|replica| replica.node).expect("it runs");
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     world.rounds(40);
     world.scale(id, 1);
@@ -104,7 +107,7 @@ fn ordered_slots_scale_in_from_the_highest_one_at_a_time() {
         let terminating = world
             .state
             .replicas_of(id)
-            .filter(|one| one.holds_resources() && !one.is_active());
+            .filter(|replica| replica.holds_resources() && !replica.is_active());
         assert!(terminating.count() <= 1, "{:#?}", world.describe());
         let slots = filled(&world, id);
         assert_eq!(slots, up_to(slots.len() as u32));
@@ -131,8 +134,8 @@ fn ordered_slots_are_rolled_out_from_the_highest_down() {
     let new: Vec<Slot> = world
         .endpoints(id)
         .iter()
-        .filter(|one| one.revision == 2)
-        .map(|one| one.slot)
+        .filter(|replica| replica.revision == 2)
+        .map(|replica| replica.slot)
         .collect();
     assert_eq!(new, [Slot::Index(3)]);
     assert_eq!(world.endpoints(id).len(), 3);
@@ -144,8 +147,8 @@ fn previously_filled_slot_does_not_wait_for_lower_slots() {
     let id = world.apply_spec("db", stateful(3, StartOrder::Ordered, false));
     world.rounds(30);
     let on = |world: &World, index| {
-        let slot = |one: &&gantry_model::object::Replica| one.slot == Slot::Index(index) && one.is_active();
-        world.state.replicas_of(id).find(slot).and_then(|one| one.node)
+        let slot = |replica: &&gantry_model::object::Replica| replica.slot == Slot::Index(index) && replica.is_active();
+        world.state.replicas_of(id).find(slot).and_then(|replica| replica.node)
     };
     let first = on(&world, 1);
     let last = on(&world, 3);
@@ -306,7 +309,7 @@ fn an_exclusive_slot_never_has_two_replicas_that_may_run() {
                 let running = world
                     .state
                     .replicas_of(id)
-                    .filter(|one| one.slot == slot && world.may_run(one));
+                    .filter(|replica| replica.slot == slot && world.may_run(replica));
                 assert!(running.count() <= 1, "seed {seed} {:#?}", world.describe());
             }
         }
@@ -314,7 +317,7 @@ fn an_exclusive_slot_never_has_two_replicas_that_may_run() {
             world
                 .state
                 .replicas_of(id)
-                .all(|one| one.observed.phase != Phase::Running)
+                .all(|replica| replica.observed.phase != Phase::Running)
         };
         for node in world.node_ids() {
             world.edit_node(node, |node| {
@@ -340,7 +343,7 @@ fn pending_successor_does_not_overlap_after_service_becomes_exclusive() {
     world.edit_node(node, |node| node.status = NodeStatus::Down);
     world.rounds(2);
     assert!(
-        world.state.replicas_of(id).any(|one| one.node.is_none()),
+        world.state.replicas_of(id).any(|replica| replica.node.is_none()),
         "a successor waits for a node"
     );
     let mut decided_before = Transaction::new(world.now, Vec::new());
@@ -349,7 +352,7 @@ fn pending_successor_does_not_overlap_after_service_becomes_exclusive() {
     assert!(!world.commit(decided_before), "an in-flight placement is rejected");
     world.rounds(1);
     assert!(
-        world.state.replicas_of(id).all(|one| one.node.is_some()),
+        world.state.replicas_of(id).all(|replica| replica.node.is_some()),
         "the successor is deleted"
     );
     world.join("spare", &Default::default());
@@ -358,7 +361,7 @@ fn pending_successor_does_not_overlap_after_service_becomes_exclusive() {
         let elsewhere = world
             .state
             .replicas_of(id)
-            .any(|one| one.node.is_some_and(|at| at != node));
+            .any(|replica| replica.node.is_some_and(|at| at != node));
         assert!(!elsewhere, "{:#?}", world.describe());
     }
     world.remove_node(node);

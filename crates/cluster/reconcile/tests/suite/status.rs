@@ -90,7 +90,7 @@ fn unschedulable_replica_reports_its_shortfall() {
     );
     let replica = explain(&world.state, Target::Replica(diagnosis.replicas[0])).expect("it exists");
     assert!(
-        replica.reasons.iter().any(|one| one.ends_with("(alpha, beta)")),
+        replica.reasons.iter().any(|reason| reason.ends_with("(alpha, beta)")),
         "{:?}",
         replica.reasons
     );

@@ -14,7 +14,13 @@ fn services_stop_and_start_in_dependency_order_and_keep_their_slots() {
     let db = world.apply_spec("db", replicated(2));
     let web = world.apply_spec("web", after("db", DependencyCondition::Healthy, true));
     world.rounds(15);
-    let running = |world: &World, id| world.state.replicas_of(id).filter(|one| one.holds_resources()).count();
+    let running = |world: &World, id| {
+        world
+            .state
+            .replicas_of(id)
+            .filter(|replica| replica.holds_resources())
+            .count()
+    };
 
     for id in [db, web] {
         world.edit_service(id, |service| service.suspension = Some(Suspension::Stopped));

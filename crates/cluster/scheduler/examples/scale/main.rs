@@ -52,8 +52,12 @@ fn speed(nodes: u64, services: u64, replicas: u64) -> (SchedulerCache, Vec<Reque
         let started = clock.monotonic();
         let decisions = fleet.place(&requests, NOW);
         let took = clock.monotonic().0 - started.0;
-        let good = decisions.iter().filter(|one| one.result.is_ok()).count() as u64;
-        if let Some(Err(why)) = decisions.last().map(|one| &one.result).filter(|_| refused == 0) {
+        let good = decisions.iter().filter(|decision| decision.result.is_ok()).count() as u64;
+        if let Some(Err(why)) = decisions
+            .last()
+            .map(|decision| &decision.result)
+            .filter(|_| refused == 0)
+        {
             println!("first rejection, after {placed}: {}", why.summary);
         }
         refused += decisions.len() as u64 - good;

@@ -96,8 +96,8 @@ pub fn service(index: u64, nodes: u64, replicas: u64, services: u64, rng: &mut R
 fn mean(mix: Mix) -> (f64, f64) {
     let total: u64 = mix.iter().map(|(weight, _)| weight).sum();
     let sum = |size: fn(&(u64, u64)) -> u64| {
-        let sum: u64 = mix.iter().map(|(weight, one)| weight * size(one)).sum();
+        let sum: u64 = mix.iter().map(|(weight, shape)| weight * size(shape)).sum();
         sum as f64 / total as f64
     };
-    (sum(|one| one.0), sum(|one| one.1))
+    (sum(|shape| shape.0), sum(|shape| shape.1))
 }

@@ -81,7 +81,7 @@ fn above_bound(mix: Mix, cpu: MilliCpu, memory: ByteSize, mut rng: Rng) -> [f64;
 }
 
 fn backlog(requests: &[Request]) -> Backlog {
-    let each = requests.iter().map(|one| Backlog::of(&one.spec, 1));
+    let each = requests.iter().map(|request| Backlog::of(&request.spec, 1));
     each.fold(Backlog::default(), Backlog::with)
 }
 
@@ -101,8 +101,9 @@ fn used(batches: &[Vec<Request>], mut waiting: Backlog, cpu: MilliCpu, memory: B
 /// A lower bound on the node count: the total of each resource divided by one node's capacity.
 fn lower_bound(all: &[Request], cpu: MilliCpu, memory: ByteSize) -> u64 {
     let sum = |size: fn(&Request) -> u64| -> u64 { all.iter().map(size).sum() };
-    let by_cpu = sum(|one| one.spec.template.containers[0].resources.cpu_reservation.0).div_ceil(cpu.0);
-    let by_memory = sum(|one| one.spec.template.containers[0].resources.memory_reservation.0).div_ceil(memory.0);
+    let by_cpu = sum(|request| request.spec.template.containers[0].resources.cpu_reservation.0).div_ceil(cpu.0);
+    let by_memory =
+        sum(|request| request.spec.template.containers[0].resources.memory_reservation.0).div_ceil(memory.0);
     by_cpu.max(by_memory)
 }
 
@@ -110,15 +111,15 @@ fn lower_bound(all: &[Request], cpu: MilliCpu, memory: ByteSize) -> u64 {
 fn first_fit_decreasing(all: &[Request], cpu: MilliCpu, memory: ByteSize) -> u64 {
     let mut sizes: Vec<(u64, u64)> = all
         .iter()
-        .map(|one| {
+        .map(|shape| {
             (
-                one.spec.template.containers[0].resources.cpu_reservation.0,
-                one.spec.template.containers[0].resources.memory_reservation.0,
+                shape.spec.template.containers[0].resources.cpu_reservation.0,
+                shape.spec.template.containers[0].resources.memory_reservation.0,
             )
         })
         .collect();
     let weight = |size: &(u64, u64)| size.0 as f64 / cpu.0 as f64 + size.1 as f64 / memory.0 as f64;
-    sizes.sort_by(|one, two| weight(two).total_cmp(&weight(one)));
+    sizes.sort_by(|first, two| weight(two).total_cmp(&weight(first)));
     let mut nodes: Vec<(u64, u64)> = Vec::new();
     for (needs_cpu, needs_memory) in sizes {
         let fits = nodes

@@ -23,9 +23,9 @@ fn rejection(mut cache: SchedulerCache, spec: &ServiceSpec) -> Option<(String, S
 }
 
 fn with_node(edit: impl FnOnce(&mut Node)) -> SchedulerCache {
-    let mut one = node(1);
-    edit(&mut one);
-    cache_of(vec![one])
+    let mut node = node(1);
+    edit(&mut node);
+    cache_of(vec![node])
 }
 
 fn spec_with(edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
@@ -64,19 +64,19 @@ fn each_filter_reports_its_reason() {
     let one_each = spec_with(|spec| spec.placement.max_replicas_per_node = 1);
     let cases = [
         (
-            with_node(|one| one.status = NodeStatus::Down),
+            with_node(|node| node.status = NodeStatus::Down),
             spec(),
             "ready",
             "is down",
         ),
         (
-            with_node(|one| one.availability = Availability::Drain),
+            with_node(|node| node.availability = Availability::Drain),
             spec(),
             "availability",
             "is drained",
         ),
         (
-            with_node(|one| one.availability = Availability::Pause),
+            with_node(|node| node.availability = Availability::Pause),
             spec(),
             "availability",
             "is paused",
@@ -100,22 +100,22 @@ fn each_filter_reports_its_reason() {
             "needs 5 GiB, 4 GiB free",
         ),
         (
-            with_node(|one| one.facts.generic = vec![gpus(1)]),
+            with_node(|node| node.facts.generic = vec![gpus(1)]),
             spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![gpus(2)]),
             "generic_resource",
             "needs 2 gpu, 1 free",
         ),
         (
-            with_node(|one| one.facts.generic = vec![disk(5)]),
+            with_node(|node| node.facts.generic = vec![disk(5)]),
             spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![disk(8)]),
             "generic_resource",
             "needs 8 GiB of disk, 5 GiB free",
         ),
         (
-            with_node(|one| {
-                one.facts.generic = vec![disk(5)];
+            with_node(|node| {
+                node.facts.generic = vec![disk(5)];
                 let labels = [("gantry.overcommit.disk", "2"), ("gantry.reserved.disk", "3g")];
-                one.labels
+                node.labels
                     .extend(labels.map(|(key, value)| (key.to_string(), value.to_string())));
             }),
             spec_with(|spec| spec.template.containers[0].resources.generic_reservations = vec![disk(8)]),
@@ -123,7 +123,7 @@ fn each_filter_reports_its_reason() {
             "needs 8 GiB of disk, 7 GiB free",
         ),
         (
-            with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into(), "a.com/gpu=all".into()])),
+            with_node(|node| node.facts.devices = Some(vec!["a.com/gpu=0".into(), "a.com/gpu=all".into()])),
             spec_with(|spec| {
                 let kind = "a.com/gpu".into();
                 spec.template.containers[0].resources.generic_reservations = vec![GenericResource { kind, value: 2 }];
@@ -132,7 +132,7 @@ fn each_filter_reports_its_reason() {
             "needs 2 a.com/gpu, 1 free",
         ),
         (
-            with_node(|one| one.facts.devices = Some(vec!["a.com/gpu=0".into()])),
+            with_node(|node| node.facts.devices = Some(vec!["a.com/gpu=0".into()])),
             spec_with(|spec| spec.template.containers[0].spec.cdi_devices = vec!["a.com/gpu=1".into()]),
             "device",
             "has no device a.com/gpu=1",
@@ -145,7 +145,7 @@ fn each_filter_reports_its_reason() {
             "has 1 replica of this service (1 allowed per node)",
         ),
         (
-            with_node(|one| one.subnet = "10.0.0.0/31".parse().expect("a valid network")),
+            with_node(|node| node.subnet = "10.0.0.0/31".parse().expect("a valid network")),
             spec(),
             "address",
             "has no free address (0 in use)",
@@ -160,12 +160,12 @@ fn each_filter_reports_its_reason() {
 #[test]
 fn constraints_match_every_attribute() {
     let machine = || {
-        with_node(|one| {
-            one.labels.insert("disk".to_string(), "SSD".to_string());
-            one.facts.labels.insert("rack".to_string(), "r1".to_string());
-            one.labels.insert("cores".to_string(), "16".to_string());
-            one.facts.kernel = "6.1.0-32-amd64".to_string();
-            one.facts.runs_server = true;
+        with_node(|node| {
+            node.labels.insert("disk".to_string(), "SSD".to_string());
+            node.facts.labels.insert("rack".to_string(), "r1".to_string());
+            node.labels.insert("cores".to_string(), "16".to_string());
+            node.facts.kernel = "6.1.0-32-amd64".to_string();
+            node.facts.runs_server = true;
         })
     };
     let id = NodeId(1).to_string();
@@ -301,7 +301,7 @@ fn ports_on_different_addresses_do_not_conflict() {
         let mut cache = cache_of(vec![node(1)]);
         let decisions = cache.place(&[request(1, 8, &on(first)), request(2, 9, &on(second))], NOW);
         assert_eq!(
-            decisions.iter().all(|one| one.result.is_ok()),
+            decisions.iter().all(|decision| decision.result.is_ok()),
             fits,
             "{first:?} {second:?}"
         );
@@ -312,8 +312,8 @@ fn ports_on_different_addresses_do_not_conflict() {
 fn untolerated_taints_reject_replicas() {
     let tainted = |value: &str| {
         let value = value.to_string();
-        with_node(move |one| {
-            one.labels.insert("gantry.taint.dedicated".to_string(), value);
+        with_node(move |node| {
+            node.labels.insert("gantry.taint.dedicated".to_string(), value);
         })
     };
     let tolerant = |toleration: Toleration| spec_with(|spec| spec.placement.tolerations.push(toleration));
@@ -334,8 +334,8 @@ fn system_reservations_and_overcommit_change_capacity() {
     let labelled = |key: &str, value: &str| {
         let key = key.to_string();
         let value = value.to_string();
-        with_node(move |one| {
-            one.labels.insert(key, value);
+        with_node(move |node| {
+            node.labels.insert(key, value);
         })
     };
     let cores =

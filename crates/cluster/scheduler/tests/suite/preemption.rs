@@ -32,15 +32,15 @@ fn cluster(nodes: &[Node], running: &[(u64, u64, ServiceSpec)]) -> State {
         objects.push(revision(number, 1, spec));
     }
     for (id, (at, number, spec)) in (1..).zip(running) {
-        let mut one = replica(id, *number, &node(*at), Phase::Running);
+        let mut replica = replica(id, *number, &node(*at), Phase::Running);
         let earlier = running[..id as usize].iter().filter(|(_, other, _)| other == number);
-        one.slot = if spec.mode == Mode::Global {
+        replica.slot = if spec.mode == Mode::Global {
             Slot::Node(NodeId(*at))
         } else {
             Slot::Index(earlier.count() as u32)
         };
-        one.observed.ready = true;
-        objects.push(Object::Replica(one));
+        replica.observed.ready = true;
+        objects.push(Object::Replica(replica));
     }
     write(&mut state, objects.into_iter().map(put).collect());
     state
@@ -48,14 +48,14 @@ fn cluster(nodes: &[Node], running: &[(u64, u64, ServiceSpec)]) -> State {
 
 fn preempt(state: &State, wants: &ServiceSpec) -> Option<Preemption> {
     let mut cache = SchedulerCache::from_state(state);
-    let one = request(900, 900, wants);
-    let refused = cache.place(std::slice::from_ref(&one), NOW)[0].result.is_err();
+    let request = request(900, 900, wants);
+    let refused = cache.place(std::slice::from_ref(&request), NOW)[0].result.is_err();
     assert!(refused, "the request fits without preemption");
-    cache.preempt(state, &one, NOW)
+    cache.preempt(state, &request, NOW)
 }
 
 fn victims(preemption: Option<Preemption>) -> Vec<u64> {
-    preemption.map_or_else(Vec::new, |one| one.victims.iter().map(|id| id.0).collect())
+    preemption.map_or_else(Vec::new, |replica| replica.victims.iter().map(|id| id.0).collect())
 }
 
 #[test]
@@ -121,9 +121,9 @@ fn no_preemption_while_enough_replicas_are_terminating() {
 fn preemption_does_not_cascade() {
     let state = cluster(&[node(1)], &[(1, 10, sized(4000, 0))]);
     let wants = sized(1000, 10);
-    let mut one = request(900, 900, &wants);
-    one.may_preempt = false;
-    assert_eq!(SchedulerCache::from_state(&state).preempt(&state, &one, NOW), None);
+    let mut request = request(900, 900, &wants);
+    request.may_preempt = false;
+    assert_eq!(SchedulerCache::from_state(&state).preempt(&state, &request, NOW), None);
 }
 
 #[test]
@@ -268,8 +268,8 @@ fn two_requests_do_not_share_freed_capacity() {
 }
 
 fn any_running() -> impl Strategy<Value = Vec<(u64, u64, ServiceSpec)>> {
-    let one = (1u64..4, 1u64..6, prop_oneof![Just(500u64), Just(1000), Just(2000)]);
-    proptest::collection::vec(one, 0..10).prop_map(|all| {
+    let entry = (1u64..4, 1u64..6, prop_oneof![Just(500u64), Just(1000), Just(2000)]);
+    proptest::collection::vec(entry, 0..10).prop_map(|all| {
         let mut free: BTreeMap<u64, u64> = (1..4).map(|number| (number, 4000)).collect();
         let mut running = Vec::new();
         for (at, number, _) in all {

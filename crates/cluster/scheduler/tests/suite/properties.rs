@@ -128,9 +128,9 @@ pub fn any_batch() -> impl proptest::strategy::Strategy<Value = (Vec<Node>, Vec<
         for (service, (spec, count)) in specs.iter().enumerate() {
             let service = service as u64 + 1;
             requests.extend((0..*count).map(|index| {
-                let mut one = request(service * 10 + index, service, spec);
-                one.service_name = name(&format!("s{service}"));
-                one
+                let mut request = request(service * 10 + index, service, spec);
+                request.service_name = name(&format!("s{service}"));
+                request
             }));
         }
         (nodes, requests)
@@ -140,14 +140,22 @@ pub fn any_batch() -> impl proptest::strategy::Strategy<Value = (Vec<Node>, Vec<
 fn shuffled(requests: &[Request], seed: u64) -> Vec<Request> {
     let mut keyed: Vec<(u64, Request)> = requests
         .iter()
-        .map(|one| ((one.replica.0 ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15), one.clone()))
+        .map(|request| {
+            (
+                (request.replica.0 ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15),
+                request.clone(),
+            )
+        })
         .collect();
     keyed.sort_by_key(|(key, _)| *key);
-    keyed.into_iter().map(|(_, one)| one).collect()
+    keyed.into_iter().map(|(_, request)| request).collect()
 }
 
 fn by_replica(decisions: Vec<Decision>) -> BTreeMap<u64, Decision> {
-    decisions.into_iter().map(|one| (one.replica.0, one)).collect()
+    decisions
+        .into_iter()
+        .map(|decision| (decision.replica.0, decision))
+        .collect()
 }
 
 /// The resources allocated on one node.
@@ -202,29 +210,30 @@ fn check_affinity(nodes: &[Node], requests: &[Request], decisions: &[Decision]) 
         both.filter_map(|(request, decision)| Some((request, decision.result.as_ref().ok()?.node)))
     };
     let zone = |id: NodeId| nodes.iter().find(|node| node.id == id).map(|node| &node.labels["zone"]);
-    for (one, here) in placed() {
-        let rules = one.spec.placement.service_affinity.iter();
+    for (request, here) in placed() {
+        let rules = request.spec.placement.service_affinity.iter();
         for rule in rules
             .clone()
-            .filter(|rule| rule.rule == ServiceAffinityRule::Affinity && rule.service != one.service_name)
+            .filter(|rule| rule.rule == ServiceAffinityRule::Affinity && rule.service != request.service_name)
         {
             let is_near = |there| here == there || (rule.within.is_some() && zone(here) == zone(there));
             let satisfied = placed().any(|(two, there)| two.service_name == rule.service && is_near(there));
             prop_assert!(
                 satisfied,
                 "{} violates its affinity to {}",
-                one.service_name,
+                request.service_name,
                 rule.service
             );
         }
         for rule in rules.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity) {
-            for (_, there) in placed().filter(|(two, _)| two.service_name == rule.service && two.replica != one.replica)
+            for (_, there) in
+                placed().filter(|(two, _)| two.service_name == rule.service && two.replica != request.replica)
             {
                 let near = here == there || (rule.within.is_some() && zone(here) == zone(there));
                 prop_assert!(
                     !near,
                     "{} violates its anti-affinity to {}",
-                    one.service_name,
+                    request.service_name,
                     rule.service
                 );
             }
@@ -243,8 +252,8 @@ fn check_skew(nodes: &[Node], requests: &[Request], decisions: &[Decision]) -> R
         let usable = |node: &&Node| node.is_schedulable() && eligible(node, &request.spec, None).is_ok();
         let mut zones: BTreeMap<&str, u32> = BTreeMap::new();
         for node in nodes.iter().filter(usable) {
-            let is_here = |(one, decision): &(&Request, &Decision)| {
-                one.service == request.service && decision.result.as_ref().is_ok_and(|placed| placed.node == node.id)
+            let is_here = |(other, decision): &(&Request, &Decision)| {
+                other.service == request.service && decision.result.as_ref().is_ok_and(|placed| placed.node == node.id)
             };
             *zones.entry(&node.labels["zone"]).or_default() +=
                 requests.iter().zip(decisions).filter(is_here).count() as u32;

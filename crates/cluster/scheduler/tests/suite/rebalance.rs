@@ -37,7 +37,7 @@ fn state(nodes: Vec<Node>, wants: &ServiceSpec, on: &[u64]) -> State {
 fn target(state: &State, how: Rebalance) -> Option<(u64, String)> {
     let first = state.replica(ReplicaId(1)).expect("the first replica");
     let found = SchedulerCache::from_state(state).rebalance_target(first, how, NOW);
-    found.map(|one| (one.node.0, one.reason))
+    found.map(|relocation| (relocation.node.0, relocation.reason))
 }
 
 #[test]
@@ -181,20 +181,21 @@ fn relocate(state: &mut State, cache: &mut SchedulerCache, home: NodeId, old: &R
 fn start(nodes: &[Node], requests: &[Request]) -> (State, SchedulerCache) {
     let mut state = State::default();
     let mut objects: Vec<Object> = nodes.iter().cloned().map(Object::from).collect();
-    let specs: std::collections::BTreeMap<u64, &Request> = requests.iter().map(|one| (one.service.0, one)).collect();
-    for (id, one) in specs {
+    let specs: std::collections::BTreeMap<u64, &Request> =
+        requests.iter().map(|request| (request.service.0, request)).collect();
+    for (id, request) in specs {
         objects.extend([
-            service(id, one.service_name.as_str(), &one.spec),
-            revision(id, 1, &one.spec),
+            service(id, request.service_name.as_str(), &request.spec),
+            revision(id, 1, &request.spec),
         ]);
     }
     write(&mut state, objects.into_iter().map(put).collect());
     let mut cache = SchedulerCache::from_state(&state);
     // Place each replica on the first feasible node, so that many need to move.
-    for one in requests {
+    for request in requests {
         let fixed = |node: &Node| Request {
             node: Some(node.id),
-            ..one.clone()
+            ..request.clone()
         };
         let placed = nodes.iter().find_map(|node| {
             let decision = cache.place(&[fixed(node)], NOW).remove(0);
@@ -208,9 +209,9 @@ fn start(nodes: &[Node], requests: &[Request]) -> (State, SchedulerCache) {
             .expect("the node exists");
         let new = Replica {
             address: Some(placed.address),
-            slot: Slot::Index(one.replica.0 as u32),
-            service_name: one.service_name.clone(),
-            ..replica(one.replica.0, one.service.0, at, Phase::Running)
+            slot: Slot::Index(request.replica.0 as u32),
+            service_name: request.service_name.clone(),
+            ..replica(request.replica.0, request.service.0, at, Phase::Running)
         };
         for change in write(&mut state, vec![put(Object::Replica(new))]) {
             cache.apply(&change);

@@ -18,7 +18,7 @@ fn several(count: u64, service: u64, spec: &ServiceSpec) -> Vec<Request> {
 }
 
 fn count(nodes: &[u64], node: u64) -> usize {
-    nodes.iter().filter(|one| **one == node).count()
+    nodes.iter().filter(|placed| **placed == node).count()
 }
 
 fn reserving(milli: u64, mib: u64) -> ServiceSpec {
@@ -169,9 +169,9 @@ fn affinity_weights_are_summed() {
     let mut cache = cache_of(vec![avoided, node(2), node(3), labelled(4, "disk", "ssd")]);
     let one_by_one: Vec<u64> = (1..=4)
         .map(|id| {
-            let mut one = request(id, 9, &wants);
-            one.avoid = Vec::new();
-            let chosen = chosen(&cache.place(&[one], NOW))[0];
+            let mut replica_request = request(id, 9, &wants);
+            replica_request.avoid = Vec::new();
+            let chosen = chosen(&cache.place(&[replica_request], NOW))[0];
             // Fill the chosen node.
             let mut rest = request(100 + id, 50, &reserving(3900, 64));
             rest.node = Some(NodeId(chosen));
@@ -203,13 +203,13 @@ fn max_skew_holds_even_if_replicas_stay_pending() {
     assert_eq!([count(&chosen, 4), count(&chosen, 0)], [1, 2], "{chosen:?}");
     let why = decisions
         .iter()
-        .find_map(|one| one.result.as_ref().err())
+        .find_map(|decision| decision.result.as_ref().err())
         .expect("two are left");
     let expected = "would exceed the maximum skew of 1 across node.labels.zone";
     assert!(
         why.rejections
             .iter()
-            .any(|one| one.filter == "spread" && one.reason == expected),
+            .any(|rejection| rejection.filter == "spread" && rejection.reason == expected),
         "{why:?}"
     );
 }

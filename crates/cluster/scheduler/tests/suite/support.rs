@@ -163,11 +163,11 @@ pub fn service(id: u64, title: &str, spec: &ServiceSpec) -> Object {
 /// Builds a cache with these nodes and the requests' services.
 pub fn cache_for(nodes: &[Node], requests: &[Request]) -> SchedulerCache {
     let mut objects: Vec<Object> = nodes.iter().cloned().map(Object::from).collect();
-    let services: BTreeMap<u64, &Request> = requests.iter().map(|one| (one.service.0, one)).collect();
+    let services: BTreeMap<u64, &Request> = requests.iter().map(|request| (request.service.0, request)).collect();
     objects.extend(
         services
             .iter()
-            .map(|(id, one)| service(*id, one.service_name.as_str(), &one.spec)),
+            .map(|(id, request)| service(*id, request.service_name.as_str(), &request.spec)),
     );
     build_cache(objects)
 }
@@ -195,6 +195,6 @@ pub fn cache_of(nodes: Vec<Node>) -> SchedulerCache {
 pub fn chosen(decisions: &[Decision]) -> Vec<u64> {
     decisions
         .iter()
-        .map(|one| one.result.as_ref().map_or(0, |placed| placed.node.0))
+        .map(|decision| decision.result.as_ref().map_or(0, |placed| placed.node.0))
         .collect()
 }

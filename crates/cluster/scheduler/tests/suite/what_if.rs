@@ -47,7 +47,7 @@ fn node_removal_reschedules_replicas_that_fit() {
     let impacts = cache.simulate_node_removal(&state, &[NodeId(1)], NOW);
     let counts: Vec<_> = impacts
         .iter()
-        .map(|one| (one.service.0, one.moved, one.unschedulable))
+        .map(|impact| (impact.service.0, impact.moved, impact.unschedulable))
         .collect();
     assert_eq!(counts, [(10, 1, 0), (11, 0, 1)]);
     let why = impacts[1].why.as_ref().expect("an explanation");
@@ -55,7 +55,11 @@ fn node_removal_reschedules_replicas_that_fit() {
     assert!(cache == SchedulerCache::from_state(&state), "nothing has changed");
 
     let everywhere = cache.simulate_node_removal(&state, &[NodeId(1), NodeId(2), NodeId(3)], NOW);
-    assert!(everywhere.iter().all(|one| one.moved == 0 && one.unschedulable == 1));
+    assert!(
+        everywhere
+            .iter()
+            .all(|impact| impact.moved == 0 && impact.unschedulable == 1)
+    );
     let mut per_node = replica(99, 10, &node(1), Phase::Running);
     per_node.slot = Slot::Node(NodeId(1));
     write(&mut state, vec![put(Object::Replica(per_node))]);
@@ -79,8 +83,12 @@ fn pinned_replica_is_unschedulable_after_node_removal() {
         },
     }];
     let mut state = state(&[]);
-    let one = replica(1, 10, &node(1), Phase::Running);
-    let objects = vec![service(10, "db", &wants), revision(10, 1, &wants), Object::Replica(one)];
+    let replica = replica(1, 10, &node(1), Phase::Running);
+    let objects = vec![
+        service(10, "db", &wants),
+        revision(10, 1, &wants),
+        Object::Replica(replica),
+    ];
     write(&mut state, objects.into_iter().map(put).collect());
     let impacts = SchedulerCache::from_state(&state).simulate_node_removal(&state, &[NodeId(1)], NOW);
     let [impact] = &impacts[..] else { panic!("{impacts:?}") };
@@ -100,7 +108,7 @@ fn nodes_are_sorted_by_shortfall() {
     let verdicts = SchedulerCache::from_state(&state).evaluate_nodes(&request(900, 900, &wants), NOW);
     let shown: Vec<(u64, &str)> = verdicts
         .iter()
-        .map(|one| (one.node.0, one.rejection.as_deref().unwrap_or("feasible")))
+        .map(|verdict| (verdict.node.0, verdict.rejection.as_deref().unwrap_or("feasible")))
         .collect();
     assert_eq!(
         shown,

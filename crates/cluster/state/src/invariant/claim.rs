@@ -19,10 +19,10 @@ pub(super) fn check(state: &State, claimant: Claimant<'_>, findings: &mut Findin
     }
 }
 
-fn conflicts(state: &State, claim: &Claim, [one, other]: [Claimant<'_>; 2]) -> bool {
+fn conflicts(state: &State, claim: &Claim, [claimant, other]: [Claimant<'_>; 2]) -> bool {
     match claim {
         Claim::Address(_) | Claim::Name(..) => true,
-        Claim::Route(..) => !one.is_deleting() && !other.is_deleting(),
+        Claim::Route(..) => !claimant.is_deleting() && !other.is_deleting(),
         Claim::Port(protocol, port) => {
             let bound = |id| {
                 let own = state
@@ -30,7 +30,8 @@ fn conflicts(state: &State, claim: &Claim, [one, other]: [Claimant<'_>; 2]) -> b
                     .filter(move |(publisher, _)| publisher.id == id);
                 own.map(|(_, address)| address)
             };
-            bound(one.id).any(|own| bound(other.id).any(|theirs| own.is_none() || theirs.is_none() || own == theirs))
+            bound(claimant.id)
+                .any(|own| bound(other.id).any(|theirs| own.is_none() || theirs.is_none() || own == theirs))
         }
     }
 }

@@ -32,8 +32,8 @@ pub(super) fn check(state: &State, id: NodeId, findings: &mut Findings) {
     }
 }
 
-fn conflicts(one: &PortSpec, two: &PortSpec) -> bool {
+fn conflicts(first: &PortSpec, two: &PortSpec) -> bool {
     let is_wildcard = |port: &PortSpec| port.host_ip.is_none_or(|address| address.is_unspecified());
-    let overlap = is_wildcard(one) || is_wildcard(two) || one.host_ip == two.host_ip;
-    one.published == two.published && one.protocol == two.protocol && overlap
+    let overlap = is_wildcard(first) || is_wildcard(two) || first.host_ip == two.host_ip;
+    first.published == two.published && first.protocol == two.protocol && overlap
 }

@@ -92,9 +92,11 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!(cluster_counts.services, state.services().count() as u64);
     prop_assert_eq!(
         cluster_counts.replicas_running,
-        state.replicas().filter(|one| one.is_endpoint()).count() as u64
+        state.replicas().filter(|replica| replica.is_endpoint()).count() as u64
     );
-    let pending = state.replicas().filter(|one| one.node.is_none() && one.is_active());
+    let pending = state
+        .replicas()
+        .filter(|replica| replica.node.is_none() && replica.is_active());
     prop_assert_eq!(cluster_counts.replicas_pending, pending.count() as u64);
     let wanted = state.services().map(|service| match service.spec.mode {
         Mode::Replicated { replicas: count } | Mode::ReplicatedJob { completions: count, .. } => count.into(),
@@ -103,22 +105,22 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!(cluster_counts.replicas_desired(), wanted.sum::<u64>());
     let in_transition = state
         .replicas()
-        .filter(|one| one.desired == Desired::Drain || one.relocation.is_some());
+        .filter(|replica| replica.desired == Desired::Drain || replica.relocation.is_some());
     prop_assert!(state.replicas_in_transition().eq(in_transition));
     prop_assert!(
         state.claimants_with_routes().eq(state
             .services()
-            .filter(|one| !one.spec.ingress.is_empty())
+            .filter(|service| !service.spec.ingress.is_empty())
             .map(Claimant::from))
     );
     let run: BTreeSet<_> = state
         .services()
-        .flat_map(|one| &one.spec.template.containers[0].spec.image_digest)
+        .flat_map(|service| &service.spec.template.containers[0].spec.image_digest)
         .collect();
     prop_assert!(state.images_of_services().eq(run));
     let kept: BTreeSet<_> = state
         .revisions()
-        .flat_map(|one| &one.spec.template.containers[0].spec.image_digest)
+        .flat_map(|revision| &revision.spec.template.containers[0].spec.image_digest)
         .collect();
     prop_assert!(state.images_of_revisions().eq(kept));
     Ok(())
@@ -151,10 +153,10 @@ fn check_allocations(state: &State) -> Result<(), TestCaseError> {
         let publishers: Vec<_> = state.publishers(Protocol::Tcp, port(number)).collect();
         let all = state
             .services()
-            .flat_map(|service| service.ports.iter().map(move |one| (service, one)));
-        let assert_equivalent = all.filter(|(_, one)| one.published == Some(port(number)));
+            .flat_map(|service| service.ports.iter().map(move |port| (service, port)));
+        let assert_equivalent = all.filter(|(_, port_spec)| port_spec.published == Some(port(number)));
         let assert_equivalent: Vec<_> = assert_equivalent
-            .map(|(service, one)| (Claimant::from(service), one.host_ip))
+            .map(|(service, port)| (Claimant::from(service), port.host_ip))
             .collect();
         prop_assert_eq!(publishers, assert_equivalent);
         let routed: Vec<_> = state.claimants_of_route(&host(number), &PathPattern::all()).collect();

@@ -198,7 +198,7 @@ impl Node {
     /// Returns what the node reports about a volume move.
     #[must_use]
     pub fn move_report(&self, id: MoveId) -> Option<&MoveReport> {
-        self.facts.volume_moves.iter().find(|one| one.transfer.id == id)
+        self.facts.volume_moves.iter().find(|report| report.transfer.id == id)
     }
 
     /// Whether the scheduler may place new replicas here.
@@ -257,9 +257,9 @@ impl Node {
     /// resource.
     #[must_use]
     pub fn allocatable_generic(&self, kind: &str) -> u64 {
-        let reported = self.facts.generic.iter().filter(|one| one.kind == kind);
+        let reported = self.facts.generic.iter().filter(|resource| resource.kind == kind);
         let devices = || distinct_devices(self.facts.devices.as_deref().unwrap_or_default(), kind).len() as u64;
-        let capacity = reported.map(|one| one.value).reduce(u64::saturating_add);
+        let capacity = reported.map(|resource| resource.value).reduce(u64::saturating_add);
         let capacity = self.overcommitted(kind, capacity.unwrap_or_else(devices));
         let reserved = self.labels.get(&format!("{LABEL_RESERVED}{kind}"));
         capacity.saturating_sub(reserved.and_then(|value| amount(kind, value)).unwrap_or(0))

@@ -51,7 +51,7 @@ impl Service {
             return None;
         }
         let listed = &self.pull.images;
-        if let Some(next) = listed.iter().find(|one| one.digest.is_none()) {
+        if let Some(next) = listed.iter().find(|entry| entry.digest.is_none()) {
             return Some(&next.image);
         }
         if !self.spec.image_pull.pending {
@@ -59,7 +59,7 @@ impl Service {
         }
         let unpinned = self.spec.images().filter(|(_, digest)| digest.is_none());
         let mut images = unpinned.map(|(image, _)| image.as_str());
-        images.find(|image| listed.iter().all(|one| one.image != *image))
+        images.find(|image| listed.iter().all(|entry| entry.image != *image))
     }
 
     /// Describes the pull that the service waits for, if any.

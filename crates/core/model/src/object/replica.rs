@@ -144,7 +144,7 @@ impl Replica {
     /// Returns the reason for the replica's relocation, if one is in progress.
     #[must_use]
     pub fn relocation_reason(&self) -> Option<&str> {
-        let relocation = self.relocation.as_ref().filter(|one| !one.cancelled)?;
+        let relocation = self.relocation.as_ref().filter(|relocation| !relocation.cancelled)?;
         Some(&relocation.reason)
     }
 

@@ -126,13 +126,14 @@ impl ServiceStatus {
     /// Returns the condition of this kind, whether or not it holds.
     #[must_use]
     pub fn condition(&self, kind: ConditionKind) -> Option<&ServiceCondition> {
-        self.conditions.iter().find(|one| one.kind == kind)
+        self.conditions.iter().find(|condition| condition.kind == kind)
     }
 
     /// Returns whether nothing is left to do without a user.
     #[must_use]
     pub fn is_converged(&self) -> bool {
-        self.condition(ConditionKind::Converged).is_some_and(|one| one.holds)
+        self.condition(ConditionKind::Converged)
+            .is_some_and(|condition| condition.holds)
     }
 
     /// Returns why `revision` will not be reached: the service has failed, or was rolled back to another revision.

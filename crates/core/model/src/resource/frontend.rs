@@ -101,7 +101,7 @@ impl FrontendSpec {
     /// Returns whether the frontend has a name on the pod network.
     #[must_use]
     pub fn is_on_pod_network(&self) -> bool {
-        self.networks.iter().any(|one| one.name == POD_NETWORK)
+        self.networks.iter().any(|network| network.name == POD_NETWORK)
     }
 }
 

@@ -116,7 +116,9 @@ impl NetworkPolicy {
     #[must_use]
     pub fn has_key(key: &ResourceKey) -> bool {
         let generic = key.generic_type.as_ref();
-        generic.is_some_and(|one| one.kind.as_str() == "networkpolicies" && one.group.as_str() == "networking.k8s.io")
+        generic.is_some_and(|resource| {
+            resource.kind.as_str() == "networkpolicies" && resource.group.as_str() == "networking.k8s.io"
+        })
     }
 
     /// Parses a NetworkPolicy object.
@@ -173,7 +175,8 @@ impl NetworkPolicy {
     /// Returns the ingress rules, or `None` if the policy does not restrict incoming connections.
     #[must_use]
     pub fn ingress_rules(&self) -> Option<&[NetworkPolicyRule]> {
-        let is_restricted = self.policy_types.is_empty() || self.policy_types.iter().any(|one| one == "Ingress");
+        let is_restricted =
+            self.policy_types.is_empty() || self.policy_types.iter().any(|policy_type| policy_type == "Ingress");
         is_restricted.then_some(self.ingress.as_slice())
     }
 
@@ -181,7 +184,8 @@ impl NetworkPolicy {
     #[must_use]
     pub fn egress_rules(&self) -> Option<&[NetworkPolicyRule]> {
         let is_implied = self.policy_types.is_empty() && !self.egress.is_empty();
-        (is_implied || self.policy_types.iter().any(|one| one == "Egress")).then_some(self.egress.as_slice())
+        (is_implied || self.policy_types.iter().any(|policy_type| policy_type == "Egress"))
+            .then_some(self.egress.as_slice())
     }
 }
 
@@ -208,11 +212,11 @@ impl PodSelector {
     /// Returns whether the labels meet every requirement.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        let holds = |one: &Expression| {
-            let value = labels.get(&one.key);
-            match one.operator {
-                Operator::In => value.is_some_and(|value| one.values.contains(value)),
-                Operator::NotIn => value.is_none_or(|value| !one.values.contains(value)),
+        let holds = |expression: &Expression| {
+            let value = labels.get(&expression.key);
+            match expression.operator {
+                Operator::In => value.is_some_and(|value| expression.values.contains(value)),
+                Operator::NotIn => value.is_none_or(|value| !expression.values.contains(value)),
                 Operator::Exists => value.is_some(),
                 Operator::DoesNotExist => value.is_none(),
             }
@@ -227,7 +231,7 @@ impl PodSelector {
     pub fn keys(&self) -> impl Iterator<Item = &String> {
         self.match_labels
             .keys()
-            .chain(self.match_expressions.iter().map(|one| &one.key))
+            .chain(self.match_expressions.iter().map(|expression| &expression.key))
     }
 }
 

@@ -113,7 +113,11 @@ mod tests {
     #[test]
     fn selectors_match_by_presence_and_value() {
         let labels = BTreeMap::from([("tier".to_string(), "web".to_string())]);
-        let matches = |text: &str| LabelSelector::parse(text).ok().map(|one| one.matches(&labels));
+        let matches = |text: &str| {
+            LabelSelector::parse(text)
+                .ok()
+                .map(|selector| selector.matches(&labels))
+        };
         for text in ["", "tier", "tier=web", "tier == web", "tier!=db, !zone", "zone!=a"] {
             assert_eq!(matches(text), Some(true), "{text}");
         }
@@ -142,7 +146,7 @@ mod tests {
             ("in (web)", None),
         ] {
             let selector = LabelSelector::parse(text).ok();
-            assert_eq!(selector.map(|one| one.matches(&labels)), expected, "{text}");
+            assert_eq!(selector.map(|selector| selector.matches(&labels)), expected, "{text}");
         }
     }
 }

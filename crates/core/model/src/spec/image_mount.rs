@@ -60,6 +60,6 @@ impl ServiceSpec {
     /// Returns whether a container runs or mounts the image, written as in the spec.
     #[must_use]
     pub fn uses_image(&self, image: &str) -> bool {
-        self.images().any(|(one, _)| one == image)
+        self.images().any(|(candidate, _)| candidate == image)
     }
 }

@@ -294,16 +294,16 @@ impl Placement {
     /// affinity.
     #[must_use]
     pub fn is_stricter_than(&self, previous: &Self) -> bool {
-        let limit = |one: &Self| {
-            Some(one.max_replicas_per_node)
+        let limit = |placement: &Self| {
+            Some(placement.max_replicas_per_node)
                 .filter(|limit| *limit > 0)
                 .unwrap_or(u32::MAX)
         };
         let mut hard = self
             .service_affinity
             .iter()
-            .filter(|one| !matches!(one.rule, ServiceAffinityRule::Weight(_)));
-        limit(self) < limit(previous) || hard.any(|one| !previous.service_affinity.contains(one))
+            .filter(|affinity| !matches!(affinity.rule, ServiceAffinityRule::Weight(_)));
+        limit(self) < limit(previous) || hard.any(|affinity| !previous.service_affinity.contains(affinity))
     }
 }
 
@@ -661,7 +661,11 @@ fn split_constraint(text: &str) -> Result<(&str, ConstraintOp, String), Placemen
     let rest = rest.trim();
     let listed = |rest: &str| {
         let inner = rest.trim().strip_prefix('(')?.strip_suffix(')')?;
-        let values: Vec<&str> = inner.split(',').map(str::trim).filter(|one| !one.is_empty()).collect();
+        let values: Vec<&str> = inner
+            .split(',')
+            .map(str::trim)
+            .filter(|value| !value.is_empty())
+            .collect();
         Some(values.join(","))
     };
     let in_list = rest.strip_prefix("in").and_then(listed);

@@ -348,8 +348,8 @@ impl PodSettings {
     #[must_use]
     pub fn port_named(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let mut ports = self.ports.iter();
-        let found = ports.find(|one| one.name == name && one.protocol == protocol);
-        found.map(|one| one.port)
+        let found = ports.find(|candidate| candidate.name == name && candidate.protocol == protocol);
+        found.map(|candidate| candidate.port)
     }
 
     /// Iterates over the references to configs and secrets, with duplicates.
@@ -405,7 +405,7 @@ impl ServiceSpec {
     /// Iterates over the configs and secrets whose current version the replicas use, with duplicates.
     pub fn referenced_data(&self) -> impl Iterator<Item = (DataKind, Name)> {
         let references = self.template.pod.iter().flat_map(|pod| pod.references());
-        references.filter_map(|one| Some((one.kind, Name::long(&one.name).ok()?)))
+        references.filter_map(|reference| Some((reference.kind, Name::long(&reference.name).ok()?)))
     }
 }
 

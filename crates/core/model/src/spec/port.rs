@@ -109,11 +109,13 @@ impl PortSpec {
     #[must_use]
     pub fn changed_target_in(&self, others: &[Self]) -> Option<u16> {
         self.published?;
-        let as_published = |one: &Self| {
-            let at = (one.published, one.published_last, one.host_ip, one.interface);
-            (at, one.protocol, one.mode)
+        let as_published = |port: &Self| {
+            let at = (port.published, port.published_last, port.host_ip, port.interface);
+            (at, port.protocol, port.mode)
         };
-        let same = others.iter().find(|one| as_published(one) == as_published(self))?;
+        let same = others
+            .iter()
+            .find(|candidate| as_published(candidate) == as_published(self))?;
         (same.target != self.target).then_some(same.target)
     }
 }

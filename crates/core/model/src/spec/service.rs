@@ -102,17 +102,19 @@ const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <
 impl ServiceSpec {
     /// Iterates over all containers of a replica, init containers last.
     pub fn containers(&self) -> impl Iterator<Item = &ContainerSpec> {
-        self.template.all().map(|one| &one.spec)
+        self.template.all().map(|container| &container.spec)
     }
 
     /// Iterates mutably over all containers of a replica.
     pub fn containers_mut(&mut self) -> impl Iterator<Item = &mut ContainerSpec> {
-        self.template.all_mut().map(|one| &mut one.spec)
+        self.template.all_mut().map(|container| &mut container.spec)
     }
 
     /// Returns the config and secret versions that the containers mount.
     pub fn mounted_data(&self) -> impl Iterator<Item = crate::DataId> {
-        let mounts = self.containers().flat_map(|one| one.configs.iter().chain(&one.secrets));
+        let mounts = self
+            .containers()
+            .flat_map(|container| container.configs.iter().chain(&container.secrets));
         mounts.filter_map(|mount| mount.id)
     }
 
@@ -120,8 +122,8 @@ impl ServiceSpec {
     #[must_use]
     pub fn reserved(&self) -> (MilliCpu, ByteSize) {
         (
-            MilliCpu(self.template.peak(|one| one.cpu_reservation.0)),
-            ByteSize(self.template.peak(|one| one.memory_reservation.0)),
+            MilliCpu(self.template.peak(|resources| resources.cpu_reservation.0)),
+            ByteSize(self.template.peak(|resources| resources.memory_reservation.0)),
         )
     }
 
@@ -131,13 +133,22 @@ impl ServiceSpec {
     pub fn reserved_generic(&self) -> BTreeMap<&str, u64> {
         let peak = |kind: &str| {
             self.template.peak(|resources| {
-                let of_kind = resources.generic_reservations.iter().filter(|one| one.kind == kind);
-                of_kind.map(|one| one.value).fold(0, u64::saturating_add)
+                let of_kind = resources
+                    .generic_reservations
+                    .iter()
+                    .filter(|reservation| reservation.kind == kind);
+                of_kind
+                    .map(|reservation| reservation.value)
+                    .fold(0, u64::saturating_add)
             })
         };
         let mut all: BTreeMap<&str, u64> = BTreeMap::new();
-        for one in self.template.all().flat_map(|one| &one.resources.generic_reservations) {
-            all.entry(&one.kind).or_insert_with(|| peak(&one.kind));
+        for reservation in self
+            .template
+            .all()
+            .flat_map(|container| &container.resources.generic_reservations)
+        {
+            all.entry(&reservation.kind).or_insert_with(|| peak(&reservation.kind));
         }
         for (_, size) in self.volume_sizes() {
             let disk = all.entry("disk").or_default();

@@ -188,14 +188,14 @@ impl ReplicaTemplate {
 
     /// Iterates over the containers and sidecars: all that run for the replica's lifetime.
     pub fn long_running(&self) -> impl Iterator<Item = &Container> + Clone {
-        let sidecars = self.init_containers.iter().filter(|one| one.sidecar);
+        let sidecars = self.init_containers.iter().filter(|container| container.sidecar);
         self.containers.iter().chain(sidecars)
     }
 
     /// Returns the container or init container with this name.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Container> {
-        self.all().find(|one| one.name.as_str() == name)
+        self.all().find(|container| container.name.as_str() == name)
     }
 
     /// Returns a container's id on the node: the replica's id for the first container, and otherwise one derived from it
@@ -214,7 +214,8 @@ impl ReplicaTemplate {
 
     /// Iterates over the ids of all containers of a replica, in the order of [`Self::all`].
     pub fn container_ids(&self, replica: ReplicaId) -> impl Iterator<Item = ReplicaId> {
-        self.all().map(move |one| self.container_id(replica, &one.name))
+        self.all()
+            .map(move |container| self.container_id(replica, &container.name))
     }
 
     /// Returns the largest total of `amount` over the containers that run at the same time. An init container runs
@@ -223,14 +224,14 @@ impl ReplicaTemplate {
     pub fn peak(&self, amount: impl Fn(&Resources) -> u64) -> u64 {
         let mut running = 0_u64;
         let mut peak = 0;
-        for one in &self.init_containers {
-            let total = running.saturating_add(amount(&one.resources));
+        for container in &self.init_containers {
+            let total = running.saturating_add(amount(&container.resources));
             peak = total.max(peak);
-            if one.sidecar {
+            if container.sidecar {
                 running = total;
             }
         }
-        let amounts = self.containers.iter().map(|one| amount(&one.resources));
+        let amounts = self.containers.iter().map(|container| amount(&container.resources));
         amounts.fold(running, u64::saturating_add).max(peak)
     }
 }

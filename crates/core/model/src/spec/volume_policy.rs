@@ -108,7 +108,7 @@ impl ServiceSpec {
             let policy = self
                 .volume_policies
                 .iter()
-                .find(|one| Some(&one.volume) == name.as_ref())?;
+                .find(|policy| Some(&policy.volume) == name.as_ref())?;
             let own = format!("{namespace}_{}", policy.volume);
             is_instance(node_name.as_ref().unwrap_or(&own), volume).then_some(policy)
         };
@@ -126,7 +126,7 @@ impl ServiceSpec {
     /// Whether a standby copy may replace one of the volumes without an operator.
     #[must_use]
     pub fn promotes_automatically(&self) -> bool {
-        let mut standbys = self.volume_policies.iter().filter_map(|one| one.standby);
+        let mut standbys = self.volume_policies.iter().filter_map(|policy| policy.standby);
         standbys.any(|standby| standby.promote_max_age.is_some())
     }
 
@@ -134,7 +134,7 @@ impl ServiceSpec {
     pub fn volume_sizes(&self) -> impl Iterator<Item = (&Name, ByteSize)> {
         self.volume_policies
             .iter()
-            .filter_map(|one| Some((&one.volume, one.size?)))
+            .filter_map(|policy| Some((&policy.volume, policy.size?)))
     }
 }
 

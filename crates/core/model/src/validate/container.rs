@@ -34,25 +34,25 @@ pub(super) fn check_settings(at: Field<'_>, container: &ContainerSpec) {
     names(at, container);
     kernel(at, container);
     let mut targets = MountTargets::default();
-    at.key("mounts").list(&container.mounts, ITEMS_MAX, |at, one| {
-        targets.check(at, &one.target);
-        mount(at, one);
+    at.key("mounts").list(&container.mounts, ITEMS_MAX, |at, entry| {
+        targets.check(at, &entry.target);
+        mount(at, entry);
     });
     at.key("project_mounts")
-        .list(&container.project_mounts, ITEMS_MAX, |at, one| {
-            if let Some(target) = one.target() {
+        .list(&container.project_mounts, ITEMS_MAX, |at, mount| {
+            if let Some(target) = mount.target() {
                 targets.check(at, target);
             }
-            project_mount(at, one);
+            project_mount(at, mount);
         });
     at.key("image_mounts")
-        .list(&container.image_mounts, IMAGE_MOUNTS_MAX, |at, one| {
-            target(at.key("target"), &one.target);
-            targets.check(at, &one.target);
-            if let Err(error) = one.image.parse::<ImageReference>() {
+        .list(&container.image_mounts, IMAGE_MOUNTS_MAX, |at, mount| {
+            target(at.key("target"), &mount.target);
+            targets.check(at, &mount.target);
+            if let Err(error) = mount.image.parse::<ImageReference>() {
                 at.key("image").reject(error);
             }
-            if let Some(path) = &one.subpath {
+            if let Some(path) = &mount.subpath {
                 check_subpath(at.key("subpath"), path);
             }
         });
@@ -106,7 +106,9 @@ fn project_mount(at: Field<'_>, mount: &ProjectMount) {
 }
 
 pub(super) fn arguments(at: Field<'_>, arguments: &[String]) {
-    at.list(arguments, ITEMS_MAX, |at, one| at.length(one.len(), ARGUMENT_BYTES_MAX));
+    at.list(arguments, ITEMS_MAX, |at, argument| {
+        at.length(argument.len(), ARGUMENT_BYTES_MAX)
+    });
 }
 
 fn process(at: Field<'_>, container: &ContainerSpec) {
@@ -155,7 +157,7 @@ fn names(at: Field<'_>, container: &ContainerSpec) {
         }
     };
     at.key("dns")
-        .list(&container.dns, ITEMS_MAX, |at, one| address(at, one));
+        .list(&container.dns, ITEMS_MAX, |at, server| address(at, server));
     at.key("extra_hosts")
         .list(&container.extra_hosts, ITEMS_MAX, |at, (name, value)| {
             if name.is_empty() || name.contains(char::is_whitespace) {

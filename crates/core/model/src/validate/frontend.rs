@@ -63,7 +63,7 @@ pub(super) fn check_route(at: Field<'_>, spec: &RouteSpec) {
         at.key("rules").reject("must not be empty");
     }
     let mut routes = IngressRoutes::default();
-    at.key("rules").list(&spec.rules, ITEMS_MAX, |at, one| {
-        ingress_rule(at.key("rule"), &one.rule, &mut routes);
+    at.key("rules").list(&spec.rules, ITEMS_MAX, |at, entry| {
+        ingress_rule(at.key("rule"), &entry.rule, &mut routes);
     });
 }

@@ -96,7 +96,9 @@ impl Violations {
         let hint = self.0.first().and_then(|first| first.hint);
         let listed = self.0.iter().take(LISTED_MAX);
         ApiError {
-            fields: listed.map(|one| (one.path.to_string(), one.reason.clone())).collect(),
+            fields: listed
+                .map(|violation| (violation.path.to_string(), violation.reason.clone()))
+                .collect(),
             ..ApiError::new(ErrorCode::Invalid, object, self.to_string()).hint(hint.unwrap_or_default())
         }
     }

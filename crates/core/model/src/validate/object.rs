@@ -81,9 +81,9 @@ impl NodeFacts {
             }
             root.key("cpu").at_most(self.cpu, CPU_MAX);
             root.key("memory").size(self.memory);
-            root.key("generic").list(&self.generic, RULES_MAX, |at, one| {
-                at.key("kind").identifier(&one.kind);
-                at.key("value").at_most(one.value, SIZE_MAX.0);
+            root.key("generic").list(&self.generic, RULES_MAX, |at, resource| {
+                at.key("kind").identifier(&resource.kind);
+                at.key("value").at_most(resource.value, SIZE_MAX.0);
             });
             check_labels(root.key("labels"), &self.labels);
             root.key("ingress").count(self.ingress.len(), RULES_MAX);

@@ -20,16 +20,22 @@ pub(super) fn check_pod(at: Field<'_>, pod: &PodSettings, template: &ReplicaTemp
     }
     at.key("service_account")
         .length(pod.service_account.len(), LONG_NAME_LENGTH_MAX);
-    at.key("ports").list(&pod.ports, ITEMS_MAX, |at, one| at.port(one.port));
-    pod.references().for_each(|one| name(at.key("references"), &one.name));
+    at.key("ports")
+        .list(&pod.ports, ITEMS_MAX, |at, pod_port| at.port(pod_port.port));
+    pod.references()
+        .for_each(|reference| name(at.key("references"), &reference.name));
     at.key("tokens").count(pod.tokens().len(), POD_TOKENS_MAX);
     for (volume, projection) in &pod.projections {
         let at = at.key("projections");
         let at = at.key(volume.as_str());
-        if !template.volumes.iter().any(|one| one.name == *volume && one.memory) {
+        if !template
+            .volumes
+            .iter()
+            .any(|shared| shared.name == *volume && shared.memory)
+        {
             at.reject("must be a shared volume in memory");
         }
-        let mut mounts = template.all().flat_map(|one| one.shared_mounts.iter());
+        let mut mounts = template.all().flat_map(|container| container.shared_mounts.iter());
         if mounts.any(|mount| mount.volume == *volume && !mount.read_only) {
             at.reject("must be mounted read-only");
         }
@@ -51,23 +57,23 @@ fn name(at: Field<'_>, text: &str) {
 }
 
 fn container(at: Field<'_>, container: &PodContainer) {
-    at.key("env_from").list(&container.env_from, RULES_MAX, |at, one| {
-        if one.prefix.contains('=') {
+    at.key("env_from").list(&container.env_from, RULES_MAX, |at, source| {
+        if source.prefix.contains('=') {
             at.key("prefix").reject("must not contain '='");
         }
     });
-    at.key("env").list(&container.env, ITEMS_MAX, |at, one| {
-        if one.name.is_empty() || one.name.contains('=') {
+    at.key("env").list(&container.env, ITEMS_MAX, |at, variable| {
+        if variable.name.is_empty() || variable.name.contains('=') {
             at.key("name").reject("must not be empty or contain '='");
         }
-        match &one.value {
-            EnvValue::Text(text) => at.length(one.name.len() + 1 + text.len(), ARGUMENT_BYTES_MAX),
+        match &variable.value {
+            EnvValue::Text(text) => at.length(variable.name.len() + 1 + text.len(), ARGUMENT_BYTES_MAX),
             EnvValue::Field(value) => field(at, value),
             EnvValue::Key { .. } => {}
         }
     });
-    for (target, one) in &container.sub_paths {
-        check_subpath(at.key("sub_paths").key(target), &one.path);
+    for (target, sub_path) in &container.sub_paths {
+        check_subpath(at.key("sub_paths").key(target), &sub_path.path);
     }
 }
 

@@ -13,9 +13,9 @@ pub(super) fn check_resources(at: Field<'_>, resources: &Resources) {
     memory(at, resources);
     at.key("pids_limit").within(resources.pids_limit, 1..=u32::MAX);
     at.key("generic_reservations")
-        .list(&resources.generic_reservations, RULES_MAX, |at, one| {
-            at.key("kind").identifier(&one.kind);
-            at.key("value").at_most(one.value, SIZE_MAX.0);
+        .list(&resources.generic_reservations, RULES_MAX, |at, reservation| {
+            at.key("kind").identifier(&reservation.kind);
+            at.key("value").at_most(reservation.value, SIZE_MAX.0);
         });
     let block_io = at.key("block_io");
     block_io.key("weight").within(resources.block_io.weight, 10..=1000_u16);

@@ -76,7 +76,7 @@ fn image_pull(at: Field<'_>, spec: &ServiceSpec) {
         }
         let at = at.key(image);
         let platform = &options.platform;
-        let is_plain = |one: char| one.is_ascii_alphanumeric() || "/_-.".contains(one);
+        let is_plain = |character: char| character.is_ascii_alphanumeric() || "/_-.".contains(character);
         at.key("platform").length(platform.len(), IDENTIFIER_BYTES_MAX);
         if !platform.chars().all(is_plain) {
             at.key("platform").reject("expected OS/ARCH, such as linux/arm64");
@@ -110,20 +110,24 @@ fn mode(at: Field<'_>, mode: Mode) {
 fn placement(at: Field<'_>, placement: &Placement) {
     let weights = -WEIGHT_MAX..=WEIGHT_MAX;
     at.key("constraints")
-        .list(&placement.constraints, RULES_MAX, |at, one| {
-            at.length(one.value.len(), PATH_BYTES_MAX);
+        .list(&placement.constraints, RULES_MAX, |at, constraint| {
+            at.length(constraint.value.len(), PATH_BYTES_MAX);
         });
     at.key("preferences")
-        .list(&placement.preferences, PREFERENCES_MAX, |at, one| {
-            at.key("even").key("max_skew").within(one.max_skew(), 1..=u32::MAX);
+        .list(&placement.preferences, PREFERENCES_MAX, |at, preference| {
+            at.key("even")
+                .key("max_skew")
+                .within(preference.max_skew(), 1..=u32::MAX);
         });
-    at.key("affinities").list(&placement.affinities, RULES_MAX, |at, one| {
-        at.key("constraint").length(one.constraint.value.len(), PATH_BYTES_MAX);
-        at.key("weight").within(one.weight, weights.clone());
-    });
+    at.key("affinities")
+        .list(&placement.affinities, RULES_MAX, |at, affinity| {
+            at.key("constraint")
+                .length(affinity.constraint.value.len(), PATH_BYTES_MAX);
+            at.key("weight").within(affinity.weight, weights.clone());
+        });
     at.key("service_affinity")
-        .list(&placement.service_affinity, RULES_MAX, |at, one| {
-            if let ServiceAffinityRule::Weight(weight) = one.rule {
+        .list(&placement.service_affinity, RULES_MAX, |at, affinity| {
+            if let ServiceAffinityRule::Weight(weight) = affinity.rule {
                 at.key("rule").key("weight").within(weight, weights.clone());
             }
         });
@@ -137,9 +141,10 @@ fn placement(at: Field<'_>, placement: &Placement) {
     at.key("alternatives").count(constraints.count(), RULES_MAX);
     at.key("alternatives")
         .list(&placement.alternatives, RULES_MAX, |at, set| {
-            at.key("constraints").list(&set.constraints, RULES_MAX, |at, one| {
-                at.length(one.value.len(), PATH_BYTES_MAX);
-            });
+            at.key("constraints")
+                .list(&set.constraints, RULES_MAX, |at, constraint| {
+                    at.length(constraint.value.len(), PATH_BYTES_MAX);
+                });
         });
     at.key("label_affinity")
         .list(&placement.label_affinity, RULES_MAX, label_affinity);
@@ -232,8 +237,9 @@ fn networks(at: Field<'_>, spec: &ServiceSpec) {
         at.key("host_network")
             .reject("a service on the host network cannot have published ports, ingress rules or networks");
     }
-    let has_address =
-        |one: &NetworkAttachment| !one.aliases.is_empty() || one.ipv4_address.is_some() || one.ipv6_address.is_some();
+    let has_address = |attachment: &NetworkAttachment| {
+        !attachment.aliases.is_empty() || attachment.ipv4_address.is_some() || attachment.ipv6_address.is_some()
+    };
     // The host port of a pod leads to that pod alone.
     let is_of_frontend = |port: &PortSpec| port.is_exclusive() || spec.template.pod.is_none();
     if spec.endpoint_mode == EndpointMode::None
@@ -303,7 +309,7 @@ fn one_off(at: Field<'_>, spec: &ServiceSpec) {
     if !matches!(spec.mode, Mode::ReplicatedJob { completions: 1, .. }) || spec.cron.is_some() {
         at.reject("a one-off command must be a job with one completion and no schedule");
     }
-    let follows_dependency = spec.depends_on.values().any(|one| one.restart);
+    let follows_dependency = spec.depends_on.values().any(|dependency| dependency.restart);
     if spec.restart.condition != RestartCondition::None || spec.job.backoff_limit.is_some() || follows_dependency {
         at.reject("a one-off command cannot be restarted or retried");
     }
@@ -320,9 +326,9 @@ fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {
         at.reject("only a replicated service can be autoscaled");
     }
     bounds(at, autoscale.min, autoscale.max);
-    at.key("schedule").list(&autoscale.schedule, RULES_MAX, |at, one| {
-        bounds(at, one.min, one.max);
-        at.key("time_zone").identifier(&one.time_zone);
+    at.key("schedule").list(&autoscale.schedule, RULES_MAX, |at, window| {
+        bounds(at, window.min, window.max);
+        at.key("time_zone").identifier(&window.time_zone);
     });
     target(at.key("cpu"), autoscale.cpu, MilliCpu(1)..=CPU_MAX);
     target(at.key("memory"), autoscale.memory, ByteSize(1)..=SIZE_MAX);

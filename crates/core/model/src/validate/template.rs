@@ -31,43 +31,43 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     }
     let mut names = BTreeSet::new();
     at.key("containers")
-        .list(&template.containers, CONTAINERS_MAX, |at, one| {
-            if one.sidecar {
+        .list(&template.containers, CONTAINERS_MAX, |at, member| {
+            if member.sidecar {
                 at.key("sidecar").reject("only an init container can be a sidecar");
             }
-            if let Some(other) = one.start_after.as_ref().filter(|other| !names.contains(*other)) {
+            if let Some(other) = member.start_after.as_ref().filter(|other| !names.contains(*other)) {
                 at.key("start_after")
                     .reject(format_args!("no earlier container is named '{other}'"));
             }
-            container(at, one, template, &mut names);
+            container(at, member, template, &mut names);
         });
     at.key("init_containers")
-        .list(&template.init_containers, CONTAINERS_MAX, |at, one| {
-            if one.start_after.is_some() {
+        .list(&template.init_containers, CONTAINERS_MAX, |at, member| {
+            if member.start_after.is_some() {
                 at.key("start_after")
                     .reject("init containers start in the order of the list");
             }
-            if !one.sidecar && !one.probes.is_default() {
+            if !member.sidecar && !member.probes.is_default() {
                 at.key("probes")
                     .reject("an init container cannot have probes: its exit code determines success");
             }
-            if !one.sidecar && !one.hooks.is_default() {
+            if !member.sidecar && !member.hooks.is_default() {
                 at.key("hooks").reject("an init container cannot have hooks");
             }
-            container(at, one, template, &mut names);
+            container(at, member, template, &mut names);
         });
     let mut names = BTreeSet::new();
-    at.key("volumes").list(&template.volumes, CONTAINERS_MAX, |at, one| {
-        if !names.insert(one.name.clone()) {
+    at.key("volumes").list(&template.volumes, CONTAINERS_MAX, |at, volume| {
+        if !names.insert(volume.name.clone()) {
             at.key("name")
-                .reject(format_args!("duplicate shared volume '{}'", one.name));
+                .reject(format_args!("duplicate shared volume '{}'", volume.name));
         }
-        if one.size.is_some() && !one.memory {
+        if volume.size.is_some() && !volume.memory {
             at.key("size").reject("only a volume in memory can have a size");
         }
-        at.key("size").size(one.size);
+        at.key("size").size(volume.size);
         // To the kernel, 0 is unlimited.
-        if one.size == Some(ByteSize(0)) {
+        if volume.size == Some(ByteSize(0)) {
             at.key("size").reject("must not be 0");
         }
     });
@@ -80,8 +80,8 @@ fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, n
     }
     check_container(at.key("spec"), &container.spec);
     check_resources(at.key("resources"), &container.resources);
-    for (kind, one) in container.probes.iter() {
-        probe(at.key("probes").key(kind), one, kind == "readiness");
+    for (kind, declared) in container.probes.iter() {
+        probe(at.key("probes").key(kind), declared, kind == "readiness");
     }
     let check = container.spec.healthcheck.as_ref();
     if !container.probes.is_default() && check.is_some_and(|check| check.test != HealthTest::Disabled) {
@@ -101,14 +101,17 @@ fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, n
 
 /// A container inherits volumes from at most one earlier container of its replica, so that the agent follows a finite chain.
 fn joins(at: Field<'_>, container: &Container, template: &ReplicaTemplate) {
-    let earlier = template.containers.iter().take_while(|one| one.name != container.name);
+    let earlier = template
+        .containers
+        .iter()
+        .take_while(|other| other.name != container.name);
     let mut has_sibling_volumes = false;
     at.list(&container.joins, JOINS_MAX, |at, join| match &join.source {
         JoinSource::Standalone(name) => at.key("source").identifier(name),
         JoinSource::Container(_) | JoinSource::Service { .. } if join.kind == JoinKind::Network => {
             at.reject("only the network of a standalone container can be joined");
         }
-        JoinSource::Container(name) if earlier.clone().all(|one| one.name != *name) => {
+        JoinSource::Container(name) if earlier.clone().all(|other| other.name != *name) => {
             at.reject(format_args!("no earlier container is named '{name}'"));
         }
         JoinSource::Container(_) if join.kind.is_volumes() => {
@@ -129,24 +132,24 @@ fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplat
         .spec
         .project_mounts
         .iter()
-        .filter_map(|one| one.target().map(String::as_str));
+        .filter_map(|mount| mount.target().map(String::as_str));
     for path in container
         .spec
         .mounts
         .iter()
-        .map(|one| one.target.as_str())
+        .map(|mount| mount.target.as_str())
         .chain(shipped)
-        .chain(container.spec.image_mounts.iter().map(|one| one.target.as_str()))
+        .chain(container.spec.image_mounts.iter().map(|mount| mount.target.as_str()))
     {
         // An invalid one is reported at its own field.
         let _ = targets.add(path);
     }
-    at.list(&container.shared_mounts, ITEMS_MAX, |at, one| {
-        target(at.key("target"), &one.target);
-        targets.check(at, &one.target);
-        if !template.volumes.iter().any(|volume| volume.name == one.volume) {
+    at.list(&container.shared_mounts, ITEMS_MAX, |at, mount| {
+        target(at.key("target"), &mount.target);
+        targets.check(at, &mount.target);
+        if !template.volumes.iter().any(|volume| volume.name == mount.volume) {
             at.key("volume")
-                .reject(format_args!("shared volume '{}' is not declared", one.volume));
+                .reject(format_args!("shared volume '{}' is not declared", mount.volume));
         }
     });
 }

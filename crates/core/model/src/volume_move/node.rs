@@ -165,7 +165,7 @@ mod tests {
     fn table(role: (Origin, MoveRole), states: &[Option<CopyState>]) -> Vec<String> {
         let row = |state: &Option<CopyState>| {
             let phases = MovePhase::ALL.map(Some).into_iter().chain([None]);
-            let cell = |phase| next_action(role, phase, *state).map_or("-".to_string(), |one| format!("{one:?}"));
+            let cell = |phase| next_action(role, phase, *state).map_or("-".to_string(), |action| format!("{action:?}"));
             phases.map(cell).collect::<Vec<_>>().join(" ")
         };
         states.iter().map(row).collect()
@@ -222,7 +222,8 @@ mod tests {
         {
             for phase in MovePhase::ALL.map(Some).into_iter().chain([None]) {
                 for first in CopyState::ALL.map(Some).into_iter().chain([None]) {
-                    let action = |state| next_action(role, phase, state).filter(|one| *one != MoveAction::Replicate);
+                    let action =
+                        |state| next_action(role, phase, state).filter(|action| *action != MoveAction::Replicate);
                     let next = |state: &Option<CopyState>| action(*state).map(MoveAction::result);
                     let steps = std::iter::successors(Some(first), next).take(5).count();
                     assert!(steps < 5, "{role:?} {phase:?} {first:?}");

@@ -23,7 +23,7 @@ impl Checker {
             gantry_model::object::RolloutKind::Update => &service.spec.update,
             gantry_model::object::RolloutKind::Rollback => &service.spec.rollback,
         };
-        let slots: BTreeSet<Slot> = state.replicas_of(id).map(|one| one.slot).collect();
+        let slots: BTreeSet<Slot> = state.replicas_of(id).map(|replica| replica.slot).collect();
         // The batch size is based on the initial slot count, because a node may be removed before the first
         // replacement.
         let batch = self.batches.entry(id).or_default();
@@ -33,19 +33,20 @@ impl Checker {
         };
         // A slot may have had two serving replicas and still have one.
         let settled = |slot: &Slot| {
-            let mut own = state.replicas_of(id).filter(|one| one.slot == *slot);
-            own.any(|one| {
-                let finished = one.observed.phase.is_terminal() || rollout.failed.contains(&one.id);
-                one.is_endpoint() || (one.revision == rollout.to && finished)
+            let mut own = state.replicas_of(id).filter(|replica| replica.slot == *slot);
+            own.any(|replica| {
+                let finished = replica.observed.phase.is_terminal() || rollout.failed.contains(&replica.id);
+                replica.is_endpoint() || (replica.revision == rollout.to && finished)
             })
         };
         // Slots on a node that is down are not unavailable because of the rollout.
         let lost = |slot: &Slot| {
             let mut left = state
                 .replicas_of(id)
-                .filter(|one| one.slot == *slot && one.holds_resources());
-            left.any(|one| {
-                one.node
+                .filter(|replica| replica.slot == *slot && replica.holds_resources());
+            left.any(|replica| {
+                replica
+                    .node
                     .and_then(|node| state.node(node))
                     .is_none_or(|node| node.status == NodeStatus::Down)
             })

@@ -14,16 +14,21 @@ use crate::node::Node;
 impl Checker {
     /// Returns the replicas that a frontend should route to, without using the state's label index.
     fn endpoints_of(&self, frontend: ServiceId) -> BTreeSet<ReplicaId> {
-        let Some(Backend::Selector(selector)) = self.state.frontend(frontend).map(|one| one.backend) else {
-            let ready = self.state.replicas_of(frontend).filter(|one| one.is_endpoint());
-            return ready.map(|one| one.id).collect();
+        let Some(Backend::Selector(selector)) = self.state.frontend(frontend).map(|found| found.backend) else {
+            let ready = self.state.replicas_of(frontend).filter(|replica| replica.is_endpoint());
+            return ready.map(|replica| replica.id).collect();
         };
         let is_selected = |replica: &&Replica| {
             let revision = self.state.revision_of(replica.service, replica.revision);
             replica.is_endpoint()
-                && revision.is_some_and(|one| selects(selector, &replica.service_name, &one.spec.template.labels))
+                && revision
+                    .is_some_and(|revision| selects(selector, &replica.service_name, &revision.spec.template.labels))
         };
-        self.state.replicas().filter(is_selected).map(|one| one.id).collect()
+        self.state
+            .replicas()
+            .filter(is_selected)
+            .map(|replica| replica.id)
+            .collect()
     }
 
     /// Describes the first difference between the stored and the actual state.
@@ -33,7 +38,7 @@ impl Checker {
                 let desired = self
                     .state
                     .replica(id)
-                    .is_some_and(|one| one.desired == Desired::Run && one.node == Some(node.id));
+                    .is_some_and(|replica| replica.desired == Desired::Run && replica.node == Some(node.id));
                 if !desired {
                     let worker = node.agent.as_ref().map(|agent| agent.describe(id));
                     return Some(format!(
@@ -51,7 +56,7 @@ impl Checker {
                 }
             }
         }
-        let lingers = |one: &&Replica| one.desired > Desired::Run && one.holds_resources();
+        let lingers = |replica: &&Replica| replica.desired > Desired::Run && replica.holds_resources();
         if let Some(replica) = self.state.replicas().find(lingers) {
             let node = nodes.iter().find(|node| Some(node.id) == replica.node);
             let worker = node

@@ -53,7 +53,7 @@ impl Checker {
             self.writes.node_removed(index, node);
         }
         let revision = self.state.revision_of(replica.service, replica.revision);
-        let Some(cache) = revision.filter(|one| one.spec.placement.volumes != VolumeRule::Stay) else {
+        let Some(cache) = revision.filter(|revision| revision.spec.placement.volumes != VolumeRule::Stay) else {
             return;
         };
         for volume in volumes(replica.service, &cache.spec, replica.slot) {

@@ -70,7 +70,7 @@ impl Checker {
                     let record = self
                         .state
                         .replica(*id)
-                        .map(|one| (one.object(), one.desired, one.desired_reason.clone()));
+                        .map(|replica| (replica.object(), replica.desired, replica.desired_reason.clone()));
                     let message = format!("node {} routes to stopped replica {id} again: {record:?}", node.number);
                     return self.violation(now, "stale-route", message);
                 }

@@ -116,7 +116,7 @@ impl Checker {
                     self.node_changed(now, index, before, node);
                     // A rollout proceeds without the node, which may come back before that is committed.
                     if node.status == NodeStatus::Down {
-                        touched.extend(self.state.replicas_on(node.id).map(|one| one.service));
+                        touched.extend(self.state.replicas_on(node.id).map(|replica| replica.service));
                     }
                 }
                 // The node's data is abandoned, even if the machine joins again.
@@ -200,7 +200,12 @@ impl Checker {
         }
 
         let same = |previous: &Service| {
-            let target = |one: &Service| one.rollout.as_deref().map(|rollout| (rollout.to, rollout.started_at));
+            let target = |service: &Service| {
+                service
+                    .rollout
+                    .as_deref()
+                    .map(|rollout| (rollout.to, rollout.started_at))
+            };
             previous.spec == service.spec && target(previous) == target(service)
         };
         if !matches!(before, Some(Object::Service(previous)) if same(previous)) {
@@ -216,7 +221,7 @@ impl Checker {
             .flat_map(|service| self.state.claim_violations(service));
         let stored = self.state.violations().into_iter().chain(contested).next();
         let found = [
-            ("state", stored.map(|one| one.message)),
+            ("state", stored.map(|status| status.message)),
             ("deleted", self.orphan()),
             ("placement", self.misplaced()),
             ("linearizable", self.linearizability_violation()),
@@ -231,36 +236,36 @@ impl Checker {
     /// Returns a human-readable dump of the state.
     #[must_use]
     pub fn describe(&self) -> String {
-        let services = self.state.services().map(|one| {
+        let services = self.state.services().map(|service| {
             format!(
                 "  {} r{} {:?} deleting {} rollout {:?}\n",
-                one.object(),
-                one.revision,
-                one.spec.mode,
-                one.deleting,
-                one.rollout
+                service.object(),
+                service.revision,
+                service.spec.mode,
+                service.deleting,
+                service.rollout
             )
         });
-        let replicas = self.state.replicas().map(|one| {
-            let observed = &one.observed;
+        let replicas = self.state.replicas().map(|replica| {
+            let observed = &replica.observed;
             format!(
                 "  {} {} r{} node {:?} {:?} ({}) {} ready {} '{}' {:?}\n",
-                one.object(),
-                one.id,
-                one.revision,
-                one.node,
-                one.desired,
-                one.desired_reason,
+                replica.object(),
+                replica.id,
+                replica.revision,
+                replica.node,
+                replica.desired,
+                replica.desired_reason,
                 observed.phase,
                 observed.ready,
                 observed.message,
-                one.explanation.as_ref().map(|why| &why.summary)
+                replica.explanation.as_ref().map(|why| &why.summary)
             )
         });
-        let nodes = self.state.nodes().map(|one| {
+        let nodes = self.state.nodes().map(|node| {
             format!(
                 "  node {} {} {} {:?}\n",
-                one.id, one.status, one.availability, one.labels
+                node.id, node.status, node.availability, node.labels
             )
         });
         services.chain(replicas).chain(nodes).collect()

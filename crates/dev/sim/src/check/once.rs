@@ -16,7 +16,7 @@ impl Checker {
         }
         let cron = self.state.service(owner).and_then(|owner| owner.spec.cron.as_ref());
         let forbids_overlap = cron.is_some_and(|cron| cron.concurrency != Concurrency::Allow);
-        let is_active_run = |one: &&Service| one.owner == Some(owner) && one.job.ended.is_none() && !one.deleting;
+        let is_active_run = |run: &&Service| run.owner == Some(owner) && run.job.ended.is_none() && !run.deleting;
         let active: Vec<String> = self
             .state
             .services()

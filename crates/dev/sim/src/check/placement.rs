@@ -21,7 +21,7 @@ impl Checker {
         let spec = self
             .state
             .revision_of(replica.service, replica.revision)
-            .map(|one| one.spec.clone());
+            .map(|revision| revision.spec.clone());
         if let (Some(record), Some(spec)) = (self.state.node(node), spec)
             && now > changed + RACE_MS
             && let Err(reason) = gantry_scheduler::eligible(record, &spec, None)
@@ -39,15 +39,18 @@ impl Checker {
 
     /// Describes a replica that is still on an ineligible node after the cluster has converged, if any.
     pub(super) fn misplaced(&self) -> Option<String> {
-        self.state.replicas().filter(|one| one.is_active()).find_map(|replica| {
-            let node = self.state.node(replica.node?)?;
-            let record = self.state.revision_of(replica.service, replica.revision)?;
-            let reason = gantry_scheduler::eligible(node, &record.spec, None).err()?;
-            Some(format!(
-                "{} remains on ineligible node {}: {reason}",
-                replica.object(),
-                node.name
-            ))
-        })
+        self.state
+            .replicas()
+            .filter(|replica| replica.is_active())
+            .find_map(|replica| {
+                let node = self.state.node(replica.node?)?;
+                let record = self.state.revision_of(replica.service, replica.revision)?;
+                let reason = gantry_scheduler::eligible(node, &record.spec, None).err()?;
+                Some(format!(
+                    "{} remains on ineligible node {}: {reason}",
+                    replica.object(),
+                    node.name
+                ))
+            })
     }
 }

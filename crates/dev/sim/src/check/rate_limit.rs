@@ -16,7 +16,7 @@ impl Checker {
     /// Checks that a service moves one replica at a time, and that the cluster stays within its moves per minute.
     pub(super) fn check_move(&mut self, now: u64, replica: &Replica) {
         let moving = self.state.replicas_of(replica.service);
-        let moving = moving.filter(|one| one.is_active() && one.relocation_reason().is_some());
+        let moving = moving.filter(|replica| replica.is_active() && replica.relocation_reason().is_some());
         let moving = moving.count();
         self.moves.push(now);
         let recent = self.moves.iter().filter(|at| **at + MOVES_WINDOW_MS > now).count();

@@ -16,8 +16,8 @@ impl Checker {
             let since = replica.node.and_then(|node| self.ready_since.get(&node));
             since.is_some_and(|since| self.entries.len() <= since + RACE_ENTRIES)
         };
-        let active_replicas = self.state.replicas_of(service).filter(|one| one.is_active());
-        for replica in active_replicas.filter(|one| !just_recovered(one)) {
+        let active_replicas = self.state.replicas_of(service).filter(|replica| replica.is_active());
+        for replica in active_replicas.filter(|replica| !just_recovered(replica)) {
             *active.entry(replica.slot).or_default() += 1;
         }
         if let Some((slot, count)) = active.into_iter().find(|(_, count)| *count > 2) {

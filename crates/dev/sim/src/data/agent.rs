@@ -310,9 +310,9 @@ fn adopts(transfer: &Transfer, name: &str) -> bool {
     transfer.adopted.values().any(|copy| copy == name)
 }
 
-fn is_same(one: &Directories, other: &Directories) -> bool {
-    let mut pairs = one.values().zip(other.values());
-    one.keys().eq(other.keys())
+fn is_same(first: &Directories, other: &Directories) -> bool {
+    let mut pairs = first.values().zip(other.values());
+    first.keys().eq(other.keys())
         && pairs.all(|(directory, other)| {
             directory.contents == other.contents && directory.copy.lineage == other.copy.lineage
         })

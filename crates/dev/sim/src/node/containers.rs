@@ -49,7 +49,10 @@ impl World {
     }
 
     fn operate(&mut self, node: usize, key: ContainerKey, attempt: Attempt, operation: &Operation) {
-        let behavior = self.nodes[node].containers.get(&key).map(|one| one.behavior);
+        let behavior = self.nodes[node]
+            .containers
+            .get(&key)
+            .map(|container| container.behavior);
         match operation {
             Operation::Wait => {
                 if let RecoveredContainer::Exited(exit) = self.inspect(node, key, attempt) {
@@ -134,7 +137,7 @@ impl World {
         match self.nodes[node]
             .containers
             .get(&key)
-            .filter(|one| one.attempt == attempt)
+            .filter(|container| container.attempt == attempt)
         {
             None => RecoveredContainer::Missing,
             Some(Container { exit: Some(exit), .. }) => RecoveredContainer::Exited(*exit),
@@ -171,8 +174,8 @@ impl World {
         let key = (item.id, index);
         let position = (item.service, item.slot);
         let previous = self.nodes[node].containers.get(&key);
-        let already = previous.is_some_and(|one| one.exit.is_none());
-        let had_started = previous.is_some_and(|one| one.has_started);
+        let already = previous.is_some_and(|container| container.exit.is_none());
+        let had_started = previous.is_some_and(|container| container.has_started);
         self.check.container_started(self.now, node, item.id, already);
         self.check.check_start_order(self.now, &self.nodes[node], item, index);
         self.check_exclusive(node, item.id, position);
@@ -181,7 +184,8 @@ impl World {
             self.check.data_mounted(self.now, &mut self.nodes[node], item);
         }
         // Only the first container shows every behavior.
-        let behavior = Some(Behavior::of(&item.spec)).filter(|one| index == init_count || *one == Behavior::Flaky);
+        let behavior =
+            Some(Behavior::of(&item.spec)).filter(|behavior| index == init_count || *behavior == Behavior::Flaky);
         let behavior = behavior.unwrap_or(Behavior::Good);
         let progress = Progress {
             post_start: spec.hooks.post_start.is_empty(),
@@ -226,13 +230,14 @@ impl World {
         if self.check.state.node(self.nodes[node].id).is_none() {
             return;
         }
-        let others = self.nodes.iter().filter(|one| !one.removed);
-        let known = others.filter(|one| self.check.state.node(one.id).is_some());
+        let others = self.nodes.iter().filter(|machine| !machine.removed);
+        let known = others.filter(|machine| self.check.state.node(machine.id).is_some());
         let duplicate = known
-            .flat_map(|one| {
-                one.containers
+            .flat_map(|machine| {
+                machine
+                    .containers
                     .iter()
-                    .map(move |((id, _), container)| (one.number, id, container))
+                    .map(move |((id, _), container)| (machine.number, id, container))
             })
             .filter(|(_, other, container)| **other != id && container.exit.is_none() && container.position == position)
             .find(|(_, other, _)| self.check.excludes(position.0, id, **other));

@@ -15,7 +15,11 @@ impl World {
     pub(super) fn spawn(&mut self, node: usize, item: ReplicaAssignment) {
         let mut policy = Policy::of(&item.spec, BTreeSet::new());
         if self.bug == Some(InjectedBug::Unordered) {
-            for member in policy.members.iter_mut().filter(|one| one.policy.role == Role::Init) {
+            for member in policy
+                .members
+                .iter_mut()
+                .filter(|member| member.policy.role == Role::Init)
+            {
                 member.policy.role = Role::Job;
             }
         }

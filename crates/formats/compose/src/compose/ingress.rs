@@ -37,8 +37,8 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
 fn rules(at: &Cursor<'_>, service_name: &Name, spec: &ServiceSpec, context: &Context<'_>) -> Vec<IngressRule> {
     let mut rules: Vec<IngressRule> = Vec::new();
     let mut routes = IngressRoutes::default();
-    let one = at.is_map().then(|| vec![*at]);
-    for item in one.unwrap_or_else(|| at.items()) {
+    let single = at.is_map().then(|| vec![*at]);
+    for item in single.unwrap_or_else(|| at.items()) {
         let Some(rule) = rule(&item, service_name, spec, context) else {
             continue;
         };

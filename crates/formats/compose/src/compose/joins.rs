@@ -177,7 +177,9 @@ fn join_standalone(service: &mut ParsedService, name: String, (kind, site): (Joi
         sink.defer(site, message, Some("publish the ports on that container".to_string()));
     }
     spec.networks = Default::default();
-    spec.template.all_mut().for_each(|one| one.joins.push(join.clone()));
+    spec.template
+        .all_mut()
+        .for_each(|container| container.joins.push(join.clone()));
 }
 
 /// Points each join at the service that now has the container, and repeats the mounts that `volumes_from` inherits from other

@@ -69,7 +69,7 @@ pub(crate) fn merge_into_hosts(services: &mut Vec<ParsedService>, sink: &Sink) {
             message.push_str("; its own host name, DNS settings and extra_hosts have no effect");
         }
         let hooks = &colocated.spec.template.init_containers;
-        if hooks.iter().any(|one| one.has_volumes_of(&colocated.name)) {
+        if hooks.iter().any(|hook| hook.has_volumes_of(&colocated.name)) {
             message.push_str("; its pre_start hooks run in each of them, before any container starts");
         }
         sink.warn(&site, message, Some(help));

@@ -28,7 +28,10 @@ pub(super) fn assign(root: &Cursor<'_>, services: &mut [ParsedService], context:
             continue;
         };
         let mut is_mounted = false;
-        for service in services.iter_mut().filter(|one| mounts(&one.spec, &policy.volume)) {
+        for service in services
+            .iter_mut()
+            .filter(|service| mounts(&service.spec, &policy.volume))
+        {
             service.spec.volume_policies.push(policy.clone());
             is_mounted = true;
         }
@@ -38,9 +41,12 @@ pub(super) fn assign(root: &Cursor<'_>, services: &mut [ParsedService], context:
             context.used.borrow_mut().insert((DataKind::Secret, key));
         }
     }
-    for service in services.iter_mut().filter(|one| one.spec.volume_policies.len() > 1) {
+    for service in services
+        .iter_mut()
+        .filter(|service| service.spec.volume_policies.len() > 1)
+    {
         let policies = &mut service.spec.volume_policies;
-        policies.sort_by(|one, other| one.volume.cmp(&other.volume));
+        policies.sort_by(|first, other| first.volume.cmp(&other.volume));
     }
 }
 
@@ -97,7 +103,7 @@ fn secret(at: &Cursor<'_>, root: &Cursor<'_>, context: &Context<'_>) -> Option<N
         let entries = secrets.all_entries();
         let entry = entries
             .iter()
-            .find(|one| to_name(one.key()).is_ok_and(|own| own == key))?;
+            .find(|entry| to_name(entry.key()).is_ok_and(|own| own == key))?;
         network::shared(entry, &key, &context.namespace).1
     });
     Some(shared.unwrap_or(key))

@@ -68,7 +68,7 @@ fn problems_that_only_prevent_deployment_are_warnings_if_lenient() {
         );
         let mut found = loaded.diagnostics.iter();
         assert!(
-            found.any(|one| one.span.is_some() && one.message.starts_with("cannot be deployed: ")),
+            found.any(|diagnostic| diagnostic.span.is_some() && diagnostic.message.starts_with("cannot be deployed: ")),
             "{fields}: {lines:?}"
         );
     }

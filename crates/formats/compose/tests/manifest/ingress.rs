@@ -50,8 +50,8 @@ fn all_rule_fields_are_read() {
 
 #[test]
 fn port_is_required_only_if_ambiguous() {
-    let (one, diagnostics) = rules("expose: ['3000']\nx-gantry: {ingress: {host: a}}");
-    assert_eq!((one[0].port, diagnostics.len()), (Some(3000), 0));
+    let (single, diagnostics) = rules("expose: ['3000']\nx-gantry: {ingress: {host: a}}");
+    assert_eq!((single[0].port, diagnostics.len()), (Some(3000), 0));
     let (_, diagnostics) = rules("ports: ['80', '81']\nx-gantry: {ingress: {host: a}}");
     assert!(
         diagnostics[0].contains("'port' is missing, and the service exposes several"),
@@ -88,7 +88,9 @@ fn invalid_rules_are_rejected() {
     ] {
         let (_, diagnostics) = rules(&format!("x-gantry: {{ingress: {ingress}}}"));
         assert!(
-            diagnostics.first().is_some_and(|one| one.contains(message)),
+            diagnostics
+                .first()
+                .is_some_and(|diagnostic| diagnostic.contains(message)),
             "{ingress}: {diagnostics:?}"
         );
     }
@@ -157,7 +159,8 @@ fn a_traefik_label_that_cannot_be_honoured_is_a_located_error() {
         "frontend.auth.basic=user",
     ] {
         let (rules, diagnostics) = translated(&[label]);
-        let is_located = |one: &String| one.starts_with("error 8:9 services.a.labels[1]: unsupported Traefik label");
+        let is_located =
+            |diagnostic: &String| diagnostic.starts_with("error 8:9 services.a.labels[1]: unsupported Traefik label");
         assert!(
             rules.is_empty() && diagnostics.iter().any(is_located),
             "{label}: {diagnostics:?}"

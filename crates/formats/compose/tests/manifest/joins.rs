@@ -56,7 +56,9 @@ volumes: {data: {}}",
     assert_eq!(diagnostics, [""; 0]);
     let last = &services["last"]["template"]["containers"][0];
     let mounts = last["spec"]["mounts"].as_array().expect("mounts").iter();
-    let mounts: Vec<Value> = mounts.map(|one| json!([one["target"], one["read_only"]])).collect();
+    let mounts: Vec<Value> = mounts
+        .map(|mount| json!([mount["target"], mount["read_only"]]))
+        .collect();
     assert_eq!(mounts, [json!(["/x", false]), json!(["/data", true])]);
     let join =
         |name: &str, kind: &str| json!({"source": {"service": {"service": name, "container": name}}, "kind": kind});
@@ -131,7 +133,7 @@ fn invalid_references_are_located() {
     ] {
         let (services, diagnostics) = load(&format!("services: {{a: {{image: i, {keys}}}, b: {{image: i}}}}"));
         assert!(
-            services.is_null() && diagnostics.iter().any(|one| one.contains(expected)),
+            services.is_null() && diagnostics.iter().any(|diagnostic| diagnostic.contains(expected)),
             "{keys}: {diagnostics:?}"
         );
     }
@@ -146,7 +148,7 @@ fn inherited_mounts_are_bounded() {
     let (services, diagnostics) = load(&format!("services: {{a: {{image: i, volumes: [{mounts}]}}, {heirs}}}"));
     let is_reported = diagnostics
         .iter()
-        .any(|one| one.contains("'volumes_from' inherits exceed"));
+        .any(|diagnostic| diagnostic.contains("'volumes_from' inherits exceed"));
     assert!(services.is_null() && is_reported, "{diagnostics:?}");
 }
 
@@ -158,7 +160,9 @@ fn a_container_name_of_two_services_cannot_be_joined() {
   b: {image: i, container_name: box}
   c: {image: i, volumes_from: ['container:box']}",
     );
-    let is_reported = diagnostics.iter().any(|one| one.contains("'a' and 'b' both have"));
+    let is_reported = diagnostics
+        .iter()
+        .any(|diagnostic| diagnostic.contains("'a' and 'b' both have"));
     assert!(services.is_null() && is_reported, "{diagnostics:?}");
 }
 

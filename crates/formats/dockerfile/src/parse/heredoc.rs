@@ -121,16 +121,16 @@ mod tests {
             let found = markers(line).into_iter();
             found.map(|marker| (marker.name, marker.chomp, marker.expand)).collect()
         };
-        let one = |name: &str, chomp, expand| vec![(name.to_string(), chomp, expand)];
-        assert_eq!(names("RUN <<EOF"), one("EOF", false, true));
-        assert_eq!(names("RUN << EOF cat"), one("EOF", false, true));
-        assert_eq!(names("RUN <<-'EOF' cat"), one("EOF", true, false));
-        assert_eq!(names("RUN python3 <<\"E OF\""), one("E OF", false, false));
-        assert_eq!(names("RUN 3<<E 0<&3 cat"), one("E", false, true));
+        let single = |name: &str, chomp, expand| vec![(name.to_string(), chomp, expand)];
+        assert_eq!(names("RUN <<EOF"), single("EOF", false, true));
+        assert_eq!(names("RUN << EOF cat"), single("EOF", false, true));
+        assert_eq!(names("RUN <<-'EOF' cat"), single("EOF", true, false));
+        assert_eq!(names("RUN python3 <<\"E OF\""), single("E OF", false, false));
+        assert_eq!(names("RUN 3<<E 0<&3 cat"), single("E", false, true));
         assert_eq!(names("COPY <<a <<b /").len(), 2);
         assert_eq!(names("RUN echo '<<EOF'"), []);
         assert_eq!(names("RUN cat <<<text"), []);
         assert_eq!(names("RUN x=$((1<<2))"), []);
-        assert_eq!(names("RUN <<$EOF"), one("$EOF", false, true));
+        assert_eq!(names("RUN <<$EOF"), single("$EOF", false, true));
     }
 }

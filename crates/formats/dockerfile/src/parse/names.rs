@@ -27,7 +27,12 @@ fn casing(dockerfile: &Dockerfile, lints: &mut Lints) {
     let instructions: Vec<&Instruction> = stages.collect();
     let is_lower = |text: &str| text == text.to_lowercase();
     let is_upper = |text: &str| text == text.to_uppercase();
-    let count = |test: &dyn Fn(&str) -> bool| instructions.iter().filter(|one| test(&one.keyword.text)).count();
+    let count = |test: &dyn Fn(&str) -> bool| {
+        instructions
+            .iter()
+            .filter(|instruction| test(&instruction.keyword.text))
+            .count()
+    };
     let lower_wins = count(&is_lower) > count(&is_upper);
     for instruction in instructions {
         let keyword = instruction.keyword.text.as_str();
@@ -92,7 +97,10 @@ fn check_instruction(instruction: &Instruction, lints: &mut Lints) {
             return;
         }
         Kind::From(from) => ("FROM", from.name.iter().map(|name| name.text.as_str()).collect()),
-        Kind::Arg(arguments) => ("ARG", arguments.iter().map(|one| one.name.text.as_str()).collect()),
+        Kind::Arg(arguments) => (
+            "ARG",
+            arguments.iter().map(|argument| argument.name.text.as_str()).collect(),
+        ),
         _ => return,
     };
     let (Some(comment), Some(first)) = (instruction.comments.last(), names.first()) else {

@@ -77,8 +77,8 @@ impl Graph {
         let mut errors = Vec::new();
         for (instruction, on_build) in triggers
             .iter()
-            .map(|one| (one, true))
-            .chain(own.iter().map(|one| (one, false)))
+            .map(|trigger| (trigger, true))
+            .chain(own.iter().map(|instruction| (instruction, false)))
         {
             if let Err(error) = resolver.apply(instruction, on_build) {
                 errors.push(error);

@@ -82,16 +82,16 @@ fn relevant_change_invalidates_its_step_and_later_ones() {
 fn copy_content_and_destination_affect_the_key() {
     let text = "FROM a\nCOPY x /x\nRUN make";
     let stage = last(text, options());
-    let one = keys(&stage, 1);
+    let first = keys(&stage, 1);
     let two = keys(&stage, 2);
-    assert!(one.iter().zip(&two).all(|(one, two)| one != two));
+    assert!(first.iter().zip(&two).all(|(first_key, two)| first_key != two));
     for changed in [
         "FROM a\nCOPY x /y\nRUN make",
         "FROM a\nCOPY --chown=1 x /x\nRUN make",
         "FROM a\nCOPY --chmod=700 x /x\nRUN make",
         "FROM a\nCOPY x /x/\nRUN make",
     ] {
-        assert_ne!(keys_of(changed), one, "{changed}");
+        assert_ne!(keys_of(changed), first, "{changed}");
     }
 }
 

@@ -86,8 +86,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn kinds() -> BTreeMap<String, String> {
     let served = ResourceType::built_in()
         .iter()
-        .filter(|one| one.group != "metrics.k8s.io");
-    let served = served.map(|one| (one.api_version(), one.kind.as_str()));
+        .filter(|resource| resource.group != "metrics.k8s.io");
+    let served = served.map(|resource| (resource.api_version(), resource.kind.as_str()));
     let entry = |(api_version, kind): (String, &str)| {
         let (group, version) = api_version.split_once('/').unwrap_or(("core", &api_version));
         let package = group.split('.').next().unwrap_or_default();

@@ -68,8 +68,8 @@ pub fn name_conflicts<'a>(new: &Value, others: impl Iterator<Item = &'a Value>) 
     };
     let wanted = names(new);
     let mut errors = Vec::new();
-    for other in others.filter(|one| {
-        one.at("spec.group") == new.at("spec.group") && one.at("metadata.name") != new.at("metadata.name")
+    for other in others.filter(|other| {
+        other.at("spec.group") == new.at("spec.group") && other.at("metadata.name") != new.at("metadata.name")
     }) {
         if let Some(name) = names(other).intersection(&wanted).next() {
             let detail = format!("is already in use by {}", other.text("metadata.name"));
@@ -82,14 +82,17 @@ pub fn name_conflicts<'a>(new: &Value, others: impl Iterator<Item = &'a Value>) 
 fn set_status(old: Option<&Value>, new: &mut Value, now_ms: u64) {
     let mut conditions = old.map_or(&[][..], |old| old.items("status.conditions")).to_vec();
     for [kind, reason, message] in CONDITIONS {
-        if !conditions.iter().any(|one| one["type"] == kind) {
+        if !conditions.iter().any(|condition| condition["type"] == kind) {
             conditions.push(json!({"type": kind, "status": "True", "lastTransitionTime": format_time(now_ms), "reason": reason, "message": message}));
         }
     }
     // A client removes a stored version through the status subresource once it has migrated the objects.
     let mut stored = old.map(|_| new.strings("status.storedVersions")).unwrap_or_default();
-    let storage = new.items("spec.versions").iter().find(|one| one.is_true("storage"));
-    let storage = storage.map(|one| one.text("name").to_string());
+    let storage = new
+        .items("spec.versions")
+        .iter()
+        .find(|version| version.is_true("storage"));
+    let storage = storage.map(|version| version.text("name").to_string());
     stored.extend(storage.filter(|name| !stored.contains(name)));
     let status = json!({"conditions": conditions, "acceptedNames": new.at("spec.names"), "storedVersions": stored});
     new.set("status", status);
@@ -108,7 +111,7 @@ fn check_group(definition: &Value) -> Vec<FieldError> {
         errors.push(invalid("spec.group", "should be a domain with at least one dot"));
     } else if ResourceType::built_in()
         .iter()
-        .any(|one| one.qualified_plural() == definition.text("metadata.name"))
+        .any(|built_in| built_in.qualified_plural() == definition.text("metadata.name"))
     {
         errors.push(invalid("metadata.name", "is the name of a built-in resource"));
     }
@@ -177,10 +180,10 @@ fn check_names(definition: &Value) -> Vec<FieldError> {
 fn check_versions(definition: &Value) -> Vec<FieldError> {
     let versions = definition.items("spec.versions");
     let mut errors = Vec::new();
-    let names: BTreeSet<&str> = versions.iter().map(|one| one.text("name")).collect();
+    let names: BTreeSet<&str> = versions.iter().map(|version| version.text("name")).collect();
     let invalid = |detail| FieldError::invalid("spec.versions", &names.iter().copied().collect(), detail);
     errors.extend((names.len() != versions.len()).then(|| invalid("must contain unique version names")));
-    if versions.iter().filter(|one| one.is_true("storage")).count() != 1 {
+    if versions.iter().filter(|version| version.is_true("storage")).count() != 1 {
         errors.push(invalid("must have exactly one version marked as storage version"));
     }
     for (index, name) in definition.items("status.storedVersions").iter().enumerate() {
@@ -286,10 +289,10 @@ fn check_conversion(definition: &Value) -> Vec<FieldError> {
     let served = definition
         .items("spec.versions")
         .iter()
-        .filter(|one| one.is_true("served"));
+        .filter(|version| version.is_true("served"));
     let stored = definition.items("status.storedVersions").iter();
     let in_use: BTreeSet<&str> = served
-        .map(|one| &one["name"])
+        .map(|version| &version["name"])
         .chain(stored)
         .map(|name| name.text(""))
         .collect();

@@ -31,7 +31,7 @@ pub(super) fn matches(format: &str, text: &str) -> Option<bool> {
 
 fn is_go_duration(text: &str) -> bool {
     let unsigned = text.trim_start_matches(['+', '-']);
-    let is_number = |one: char| one.is_ascii_digit() || one == '.';
+    let is_number = |character: char| character.is_ascii_digit() || character == '.';
     let mut units = unsigned.split(is_number).filter(|unit| !unit.is_empty());
     unsigned.starts_with(is_number)
         && !unsigned.ends_with(is_number)
@@ -44,7 +44,7 @@ pub(super) fn is_url(text: &str) -> bool {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic())
             && scheme
                 .chars()
-                .all(|one| one.is_ascii_alphanumeric() || "+-.".contains(one))
+                .all(|character| character.is_ascii_alphanumeric() || "+-.".contains(character))
     };
     !text.contains(char::is_control)
         && (text.starts_with('/') || text.split_once(':').is_some_and(|(scheme, _)| is_scheme(scheme)))

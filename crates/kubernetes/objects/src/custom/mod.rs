@@ -28,9 +28,9 @@ pub fn types_of(definition: &Arc<Value>) -> Vec<ResourceType> {
     let mut versions: Vec<_> = spec
         .items("versions")
         .iter()
-        .filter(|one| one.is_true("served"))
+        .filter(|version| version.is_true("served"))
         .collect();
-    versions.sort_by_key(|one| !one.is_true("storage"));
+    versions.sort_by_key(|version| !version.is_true("storage"));
     let resource = |version: &Value| {
         let subresources = ["status", "scale"]
             .into_iter()
@@ -93,6 +93,8 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 /// Returns the schema of a field or of a map's value, or null.
 fn property<'a>(schema: &'a Value, name: &str) -> &'a Value {
-    let values = schema.get("additionalProperties").filter(|one| one.is_object());
+    let values = schema
+        .get("additionalProperties")
+        .filter(|additional| additional.is_object());
     schema["properties"].get(name).or(values).unwrap_or(&Value::Null)
 }

@@ -161,7 +161,12 @@ impl<'a> Walk<'a, '_> {
         }
         let allowed = schema.items("enum");
         if !allowed.is_empty() && self.budget.charge(size(schema.at("enum"))).is_ok() && !allowed.contains(value) {
-            let text = |one: &Value| format!("{:.256}", one.as_str().map_or_else(|| one.to_string(), String::from));
+            let text = |value: &Value| {
+                format!(
+                    "{:.256}",
+                    value.as_str().map_or_else(|| value.to_string(), String::from)
+                )
+            };
             let texts: Vec<String> = allowed.iter().take(ERRORS_MAX).map(text).collect();
             let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
             self.errors.push(FieldError::unsupported(site.field(), value, &texts));
@@ -271,7 +276,7 @@ impl<'a> Walk<'a, '_> {
         }
         let mut valid = |schemas: &'a [Value]| schemas.iter().filter(|schema| self.accepts(schema, site.value)).count();
         let any = site.schema.items("anyOf");
-        let one = site.schema.items("oneOf");
+        let one_of = site.schema.items("oneOf");
         let not = site.schema.get("not").map_or(&[][..], std::slice::from_ref);
         let failures = [
             (
@@ -279,7 +284,7 @@ impl<'a> Walk<'a, '_> {
                 "must validate at least one schema (anyOf)",
             ),
             (
-                !one.is_empty() && valid(one) != 1,
+                !one_of.is_empty() && valid(one_of) != 1,
                 "must validate one and only one schema (oneOf)",
             ),
             (valid(not) == 1, "must not validate the schema (not)"),

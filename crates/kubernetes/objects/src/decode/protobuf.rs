@@ -127,8 +127,8 @@ fn read_struct(
 ) -> Option<()> {
     each_field(message, |number, wire| {
         let mut candidates = node.fields().iter();
-        let found =
-            candidates.find(|one| one.numbers.starts_with(prefix) && one.numbers.get(prefix.len()) == Some(&number));
+        let found = candidates
+            .find(|field| field.numbers.starts_with(prefix) && field.numbers.get(prefix.len()) == Some(&number));
         match (found, wire) {
             (None, Wire::Bits(0) | Wire::Bytes([])) => {}
             (None, _) if !level.count() => return None,

@@ -60,7 +60,7 @@ impl Document {
             .into_iter()
             .chain(parents)
             .chain([""])
-            .filter_map(|one| self.locations.get(one));
+            .filter_map(|candidate| self.locations.get(candidate));
         dotted.or_else(|| found.next()).copied().unwrap_or_default()
     }
 }
@@ -216,7 +216,8 @@ impl Builder {
                 value,
                 ..std::mem::take(&mut self.current)
             };
-            self.documents.extend(Some(document).filter(|one| !one.value.is_null()));
+            self.documents
+                .extend(Some(document).filter(|document| !document.value.is_null()));
             return Ok(());
         };
         match (&mut frame.value, frame.key.take()) {

@@ -43,7 +43,11 @@ pub fn pod(pod: &mut Value) {
     }
     let is_on_host = spec.is_true("hostNetwork");
     for list in ["containers", "initContainers"] {
-        for container in spec.items_mut(list).iter_mut().filter(|one| one.is_object()) {
+        for container in spec
+            .items_mut(list)
+            .iter_mut()
+            .filter(|container| container.is_object())
+        {
             fill(container, "resources.requests", "resources.limits");
             for port in container.items_mut("ports").iter_mut().filter(|_| is_on_host) {
                 copy(port, "hostPort", "containerPort");

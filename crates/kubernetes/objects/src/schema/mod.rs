@@ -228,7 +228,7 @@ impl<'a> Schema<'a> {
 
     fn has_patch_strategy(self, strategy: &str) -> bool {
         let strategies = self.0.marker("patch").unwrap_or_default();
-        strategies.split(',').any(|one| one == strategy)
+        strategies.split(',').any(|declared| declared == strategy)
     }
 }
 

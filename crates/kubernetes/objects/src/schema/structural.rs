@@ -8,7 +8,9 @@ use crate::Json;
 /// Returns the item of `spec.versions` with this name, or null.
 pub(crate) fn version_of<'a>(definition: &'a Value, name: &str) -> &'a Value {
     let mut versions = definition.items("spec.versions").iter();
-    versions.find(|one| one.text("name") == name).unwrap_or(&Value::Null)
+    versions
+        .find(|version| version.text("name") == name)
+        .unwrap_or(&Value::Null)
 }
 
 /// Compiles an OpenAPI schema. A resource has `apiVersion`, `kind` and `metadata` whether or not the schema declares them.
@@ -18,7 +20,9 @@ pub(crate) fn compile(schema: &Value, is_resource: bool) -> Node {
         schema.text("x-kubernetes-list-type"),
         schema.text("x-kubernetes-map-type"),
     ];
-    let topology = ["atomic", "set", "map"].into_iter().find(|one| declared.contains(one));
+    let topology = ["atomic", "set", "map"]
+        .into_iter()
+        .find(|candidate| declared.contains(candidate));
     Node {
         kind: kind(schema, is_resource),
         is_nullable: schema.is_true("nullable"),

@@ -34,7 +34,7 @@ static TYPES: LazyLock<Vec<Type>> = LazyLock::new(|| {
 });
 
 pub(crate) fn named(name: &str) -> Option<&'static Type> {
-    let index = TYPES.binary_search_by_key(&name, |one| one.name).ok()?;
+    let index = TYPES.binary_search_by_key(&name, |entry| entry.name).ok()?;
     Some(&TYPES[index])
 }
 
@@ -43,13 +43,19 @@ pub(crate) fn of_kind(api_version: &str, kind: &str) -> Option<&'static Type> {
         return named(&format!("meta.v1.{kind}"));
     }
     let (group, version) = crate::types::split_api_version(api_version);
-    let package = group.split('.').next().filter(|one| !one.is_empty()).unwrap_or("core");
-    named(&format!("{package}.{version}.{kind}")).filter(|one| marker(one.markers, "version") == Some(api_version))
+    let package = group
+        .split('.')
+        .next()
+        .filter(|label| !label.is_empty())
+        .unwrap_or("core");
+    named(&format!("{package}.{version}.{kind}")).filter(|found| marker(found.markers, "version") == Some(api_version))
 }
 
 /// Returns the value of the marker `name=value`, or an empty string for the marker `name`.
 pub(crate) fn marker(markers: &'static str, name: &str) -> Option<&'static str> {
-    let mut pairs = markers.split(' ').map(|one| one.split_once('=').unwrap_or((one, "")));
+    let mut pairs = markers
+        .split(' ')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
 
@@ -78,7 +84,11 @@ impl fmt::Debug for Type {
 fn parse_field(row: &'static str) -> Option<Field> {
     let mut columns = row.splitn(4, ' ');
     let name = columns.next()?.to_string();
-    let numbers = columns.next()?.split('.').filter_map(|one| one.parse().ok()).collect();
+    let numbers = columns
+        .next()?
+        .split('.')
+        .filter_map(|number| number.parse().ok())
+        .collect();
     let mut node = parse_type(columns.next()?);
     node.markers = columns.next().unwrap_or_default();
     node.default = node.marker("default").and_then(|json| serde_json::from_str(json).ok());

@@ -108,7 +108,11 @@ impl LabelSelector {
 
     /// Returns whether the labels that `label` looks up are selected.
     pub fn matches_with<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        !self.selects_nothing && self.requirements.iter().all(|one| one.holds_for(label(&one.key)))
+        !self.selects_nothing
+            && self
+                .requirements
+                .iter()
+                .all(|requirement| requirement.holds_for(label(&requirement.key)))
     }
 
     /// Returns whether it selects every object.

@@ -91,8 +91,12 @@ pub fn qos_class(spec: &Value) -> &'static str {
     };
     let mut has_any = false;
     let mut is_guaranteed = true;
-    for (holder, name) in holders.iter().flat_map(|one| [(one, "cpu"), (one, "memory")]) {
-        let amount = |list: &str| Quantity::from_json(&holder["resources"][list][name]).map_or(0, |one| one.milli());
+    for (holder, name) in holders
+        .iter()
+        .flat_map(|container| [(container, "cpu"), (container, "memory")])
+    {
+        let amount =
+            |list: &str| Quantity::from_json(&holder["resources"][list][name]).map_or(0, |quantity| quantity.milli());
         let request = amount("requests");
         let limit = amount("limits");
         has_any |= request > 0 || limit > 0;
@@ -170,7 +174,7 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
         let mut keys = [old, &*new]
             .into_iter()
             .filter_map(Value::as_object)
-            .flat_map(|one| one.keys());
+            .flat_map(|fields| fields.keys());
         let is_changed = match resource.definition {
             Some(_) => keys.any(|key| key != "metadata" && key != "apiVersion" && old[key] != new[key]),
             None => counted.iter().any(|path| old.at(path) != new.at(path)),
@@ -196,7 +200,7 @@ fn set_template_generation(old: Option<&Value>, new: &mut Value) {
 fn create_namespace(namespace: &mut Value) {
     defaults::label_namespace(namespace);
     let mut finalizers = namespace.strings("spec.finalizers");
-    if !finalizers.iter().any(|one| one == "kubernetes") {
+    if !finalizers.iter().any(|finalizer| finalizer == "kubernetes") {
         finalizers.push("kubernetes".into());
     }
     namespace.set("spec.finalizers", finalizers);

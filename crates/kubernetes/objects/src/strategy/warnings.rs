@@ -152,7 +152,7 @@ fn containers(spec: &Value, warn: &mut impl FnMut(String)) {
             }
             for (bound, name) in ["limits", "requests"]
                 .iter()
-                .flat_map(|one| [(one, "memory"), (one, "ephemeral-storage")])
+                .flat_map(|bound| [(bound, "memory"), (bound, "ephemeral-storage")])
             {
                 if is_fractional(&container["resources"][bound][name]) {
                     warn(format!("resources.{bound}[{name}]: is not a whole number of bytes"));

@@ -59,7 +59,7 @@ fn abbreviate(items: &[String], default: &str) -> String {
 
 fn controller(row: &Row<'_>) -> String {
     let owners = row.object.items("metadata.ownerReferences");
-    let Some(owner) = owners.iter().find(|one| one.is_true("controller")) else {
+    let Some(owner) = owners.iter().find(|owner| owner.is_true("controller")) else {
         return NONE.into();
     };
     let (group, _) = crate::types::split_api_version(owner.text("apiVersion"));
@@ -76,7 +76,7 @@ fn endpoints(row: &Row<'_>) -> String {
         total += ports.len() * addresses.len();
         let pairs = ports
             .iter()
-            .flat_map(|port| addresses.iter().map(move |one| (one.text("ip"), port)));
+            .flat_map(|port| addresses.iter().map(move |address| (address.text("ip"), port)));
         shown.extend(
             pairs
                 .take(3 - shown.len())
@@ -95,10 +95,10 @@ fn endpoints(row: &Row<'_>) -> String {
 }
 
 fn endpoint_slice(row: &Row<'_>) -> Value {
-    let port = |one: &Value| plain(&one["port"], or(one.text("name"), "*"));
+    let port = |port: &Value| plain(&port["port"], or(port.text("name"), "*"));
     let ports: Vec<String> = row.object.items("ports").iter().map(port).collect();
     let endpoints = row.object.items("endpoints").iter();
-    let addresses: Vec<String> = endpoints.flat_map(|one| one.strings("addresses")).collect();
+    let addresses: Vec<String> = endpoints.flat_map(|endpoint| endpoint.strings("addresses")).collect();
     let ports = abbreviate(&ports, UNSET);
     let addresses = abbreviate(&addresses, UNSET);
     json!([row.name(), row.text("addressType"), ports, addresses, row.age()])
@@ -125,7 +125,7 @@ fn class_parameters(row: &Row<'_>) -> String {
 
 fn usage(row: &Row<'_>, resource: &str) -> String {
     let users = row.object.items("containers").iter().chain([row.object]);
-    let amounts = users.filter_map(|one| Quantity::from_json(&one["usage"][resource]));
+    let amounts = users.filter_map(|user| Quantity::from_json(&user["usage"][resource]));
     let sum = amounts.reduce(|sum, amount| sum + amount);
     sum.map_or_else(|| "0".into(), |sum| sum.to_string())
 }
@@ -163,7 +163,7 @@ fn node(row: &Row<'_>) -> Value {
         .object
         .items("status.conditions")
         .iter()
-        .any(|one| one["type"] == "Ready");
+        .any(|condition| condition["type"] == "Ready");
     let readiness = match (is_known, row.has_condition("Ready")) {
         (false, _) => "Unknown",
         (_, true) => "Ready",
@@ -181,8 +181,8 @@ fn node(row: &Row<'_>) -> Value {
             .object
             .items("status.addresses")
             .iter()
-            .find(|one| one["type"] == kind);
-        found.map_or(NONE, |one| one.text("address"))
+            .find(|address| address["type"] == kind);
+        found.map_or(NONE, |address| address.text("address"))
     };
     json!([
         row.name(),
@@ -200,10 +200,12 @@ fn node(row: &Row<'_>) -> Value {
 
 fn balancer_addresses(row: &Row<'_>) -> Vec<String> {
     let entries = row.object.items("status.loadBalancer.ingress").iter();
-    let addresses: BTreeSet<&str> = entries.map(|one| or(one.text("ip"), one.text("hostname"))).collect();
+    let addresses: BTreeSet<&str> = entries
+        .map(|entry| or(entry.text("ip"), entry.text("hostname")))
+        .collect();
     addresses
         .into_iter()
-        .filter(|one| !one.is_empty())
+        .filter(|address| !address.is_empty())
         .map(String::from)
         .collect()
 }
@@ -219,9 +221,9 @@ fn service(row: &Row<'_>) -> Value {
         .object
         .items("spec.ports")
         .iter()
-        .map(|one| match one.integer("nodePort") {
-            Some(node_port @ 1..) => format!("{}:{node_port}/{}", one["port"], one.text("protocol")),
-            _ => format!("{}/{}", one["port"], one.text("protocol")),
+        .map(|port| match port.integer("nodePort") {
+            Some(node_port @ 1..) => format!("{}:{node_port}/{}", port["port"], port.text("protocol")),
+            _ => format!("{}/{}", port["port"], port.text("protocol")),
         });
     json!([
         row.name(),
@@ -333,10 +335,14 @@ fn storage_class(row: &Row<'_>) -> Value {
 
 fn binding(row: &Row<'_>) -> Value {
     let [users, groups, accounts] = ["User", "Group", "ServiceAccount"].map(|kind| {
-        let subjects = row.object.items("subjects").iter().filter(|one| one["kind"] == kind);
-        let names = subjects.map(|one| match kind {
-            "ServiceAccount" => format!("{}/{}", one.text("namespace"), one.text("name")),
-            _ => one.text("name").to_string(),
+        let subjects = row
+            .object
+            .items("subjects")
+            .iter()
+            .filter(|subject| subject["kind"] == kind);
+        let names = subjects.map(|subject| match kind {
+            "ServiceAccount" => format!("{}/{}", subject.text("namespace"), subject.text("name")),
+            _ => subject.text("name").to_string(),
         });
         names.collect::<Vec<_>>().join(", ")
     });

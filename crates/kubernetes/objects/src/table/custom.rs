@@ -15,20 +15,23 @@ static AGE: LazyLock<[Value; 1]> =
     LazyLock::new(|| [json!({"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"})]);
 
 fn declared(resource: &ResourceType) -> &[Value] {
-    let mut versions = resource.definition.iter().flat_map(|one| one.items("spec.versions"));
-    let version = versions.find(|one| one["name"] == resource.version);
-    let columns = version.map(|one| one.items("additionalPrinterColumns"));
+    let mut versions = resource
+        .definition
+        .iter()
+        .flat_map(|definition| definition.items("spec.versions"));
+    let version = versions.find(|version| version["name"] == resource.version);
+    let columns = version.map(|version| version.items("additionalPrinterColumns"));
     columns.filter(|columns| !columns.is_empty()).unwrap_or(&*AGE)
 }
 
 pub(super) fn columns(resource: &ResourceType) -> Vec<Value> {
-    let declared = declared(resource).iter().map(|one| {
+    let declared = declared(resource).iter().map(|column| {
         json!({
-            "name": one.text("name"),
-            "type": one.text("type"),
-            "format": one.text("format"),
-            "description": one.text("description"),
-            "priority": one.integer("priority").unwrap_or_default(),
+            "name": column.text("name"),
+            "type": column.text("type"),
+            "format": column.text("format"),
+            "description": column.text("description"),
+            "priority": column.integer("priority").unwrap_or_default(),
         })
     });
     [column("Name")].into_iter().chain(declared).collect()

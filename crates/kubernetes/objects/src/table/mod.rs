@@ -127,7 +127,7 @@ impl Row<'_> {
     }
 
     fn has_condition(&self, name: &str) -> bool {
-        let is_match = |one: &Value| one["type"] == name && one["status"] == "True";
+        let is_match = |condition: &Value| condition["type"] == name && condition["status"] == "True";
         self.object.items("status.conditions").iter().any(is_match)
     }
 

@@ -9,16 +9,18 @@ pub(super) fn cells(row: &Row<'_>) -> Value {
     let pod = row.object;
     let is_sidecar = |container: &&Value| container["restartPolicy"] == "Always";
     let sidecars: Vec<&Value> = pod.items("spec.initContainers").iter().filter(is_sidecar).collect();
-    let is_sidecar = |status: &Value| sidecars.iter().any(|one| one["name"] == status["name"]);
+    let is_sidecar = |status: &Value| sidecars.iter().any(|sidecar| sidecar["name"] == status["name"]);
     let has_started = |status: &Value| is_sidecar(status) && status.is_true("started");
 
     let init = pod.items("status.initContainerStatuses");
     let has_succeeded = |status: &Value| status.integer("state.terminated.exitCode") == Some(0);
-    let pending = init.iter().position(|one| !has_succeeded(one) && !has_started(one));
+    let pending = init
+        .iter()
+        .position(|status| !has_succeeded(status) && !has_started(status));
     let reached = init.iter().take(pending.map_or(init.len(), |index| index + 1));
     let mut ready = reached
         .clone()
-        .filter(|one| has_started(one) && one.is_true("ready"))
+        .filter(|status| has_started(status) && status.is_true("ready"))
         .count();
     let mut counted: Vec<&Value> = reached.collect();
     let mut status = match pending {
@@ -27,9 +29,9 @@ pub(super) fn cells(row: &Row<'_>) -> Value {
     };
     if pending.is_none() || row.has_condition("Initialized") {
         let containers = pod.items("status.containerStatuses");
-        counted.retain(|one| is_sidecar(one));
+        counted.retain(|status| is_sidecar(status));
         counted.extend(containers);
-        ready += containers.iter().filter(|one| is_serving(one)).count();
+        ready += containers.iter().filter(|status| is_serving(status)).count();
         status = container_status(row, containers).unwrap_or(status);
     }
     if row.is_deleted() && row.text("status.reason") == "NodeLost" {
@@ -51,7 +53,7 @@ pub(super) fn cells(row: &Row<'_>) -> Value {
 }
 
 fn phase<'a>(row: &'a Row<'_>) -> &'a str {
-    let is_gated = |one: &Value| one["type"] == "PodScheduled" && one["reason"] == "SchedulingGated";
+    let is_gated = |condition: &Value| condition["type"] == "PodScheduled" && condition["reason"] == "SchedulingGated";
     if row.object.items("status.conditions").iter().any(is_gated) {
         return "SchedulingGated";
     }
@@ -91,15 +93,21 @@ fn container_status(row: &Row<'_>, containers: &[Value]) -> Option<String> {
     if is_running && row.has_condition("Ready") {
         return Some("Running".into());
     }
-    let has_failed = |one: &&Value| one.integer("state.terminated.exitCode").is_some_and(|code| code != 0);
+    let has_failed = |status: &&Value| {
+        status
+            .integer("state.terminated.exitCode")
+            .is_some_and(|code| code != 0)
+    };
     let failure = containers.iter().find(has_failed).and_then(reason);
     Some(failure.unwrap_or(if is_running { "NotReady".into() } else { first }))
 }
 
 fn restarts(row: &Row<'_>, statuses: &[&Value]) -> String {
-    let counts = statuses.iter().filter_map(|one| one.integer("restartCount"));
+    let counts = statuses.iter().filter_map(|status| status.integer("restartCount"));
     let count = counts.fold(0, i64::saturating_add);
-    let times = statuses.iter().map(|one| one.text("lastState.terminated.finishedAt"));
+    let times = statuses
+        .iter()
+        .map(|status| status.text("lastState.terminated.finishedAt"));
     match times.max().filter(|time| count != 0 && !time.is_empty()) {
         Some(time) => format!("{count} ({} ago)", row.since(time)),
         None => count.to_string(),

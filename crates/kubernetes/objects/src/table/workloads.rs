@@ -106,7 +106,7 @@ fn autoscaler(row: &Row<'_>) -> Value {
     let metrics = row.object.items("spec.metrics");
     let current = row.object.at("status.currentMetrics");
     let shown = metrics.iter().enumerate().take(2);
-    let shown: Vec<String> = shown.map(|(index, one)| metric(one, &current[index])).collect();
+    let shown: Vec<String> = shown.map(|(index, target)| metric(target, &current[index])).collect();
     let targets = match metrics.len() {
         0 => NONE.into(),
         1 | 2 => shown.join(", "),

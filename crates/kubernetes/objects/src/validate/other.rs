@@ -166,22 +166,25 @@ fn priority_class(class: &Field<'_>) {
 
 fn quota(spec: &Field<'_>) {
     for (name, amount) in spec.get("hard").entries() {
-        let is_standard = QUOTA_RESOURCES.split(' ').any(|one| one == name) || name.contains("hugepages-");
+        let is_standard = QUOTA_RESOURCES.split(' ').any(|standard| standard == name) || name.contains("hugepages-");
         let is_known = is_standard || (name.contains('/') && is_qualified(name));
         amount.invalid_if(!is_known, "must be a standard resource for quota");
         amount.invalid_if(amount.text("").starts_with('-'), "must be greater than or equal to 0");
     }
     let field = spec.get("scopes");
     let scopes = spec.strings("scopes");
-    let is_known = |scope: &String| QUOTA_SCOPES.split(' ').any(|one| one == scope);
+    let is_known = |scope: &String| QUOTA_SCOPES.split(' ').any(|known| known == scope);
     field.invalid_if(!scopes.iter().all(is_known), "unsupported scope");
-    let conflicts = |scope| scopes.contains(&format!("Not{scope}")) && scopes.iter().any(|one| one == scope);
+    let conflicts = |scope| scopes.contains(&format!("Not{scope}")) && scopes.iter().any(|listed| listed == scope);
     field.invalid_if(
         conflicts("Terminating") || conflicts("BestEffort"),
         "conflicting scopes",
     );
     let expressions = spec.get("scopeSelector.matchExpressions");
-    for expression in expressions.each("").map(|one| one.reported_at(&expressions)) {
+    for expression in expressions
+        .each("")
+        .map(|expression| expression.reported_at(&expressions))
+    {
         let scope = expression.get("scopeName");
         scope.invalid_if(!is_known(&scope.text("").into()), "unsupported scope");
         super::requirement(&expression);
@@ -269,7 +272,10 @@ fn webhook(webhook: &Field<'_>) {
         !is_empty(&name) && name.text("").split('.').count() < 3,
         "must be a domain with at least three segments",
     );
-    let is_supported = versions.items("").iter().any(|one| one == "v1" || one == "v1beta1");
+    let is_supported = versions
+        .items("")
+        .iter()
+        .any(|version| version == "v1" || version == "v1beta1");
     versions.invalid_if(
         !is_supported && !is_empty(&versions),
         "must include at least one of v1, v1beta1",
@@ -287,7 +293,7 @@ fn webhook(webhook: &Field<'_>) {
         for list in ["operations", "apiGroups", "apiVersions"].map(|key| rule.get(key)) {
             let items = list.items("");
             list.invalid_if(
-                items.len() > 1 && items.iter().any(|one| one == "*"),
+                items.len() > 1 && items.iter().any(|item| item == "*"),
                 "'*' must be the only item",
             );
         }

@@ -36,7 +36,10 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             profile.invalid_if(!is_local && !profile.is_null(), "needs the type Localhost");
         }
         "Privileges" if field["allowPrivilegeEscalation"] == false => {
-            let is_admin = field.items("capabilities.add").iter().any(|one| one == "CAP_SYS_ADMIN");
+            let is_admin = field
+                .items("capabilities.add")
+                .iter()
+                .any(|capability| capability == "CAP_SYS_ADMIN");
             let detail = "allowPrivilegeEscalation cannot be false with privileged or CAP_SYS_ADMIN";
             field.invalid_if(field.is_true("privileged") || is_admin, detail);
         }
@@ -219,7 +222,7 @@ fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
     }
     for container in spec
         .each("initContainers")
-        .filter(|one| one["restartPolicy"] != "Always")
+        .filter(|container| container["restartPolicy"] != "Always")
     {
         for field in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
             container
@@ -229,8 +232,8 @@ fn containers(spec: &Field<'_>, volumes: &BTreeSet<&str>) {
     }
     for policy in spec
         .each("initContainers")
-        .map(|one| one.get("restartPolicy"))
-        .filter(|one| !one.is_null())
+        .map(|container| container.get("restartPolicy"))
+        .filter(|policy| !policy.is_null())
     {
         policy.one_of(&["Always"]);
     }
@@ -314,7 +317,7 @@ fn field_path(selector: &Field<'_>, supported: &str) {
     let subscripted = path.text("").strip_suffix("']").and_then(|text| text.split_once("['"));
     let is_known = [VARIABLE_FIELDS, VOLUME_FIELDS]
         .iter()
-        .any(|all| all.split(' ').any(|one| *path == one));
+        .any(|all| all.split(' ').any(|known| *path == known));
     match subscripted {
         _ if path.text("").is_empty() => path.required(""),
         _ if selector["apiVersion"] != "v1" => path.invalid("the apiVersion must be v1"),

@@ -41,8 +41,8 @@ fn is_schedule(text: &str) -> bool {
     let fields: Vec<&str> = text.split_whitespace().collect();
     let is_field = |(text, field): (&&str, _)| {
         text.split(',')
-            .filter(|one| !one.is_empty())
-            .all(|one| is_range(one, field))
+            .filter(|part| !part.is_empty())
+            .all(|part| is_range(part, field))
     };
     matches!(
         text,

@@ -93,7 +93,7 @@ fn claim_update(claim: &Field<'_>) {
 fn volume(spec: &Field<'_>) {
     let keys = spec.as_object().into_iter().flat_map(|fields| fields.keys());
     let sources: Vec<&String> = keys
-        .filter(|key| !VOLUME_FIELDS.split(' ').any(|one| one == *key))
+        .filter(|key| !VOLUME_FIELDS.split(' ').any(|known| known == *key))
         .collect();
     match sources[..] {
         [] => spec.required("must specify a volume type"),

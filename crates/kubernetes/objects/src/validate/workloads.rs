@@ -161,7 +161,8 @@ fn job(job: &Field<'_>) {
             .iter()
             .map(|(key, source)| (*key, job.text(source)))
             .collect();
-        let is_manual = LabelSelector::from_json(&spec["selector"]).is_ok_and(|one| !one.matches_json(&generated));
+        let is_manual =
+            LabelSelector::from_json(&spec["selector"]).is_ok_and(|selector| !selector.matches_json(&generated));
         return spec.get("selector").invalid_if(
             is_manual && !spec.is_true("manualSelector"),
             "`selector` not auto-generated",
@@ -221,7 +222,7 @@ fn job_limits(spec: &Field<'_>) {
             .iter()
             .chain(spec.items("template.spec.initContainers"));
         name.invalid_if(
-            !name.is_null() && !containers.any(|one| one["name"] == *name),
+            !name.is_null() && !containers.any(|container| container["name"] == *name),
             "must be the name of a container of the template",
         );
     }

@@ -109,9 +109,9 @@ impl Webhook {
         resource: &ResourceType,
         subresource: &str,
     ) -> Option<ResourceType> {
-        let matches = |one: &ResourceType| {
+        let matches = |candidate: &ResourceType| {
             let mut rules = self.spec.items("rules").iter();
-            rules.any(|rule| rule_matches(rule, operation, one, subresource))
+            rules.any(|rule| rule_matches(rule, operation, candidate, subresource))
         };
         if [MUTATING, VALIDATING].contains(&resource.built_in_kind()) {
             None
@@ -123,7 +123,8 @@ impl Webhook {
             custom::types_of(definition).into_iter().find(matches)
         } else {
             let mut all = ResourceType::built_in().iter();
-            all.find(|one| one.kind == resource.kind && matches(one)).cloned()
+            all.find(|candidate| candidate.kind == resource.kind && matches(candidate))
+                .cloned()
         }
     }
 
@@ -150,15 +151,18 @@ impl Webhook {
         }
         let values = [&request["object"], &request["oldObject"], request];
         let variables: Vec<_> = VARIABLES.into_iter().zip(values).collect();
-        custom::all_hold(conditions.iter().map(|one| one.text("expression")), &variables)
+        custom::all_hold(
+            conditions.iter().map(|condition| condition.text("expression")),
+            &variables,
+        )
     }
 }
 
 fn rule_matches(rule: &Value, operation: Operation, resource: &ResourceType, subresource: &str) -> bool {
     let fits = |pattern: &str, name: &str| pattern == "*" || pattern == name;
-    let lists = |field, name| rule.items(field).iter().any(|one| fits(one.text(""), name));
-    let names_resource = |one: &Value| {
-        let (plural, part) = one.text("").split_once('/').unwrap_or((one.text(""), ""));
+    let lists = |field, name| rule.items(field).iter().any(|pattern| fits(pattern.text(""), name));
+    let names_resource = |pattern: &Value| {
+        let (plural, part) = pattern.text("").split_once('/').unwrap_or((pattern.text(""), ""));
         fits(plural, &resource.plural) && fits(part, subresource)
     };
     lists("operations", operation.as_str())

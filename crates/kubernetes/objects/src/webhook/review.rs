@@ -69,8 +69,10 @@ impl<'a> Review<'a> {
             .spec
             .items("admissionReviewVersions")
             .iter()
-            .map(|one| one.text(""));
-        let version = versions.find(|one| ["v1", "v1beta1"].contains(one)).unwrap_or("v1");
+            .map(|version| version.text(""));
+        let version = versions
+            .find(|version| ["v1", "v1beta1"].contains(version))
+            .unwrap_or("v1");
         let mut document = json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{version}")});
         document.set("request", request);
         Ok(Some(Self {
@@ -157,7 +159,7 @@ impl<'a> Review<'a> {
 
     fn denial(&self, status: &Value) -> Status {
         let code = status.integer("code").and_then(|code| u16::try_from(code).ok());
-        let reason = REASONS.into_iter().find(|one| *one == status.text("reason"));
+        let reason = REASONS.into_iter().find(|known| *known == status.text("reason"));
         let why = match (status.text("message"), status.text("reason")) {
             ("", "") => " without explanation".to_string(),
             ("", why) | (why, _) => format!(": {why:.16384}"),
@@ -167,7 +169,7 @@ impl<'a> Review<'a> {
         let mut denial = Status::new(code, reason.unwrap_or_default(), message);
         *denial.details = status
             .get("details")
-            .filter(|one| one.is_object())
+            .filter(|details| details.is_object())
             .cloned()
             .unwrap_or_default();
         denial
@@ -182,17 +184,18 @@ fn describe(attributes: &Attributes<'_>, resource: &ResourceType, subject: &Valu
         "dryRun": attributes.is_dry_run,
         "options": null,
     });
-    for (kind_field, resource_field, one) in [
+    for (kind_field, resource_field, resource_type) in [
         ("kind", "resource", resource),
         ("requestKind", "requestResource", attributes.resource),
     ] {
         let (group, version) = if is_of_type(subject, attributes.resource) {
-            (one.group.as_str(), one.version.as_str())
+            (resource_type.group.as_str(), resource_type.version.as_str())
         } else {
             split_api_version(subject.text("apiVersion"))
         };
         request[kind_field] = json!({"group": group, "version": version, "kind": subject["kind"]});
-        request[resource_field] = json!({"group": one.group, "version": one.version, "resource": one.plural});
+        request[resource_field] =
+            json!({"group": resource_type.group, "version": resource_type.version, "resource": resource_type.plural});
     }
     let name = if attributes.name.is_empty() {
         subject.text("metadata.name")

@@ -60,7 +60,7 @@ fn first_difference(found: &Value, expected: &Value) -> String {
     let objects = found.as_object().zip(expected.as_object());
     let mut keys = objects
         .into_iter()
-        .flat_map(|(one, other)| one.keys().chain(other.keys()));
+        .flat_map(|(first, other)| first.keys().chain(other.keys()));
     match keys.find(|key| found.get(key) != expected.get(key)) {
         Some(key) => format!("{key}: {}", first_difference(&found[key], &expected[key])),
         None => format!("{found} instead of {expected}"),

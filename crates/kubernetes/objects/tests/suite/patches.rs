@@ -39,7 +39,7 @@ fn patches_give_the_objects_and_owners_that_kubernetes_gives() {
                 let entries = new.remove_at("metadata.managedFields").unwrap();
                 let entries = entries.items("").iter();
                 let owners: Value = entries
-                    .map(|one| (one.text("manager"), one["fieldsV1"].clone()))
+                    .map(|entry| (entry.text("manager"), entry["fieldsV1"].clone()))
                     .collect();
                 assert!(new == line["object"], "line {number}: {new}");
                 assert!(owners == line["owners"], "line {number}: {owners}");

@@ -45,8 +45,8 @@ fn review<T>(
 fn respond(response: &Value) -> Result<Response, String> {
     let body =
         json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}).to_string();
-    review(&json!({}), ResourceType::named("Deployment"), |one| {
-        one.read(body.as_bytes())
+    review(&json!({}), ResourceType::named("Deployment"), |review| {
+        review.read(body.as_bytes())
     })?
     .expect("it matches")
 }
@@ -88,7 +88,7 @@ fn rules_selectors_and_conditions_select_requests() {
         (conditions(&["object.missing == 1"]), None),
     ] {
         let matched = review(&changes, ResourceType::named("Deployment"), |_| ());
-        assert_eq!(matched.ok().map(|one| one.is_some()), expected, "{changes}");
+        assert_eq!(matched.ok().map(|resource| resource.is_some()), expected, "{changes}");
     }
     assert_eq!(review(&json!({}), ResourceType::named(MUTATING), |_| ()), Ok(None));
 }
@@ -97,7 +97,7 @@ fn rules_selectors_and_conditions_select_requests() {
 fn another_version_of_a_type_does_not_evade_a_webhook() {
     let first = ResourceType::of_kind("autoscaling/v1", "HorizontalPodAutoscaler").unwrap();
     let mut changes = json!({"rule": {"apiVersions": ["v2"]}});
-    let request = review(&changes, first, |one| one.document["request"].clone())
+    let request = review(&changes, first, |review| review.document["request"].clone())
         .unwrap()
         .unwrap();
     let versions = ["object.apiVersion", "kind.version", "requestKind.version"].map(|path| request.text(path));

@@ -55,7 +55,8 @@ pub fn render_metadata(native: &ObjectMeta, mut submitted: Value) -> Value {
     if let Some(Value::Array(mut owners)) = submitted.remove_at("ownerReferences") {
         owners.retain(|owner| {
             let parsed = uid::parse(owner.text("uid"));
-            native.owners.iter().any(|one| Some(one.uid) == parsed) || untracked.items("").contains(owner.at("uid"))
+            native.owners.iter().any(|tracked| Some(tracked.uid) == parsed)
+                || untracked.items("").contains(owner.at("uid"))
         });
         metadata.set_or_omit("ownerReferences", owners);
     }
@@ -178,7 +179,11 @@ fn track(state: &State, dependent: &ObjectMeta, owner: &Value) -> Option<OwnerRe
         Kind::Role,
         Kind::RoleBinding,
     ];
-    let scopes = kinds.into_iter().flat_map(|kind| namespaces.map(|one| (kind, one)));
+    let scopes = kinds
+        .into_iter()
+        .flat_map(|kind| namespaces.map(|namespace| (kind, namespace)));
     let mut visible = scopes.flat_map(|(kind, namespace)| state.resources_in(kind, namespace));
-    visible.find(|one| one.metadata.uid == uid).map(super::as_owner)
+    visible
+        .find(|resource| resource.metadata.uid == uid)
+        .map(super::as_owner)
 }

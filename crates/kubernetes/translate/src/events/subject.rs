@@ -73,7 +73,7 @@ impl<'a> Subjects<'a> {
         let state = self.state;
         let (kind, namespace, name) = split(event).unwrap_or_default();
         let mut message = replica
-            .filter(|one| one.observed.phase.is_terminal())
+            .filter(|replica| replica.observed.phase.is_terminal())
             .map_or_else(|| event.message.clone(), wording::outcome);
         if message.is_empty() || event.kind == DELETED {
             message = event.kind.replace('_', " ");
@@ -116,7 +116,7 @@ impl<'a> Subjects<'a> {
         let state = self.state;
         let end = || state.events().next_back().map_or(0, |last| last.sequence + 1);
         let read_from = self.read_from.unwrap_or_else(end);
-        let unread = (sequence..read_from).filter_map(|one| state.event(one));
+        let unread = (sequence..read_from).filter_map(|number| state.event(number));
         let deleted = unread.filter(|(event, _)| event.kind == DELETED);
         self.deletions
             .extend(deleted.map(|(event, _)| ((event.object, event.sequence), event.message)));
@@ -156,7 +156,7 @@ fn of_slot(
 ) -> (Value, String) {
     let naming = service.spec.template.pod.as_ref().map(|pod| &pod.naming);
     // The name of a pod is in its revision, which may have been deleted.
-    let has_name = |one: &&Replica| naming.is_none() || pods::spec_of(state, one).is_some();
+    let has_name = |replica: &&Replica| naming.is_none() || pods::spec_of(state, replica).is_some();
     if let Some(replica) = replica.or_else(|| meant(state, service, event)).filter(has_name) {
         return (pod(state, replica), message);
     }
@@ -175,20 +175,21 @@ fn of_slot(
 
 /// Returns the replica that an event about a slot is about, if only one can be meant.
 fn meant<'a>(state: &'a State, service: &Service, event: &Event) -> Option<&'a Replica> {
-    let could_be = |one: &&Replica| match event.kind.as_str() {
+    let could_be = |replica: &&Replica| match event.kind.as_str() {
         "restarted" => {
-            let was_alive = !one.observed.phase.is_terminal() || one.observed.at >= event.at;
-            one.created_at <= event.at && was_alive && one.observed.total_restarts() > 0
+            let was_alive = !replica.observed.phase.is_terminal() || replica.observed.at >= event.at;
+            replica.created_at <= event.at && was_alive && replica.observed.total_restarts() > 0
         }
         _ if event.message.starts_with("pre-stop hook") => {
-            let was_stopping = one.desired_since.get().is_some_and(|since| since <= event.at);
-            was_stopping && (!one.observed.phase.is_terminal() || one.observed.at.after(REPORT_DELAY) >= event.at)
+            let was_stopping = replica.desired_since.get().is_some_and(|since| since <= event.at);
+            was_stopping
+                && (!replica.observed.phase.is_terminal() || replica.observed.at.after(REPORT_DELAY) >= event.at)
         }
         _ => false,
     };
     let mut candidates = state
         .replicas_of(service.id)
         .filter(could_be)
-        .filter(|one| one.object() == event.object);
+        .filter(|replica| replica.object() == event.object);
     candidates.next().filter(|_| candidates.next().is_none())
 }

@@ -47,7 +47,7 @@ fn check_words(path: &str, pod: &Value) -> Result<(), FieldError> {
         for (index, item) in pod.items(list).iter().enumerate() {
             let fields = ["", "name", "value", "ip"].map(|key| item.at(key));
             let mut words = fields.into_iter().chain(item.items("hostnames"));
-            let is_separator = |one: char| one.is_whitespace() || one.is_control();
+            let is_separator = |character: char| character.is_whitespace() || character.is_control();
             if let Some(word) = words.find(|word| word.text("").contains(is_separator)) {
                 let detail = "must not contain whitespace or control characters";
                 return Err(FieldError::invalid(format!("{path}.{list}[{index}]"), word, detail));

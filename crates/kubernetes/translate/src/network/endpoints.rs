@@ -26,12 +26,12 @@ pub fn endpoints_of<'a>(state: &'a State, namespace: &str, service: &str, port: 
     let mapping = frontend
         .vip_ports
         .iter()
-        .find(|one| (one.protocol, one.port) == (Protocol::Tcp, port));
+        .find(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port));
     let target = |replica: &Replica| match mapping {
         Some(mapping) => target_of(state, replica, mapping),
         None => frontend.vip_ports.is_empty().then_some(port),
     };
-    let replicas = selected_replicas(state, frontend, |one| is_ready(state, frontend, one)).into_iter();
+    let replicas = selected_replicas(state, frontend, |replica| is_ready(state, frontend, replica)).into_iter();
     replicas
         .filter_map(|replica| Some((replica, target(replica)?)))
         .collect()
@@ -109,7 +109,7 @@ impl<'a> Backends<'a> {
             replica.node.and_then(|id| state.node(id)).map(|node| node.name.clone()),
         );
         let revision = state.revision_of(replica.service, replica.revision);
-        let pod: Option<&PodSettings> = revision.and_then(|one| one.spec.template.pod.as_deref());
+        let pod: Option<&PodSettings> = revision.and_then(|revision| revision.spec.template.pod.as_deref());
         if let Some(pod) = pod {
             if pod.subdomain.as_deref() == Some(self.frontend.name.as_str()) {
                 value.set("hostname", pod.host_name(replica.id, replica.slot));
@@ -158,9 +158,9 @@ impl<'a> Backends<'a> {
         for (targets, replicas) in &self.groups {
             let mut subset = json!({});
             for (field, wanted) in [("addresses", true), ("notReadyAddresses", false)] {
-                let listed = replicas
-                    .iter()
-                    .filter(|(one, _)| one.is_active() && is_ready(self.state, self.frontend, one) == wanted);
+                let listed = replicas.iter().filter(|(replica, _)| {
+                    replica.is_active() && is_ready(self.state, self.frontend, replica) == wanted
+                });
                 let addresses = listed.map(|(replica, address)| {
                     let mut value = self.describe(replica);
                     value.set("ip", address.to_string());
@@ -226,7 +226,7 @@ fn affected_services(state: &State, change: &Change) -> BTreeSet<ObjectKey> {
         .into_iter()
         .flat_map(|id| state.frontends_selecting(id).into_iter().chain(state.frontend(id)));
     frontends
-        .map(|one| ObjectKey::new(one.namespace.as_str(), one.name.as_str()))
+        .map(|frontend| ObjectKey::new(frontend.namespace.as_str(), frontend.name.as_str()))
         .collect()
 }
 
@@ -245,7 +245,7 @@ impl EndpointViews {
         };
         let count = match self {
             Self::Endpoints => return vec![service.clone()],
-            Self::Slices if frontend.vip_ports.iter().all(|one| one.target_name.is_none()) => 1,
+            Self::Slices if frontend.vip_ports.iter().all(|mapping| mapping.target_name.is_none()) => 1,
             Self::Slices => Backends::of(state, service).map_or(0, |backends| backends.groups.len()),
         };
         (0..count)
@@ -259,7 +259,10 @@ impl EndpointViews {
             Self::Endpoints => key.clone(),
             Self::Slices => ObjectKey::new(&key.namespace, key.name.rsplit_once('-')?.0),
         };
-        let index = self.keys(state, &service).iter().position(|one| one == key)?;
+        let index = self
+            .keys(state, &service)
+            .iter()
+            .position(|candidate| candidate == key)?;
         Some((service, index))
     }
 

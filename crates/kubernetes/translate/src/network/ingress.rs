@@ -190,8 +190,8 @@ fn listed_hosts(ingress: &Value) -> Vec<(usize, HostPattern)> {
 fn h2c_ports(state: &State, key: &ObjectKey) -> BTreeSet<u16> {
     let submitted = document::read(state, "Service", &key.namespace, &key.name).unwrap_or_default();
     let ports = submitted.items("spec.ports").iter();
-    let h2c = ports.filter(|one| matches!(one.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
-    h2c.filter_map(|one| number(&one["port"])).collect()
+    let h2c = ports.filter(|port| matches!(port.text("appProtocol"), "kubernetes.io/h2c" | "grpc"));
+    h2c.filter_map(|port| number(&port["port"])).collect()
 }
 
 struct Translation<'a> {
@@ -257,12 +257,12 @@ impl Translation<'_> {
             };
             let is_of_controller = ["ingress.kubernetes.io", "nginx.org", "nginx.com", "haproxy.org"]
                 .iter()
-                .any(|one| domain.ends_with(one));
+                .any(|controller| domain.ends_with(controller));
             if !is_of_controller || ANNOTATIONS_REDIRECT.contains(&key.as_str()) {
                 continue;
             }
             let path = format!("metadata.annotations[{key}]");
-            if RESTRICTIONS.iter().any(|one| name.contains(one)) {
+            if RESTRICTIONS.iter().any(|restriction| name.contains(restriction)) {
                 return Err(FieldError::forbidden(
                     path,
                     "the built-in ingress would not enforce this restriction",
@@ -321,10 +321,10 @@ impl Translation<'_> {
             ));
         }
         let mappings = service_view::mappings(frontend);
-        let mut candidates = mappings.iter().filter(|one| one.protocol == Protocol::Tcp);
-        let found = candidates.find(|one| Some(one.port) == wanted || one.name.as_deref() == Some(name));
+        let mut candidates = mappings.iter().filter(|mapping| mapping.protocol == Protocol::Tcp);
+        let found = candidates.find(|mapping| Some(mapping.port) == wanted || mapping.name.as_deref() == Some(name));
         let port = found
-            .map(|one| one.port)
+            .map(|mapping| mapping.port)
             .or(wanted.filter(|_| frontend.vip_ports.is_empty()))?;
         let known = self.h2c_ports.entry(key.clone());
         let is_h2c = known.or_insert_with(|| h2c_ports(self.state, &key)).contains(&port);
@@ -344,7 +344,7 @@ impl Translation<'_> {
         let text = host.to_string();
         let listing = self.listed_hosts.iter().find(|(_, pattern)| pattern.matches(&text));
         let listing = listing.map(|(index, _)| *index);
-        let Some(index) = listing.or_else(|| entries.iter().position(|one| one.items("hosts").is_empty())) else {
+        let Some(index) = listing.or_else(|| entries.iter().position(|entry| entry.items("hosts").is_empty())) else {
             return Ok(None);
         };
         let path = format!("spec.tls[{index}].secretName");

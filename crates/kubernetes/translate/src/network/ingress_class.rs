@@ -42,7 +42,7 @@ impl Handler for IngressClasses {
 
     fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
         let mut entries = document::list(state, resource, None);
-        entries.retain(|one| one.key.name != BUILT_IN);
+        entries.retain(|entry| entry.key.name != BUILT_IN);
         entries.push(entry(resource, ObjectKey::new("", BUILT_IN)));
         entries
     }

@@ -31,7 +31,7 @@ impl Part<'_> {
     pub(super) fn stored(self, state: &State) -> Option<&Resource> {
         state
             .resource(&self.resource_key())
-            .filter(|one| is_part_of(self.resource, one))
+            .filter(|stored| is_part_of(self.resource, stored))
     }
 
     /// Returns how the part would be stored with this spec and owner, without adding it to the write.

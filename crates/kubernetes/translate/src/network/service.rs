@@ -187,7 +187,7 @@ fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
 fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> Result<(), FieldError> {
     let is_automatic = spec["type"] == "NodePort"
         || (spec["type"] == "LoadBalancer" && spec["allocateLoadBalancerNodePorts"] != false);
-    let own = part.stored(write.state()).map(|one| one.metadata.uid.0);
+    let own = part.stored(write.state()).map(|stored| stored.metadata.uid.0);
     let is_free = |protocol: Protocol, port: u16| {
         write
             .state()
@@ -213,7 +213,9 @@ fn allocate_node_ports(write: &Write<'_>, part: Part<'_>, spec: &mut Value) -> R
                 // From a random start, so that concurrent writes rarely conflict and a later request for a low port succeeds.
                 let start = PORT_AUTO_MIN + (write.env.uid().0 % u64::from(PORT_AUTO_MAX - PORT_AUTO_MIN)) as u16;
                 let mut candidates = (start..=PORT_AUTO_MAX).chain(PORT_AUTO_MIN..start);
-                if let Some(free) = candidates.find(|one| is_free(protocol, *one) && used.insert(*one)) {
+                if let Some(free) =
+                    candidates.find(|candidate| is_free(protocol, *candidate) && used.insert(*candidate))
+                {
                     port.set("nodePort", free);
                     continue;
                 }
@@ -313,7 +315,11 @@ fn allocate_address(
     }
     let admitted = part.admit(write, Spec::Frontend(Box::new(frontend.clone())), None);
     let address = match admitted.map_err(|error| part.status(&error))?.resource.spec {
-        Spec::Frontend(admitted) => admitted.status.networks.get(POD_NETWORK).and_then(|one| one.vip),
+        Spec::Frontend(admitted) => admitted
+            .status
+            .networks
+            .get(POD_NETWORK)
+            .and_then(|network| network.vip),
         _ => None,
     };
     let address = address.ok_or_else(|| Status::internal("no cluster IP was allocated"))?;
@@ -338,7 +344,7 @@ fn check_address(state: &State, part: Part<'_>, text: &str) -> Result<(), String
     let range = pools::list(service_pools);
     let address = address
         .ok_or_else(|| format!("the provided IP is not in the valid range. The range of valid IPs is {range}"))?;
-    let own = part.stored(state).map(|one| one.metadata.uid.0);
+    let own = part.stored(state).map(|stored| stored.metadata.uid.0);
     if state
         .claimants_of_vip(address.into())
         .any(|holder| Some(holder.id.0) != own)

@@ -53,7 +53,7 @@ pub(super) fn frontend<'a>(state: &'a State, key: &ObjectKey) -> Option<Frontend
 
 /// Returns the names of the Services of one namespace or of all.
 pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey> {
-    let key = |one: Claimant<'_>| ObjectKey::new(one.namespace.as_str(), one.name.as_str());
+    let key = |claimant: Claimant<'_>| ObjectKey::new(claimant.namespace.as_str(), claimant.name.as_str());
     let mut keys: BTreeSet<ObjectKey> = match namespace.map(Name::new) {
         None => state.all_claimants().map(key).collect(),
         Some(Ok(namespace)) => {
@@ -68,7 +68,7 @@ pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey
     keys.extend(
         document::list(state, ResourceType::named("Service"), namespace)
             .into_iter()
-            .map(|one| one.key),
+            .map(|entry| entry.key),
     );
     keys.extend(Some(api_key()).filter(|key| namespace.is_none_or(|namespace| namespace == key.namespace)));
     keys.retain(|key| Origin::of(state, key).is_some());
@@ -79,8 +79,8 @@ pub(super) fn keys(state: &State, namespace: Option<&str>) -> BTreeSet<ObjectKey
 pub(super) fn key_of(change: &Change) -> Option<ObjectKey> {
     let record = change.after.as_deref().or(change.before.as_deref())?;
     match Claimant::of(record) {
-        Some(one) => Some(ObjectKey::new(one.namespace.as_str(), one.name.as_str())),
-        None => document::entry_of(ResourceType::named("Service"), &change.key).map(|one| one.key),
+        Some(claimant) => Some(ObjectKey::new(claimant.namespace.as_str(), claimant.name.as_str())),
+        None => document::entry_of(ResourceType::named("Service"), &change.key).map(|entry| entry.key),
     }
 }
 
@@ -105,7 +105,7 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
 fn is_balanced(frontend: Frontend<'_>) -> bool {
     frontend.vip_ports.iter().all(|mapping| {
         let mut published = frontend.published.iter();
-        published.any(|one| (one.protocol, one.published) == (mapping.protocol, Some(mapping.port)))
+        published.any(|port| (port.protocol, port.published) == (mapping.protocol, Some(mapping.port)))
     })
 }
 
@@ -141,9 +141,12 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
         (Backend::Selector(selector), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), selector.clone()),
         (Backend::Selector(_), _) => return None,
     };
-    let vip = frontend.networks.values().find_map(|one| one.vip);
+    let vip = frontend.networks.values().find_map(|network| network.vip);
     let vip = vip.filter(|_| frontend.endpoint_mode == EndpointMode::Vip);
-    let ports = mappings(frontend).iter().map(|one| port(frontend, one)).collect();
+    let ports = mappings(frontend)
+        .iter()
+        .map(|mapping| port(frontend, mapping))
+        .collect();
     let mut spec = spec(&vip.map_or_else(|| "None".to_string(), |vip| vip.to_string()), ports);
     spec.set_or_omit("selector", from_string_map(&selector));
     if frontend.balance.sticky {
@@ -172,7 +175,7 @@ pub(super) fn mappings(frontend: Frontend<'_>) -> Vec<PortMapping> {
     let known: BTreeSet<(u16, Protocol)> = frontend
         .published
         .iter()
-        .map(|one| (one.target, one.protocol))
+        .map(|published_port| (published_port.target, published_port.protocol))
         .chain(routed)
         .collect();
     let mapping = |(port, protocol)| PortMapping {
@@ -192,8 +195,15 @@ fn port(frontend: Frontend<'_>, mapping: &PortMapping) -> Value {
         .map_or_else(|| json!(mapping.target), |name| json!(name));
     let mut port = json!({"protocol": protocol_name(mapping.protocol), "port": mapping.port, "targetPort": target});
     port.set_or_omit("name", mapping.name.clone());
-    let mut published = frontend.published.iter().filter(|one| one.mode == PortMode::Ingress);
-    let published = published.find(|one| (one.target, one.protocol) == (mapping.target, mapping.protocol));
-    port.set_or_omit("nodePort", published.and_then(|one| one.published));
+    let mut published = frontend
+        .published
+        .iter()
+        .filter(|published_port| published_port.mode == PortMode::Ingress);
+    let published = published
+        .find(|published_port| (published_port.target, published_port.protocol) == (mapping.target, mapping.protocol));
+    port.set_or_omit(
+        "nodePort",
+        published.and_then(|published_port| published_port.published),
+    );
     port
 }

@@ -74,7 +74,7 @@ impl Cluster {
 
     fn rules(&self, name: &str) -> Vec<&IngressRule> {
         match self.spec(Kind::Route, name) {
-            Some(Spec::Route(route)) => route.rules.iter().map(|one| &one.rule).collect(),
+            Some(Spec::Route(route)) => route.rules.iter().map(|entry| &entry.rule).collect(),
             _ => Vec::new(),
         }
     }
@@ -82,7 +82,7 @@ impl Cluster {
     #[track_caller]
     fn assert_warned(&self, text: &str) {
         assert!(
-            self.warnings.iter().any(|one| one.contains(text)),
+            self.warnings.iter().any(|warning| warning.contains(text)),
             "{:?}",
             self.warnings
         );
@@ -171,7 +171,7 @@ fn an_ingress_gets_the_named_port_of_a_service_that_is_created_later() {
     cluster.service("web", json!({})).expect("it is valid");
     let rules = cluster.rules("site").into_iter();
     let rules: Vec<_> = rules
-        .map(|one| (one.to_string(), one.port, one.tls.is_some()))
+        .map(|rule| (rule.to_string(), rule.port, rule.tls.is_some()))
         .collect();
     assert_eq!(
         rules,
@@ -207,7 +207,7 @@ fn the_endpoints_of_a_service_are_listed_and_cannot_be_deleted() {
         .expect("it is valid");
     let names = |kind| -> Vec<String> {
         let entries = operations::list(&cluster.state, ResourceType::named(kind), Some("default"));
-        entries.into_iter().map(|one| one.key.name).collect()
+        entries.into_iter().map(|entry| entry.key.name).collect()
     };
     assert_eq!(names("Service"), ["kubernetes", "web"]);
     assert_eq!([names("Endpoints"), names("EndpointSlice")], [["web"], ["web-0"]]);

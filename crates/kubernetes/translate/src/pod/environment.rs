@@ -102,7 +102,7 @@ impl Translation<'_> {
             name => {
                 let all = self.pod.items("containers").iter();
                 let mut all = all.chain(self.pod.items("initContainers"));
-                all.find(|one| one.text("name") == name)?
+                all.find(|entry| entry.text("name") == name)?
             }
         };
         let (bound, resource) = selector.text("resource").split_once('.')?;

@@ -106,7 +106,9 @@ pub(crate) fn references(
         return Err(Status::invalid(resource, input.name, &translation.errors));
     }
     let references = translation.spec.template.pod.iter().flat_map(|pod| pod.references());
-    Ok(references.map(|one| (one.kind, one.name.clone())).collect())
+    Ok(references
+        .map(|reference| (reference.kind, reference.name.clone()))
+        .collect())
 }
 
 /// Returns the name of the service account of a `PodSpec`.
@@ -131,7 +133,7 @@ struct Translation<'a> {
 impl<'a> Translation<'a> {
     fn of(input: &'a Input<'a>, account: &Value) -> Self {
         let pod = input.template.at("spec");
-        let automount = [pod, account].map(|one| one.at("automountServiceAccountToken").as_bool());
+        let automount = [pod, account].map(|object| object.at("automountServiceAccountToken").as_bool());
         let mut translation = Self {
             input,
             pod,
@@ -177,7 +179,7 @@ impl<'a> Translation<'a> {
             [] => account.items("imagePullSecrets"),
             own => own,
         };
-        for secret in secrets.iter().filter(|one| !one.text("name").is_empty()) {
+        for secret in secrets.iter().filter(|secret| !secret.text("name").is_empty()) {
             match Name::new(secret.text("name")) {
                 Ok(name) => self.spec.image_pull.secrets.push(name),
                 Err(error) => self.warn(&format!("{}.imagePullSecrets", self.input.path), error),

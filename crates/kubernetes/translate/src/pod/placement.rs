@@ -37,7 +37,7 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.pod_affinity(pod, "affinity.podAntiAffinity", ServiceAffinityRule::AntiAffinity);
     rules.spread(pod);
     let tolerations = pod.items("tolerations").iter();
-    let lasting = tolerations.filter(|one| one.integer("tolerationSeconds") != Some(0));
+    let lasting = tolerations.filter(|toleration| toleration.integer("tolerationSeconds") != Some(0));
     rules.placement.tolerations = lasting.map(toleration).collect();
     rules.node_name(write.state(), pod.text("nodeName"));
     let name = pod.text("priorityClassName");
@@ -83,7 +83,7 @@ fn constraint(key: ConstraintKey, operator: &str, values: &[String]) -> Option<C
     };
     let value = values.join(",");
     // A constraint is stored as text.
-    Some(Constraint { key, op, value }).filter(|one| one.to_string().parse().as_ref() == Ok(one))
+    Some(Constraint { key, op, value }).filter(|constraint| constraint.to_string().parse().as_ref() == Ok(constraint))
 }
 
 fn toleration(toleration: &Value) -> Toleration {
@@ -150,12 +150,12 @@ impl Rules<'_> {
         let labels = term
             .items("matchExpressions")
             .iter()
-            .map(|one| (attribute(one.text("key")), one));
+            .map(|requirement| (attribute(requirement.text("key")), requirement));
         // The only field that can be selected is the name.
         let fields = term
             .items("matchFields")
             .iter()
-            .map(|one| (ConstraintKey::Hostname, one));
+            .map(|requirement| (ConstraintKey::Hostname, requirement));
         let mut constraints = Vec::new();
         for (key, requirement) in labels.chain(fields) {
             match constraint(key, requirement.text("operator"), &requirement.strings("values")) {
@@ -260,7 +260,7 @@ impl Rules<'_> {
     fn spread(&mut self, pod: &Value) {
         let path = "topologySpreadConstraints";
         let mut constraints: Vec<&Value> = pod.items(path).iter().collect();
-        constraints.sort_by_key(|one| attribute(one.text("topologyKey")) == ConstraintKey::Hostname);
+        constraints.sort_by_key(|constraint| attribute(constraint.text("topologyKey")) == ConstraintKey::Hostname);
         for constraint in constraints {
             let by = attribute(constraint.text("topologyKey"));
             let is_required = constraint.text("whenUnsatisfiable") == "DoNotSchedule";

@@ -58,7 +58,9 @@ impl Translation<'_> {
     /// As in the kubelet, `$(NAME)` stands for the `value` of a variable, which is empty for one with `valueFrom`.
     fn command(&mut self, path: &str, probe: &Value, container: &Value) -> Option<Vec<String>> {
         let variables = container.items("env").iter();
-        let variables: BTreeMap<&str, &str> = variables.map(|one| (one.text("name"), one.text("value"))).collect();
+        let variables: BTreeMap<&str, &str> = variables
+            .map(|variable| (variable.text("name"), variable.text("value")))
+            .collect();
         let mut bytes_left = ARGUMENT_BYTES_MAX;
         let expand = |word: String| {
             let word = expand_variables(&word, |name| variables.get(name).copied(), bytes_left)?;
@@ -89,7 +91,7 @@ impl Translation<'_> {
     }
 
     fn request(&mut self, path: &str, request: &Value, container: &Value) -> Option<HttpGet> {
-        let header = |one: &Value| (one.text("name").to_string(), one.text("value").to_string());
+        let header = |header: &Value| (header.text("name").to_string(), header.text("value").to_string());
         let encode = |byte: u8| match byte.is_ascii_graphic() {
             true => char::from(byte).to_string(),
             false => format!("%{byte:02X}"),
@@ -106,8 +108,8 @@ impl Translation<'_> {
     fn port(&mut self, path: &str, action: &Value, container: &Value) -> Option<u16> {
         let named = || {
             let name = action.at("port").as_str()?;
-            let declared = container.items("ports").iter().find(|one| one.text("name") == name);
-            declared.map_or_else(|| name.parse().ok(), |one| number(one, "containerPort"))
+            let declared = container.items("ports").iter().find(|port| port.text("name") == name);
+            declared.map_or_else(|| name.parse().ok(), |port| number(port, "containerPort"))
         };
         let port = number(action, "port").or_else(named);
         if port.is_none() {

@@ -72,7 +72,13 @@ impl Translation<'_> {
                 });
             }
         }
-        if self.spec.template.init_containers.iter().any(|one| one.sidecar) {
+        if self
+            .spec
+            .template
+            .init_containers
+            .iter()
+            .any(|container| container.sidecar)
+        {
             let path = format!("{}.shareProcessNamespace", self.input.path);
             self.warn(&path, "sidecars keep their own PID namespace");
         }
@@ -89,6 +95,6 @@ fn kernel(pod: &Value, spec: &mut ContainerSpec) {
     if pod.at("hostUsers").as_bool() == Some(false) {
         spec.userns = UserNamespace::Auto { size: None };
     }
-    let sysctl = |one: &Value| (one.text("name").replace('/', "."), one.text("value").to_string());
+    let sysctl = |sysctl: &Value| (sysctl.text("name").replace('/', "."), sysctl.text("value").to_string());
     spec.sysctls = pod.items("securityContext.sysctls").iter().map(sysctl).collect();
 }

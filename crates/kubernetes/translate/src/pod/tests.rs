@@ -11,7 +11,9 @@ use super::*;
 /// Translates a `PodSpec` whose containers have an image, and returns the errors' paths and the warnings too.
 fn run(mut pod: Value, account: &Value) -> (ServiceSpec, Vec<String>, Vec<String>) {
     for list in ["containers", "initContainers"] {
-        pod.items_mut(list).iter_mut().for_each(|one| one.set("image", "app"));
+        pod.items_mut(list)
+            .iter_mut()
+            .for_each(|container| container.set("image", "app"));
     }
     let input = Input {
         namespace: &Name::new("shop").unwrap(),
@@ -68,7 +70,7 @@ fn resource_fields_round_up_and_fall_back_to_the_node() {
     let values: Vec<_> = pod_of(&spec).containers["a"]
         .env
         .iter()
-        .map(|one| one.value.clone())
+        .map(|variable| variable.value.clone())
         .collect();
     let constant = |text: &str| PodField::Constant(text.to_string());
     let expected = [

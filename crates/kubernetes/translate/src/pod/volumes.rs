@@ -166,7 +166,7 @@ impl Translation<'_> {
     fn declare(&mut self, name: &Name, memory: bool, size: Option<ByteSize>) {
         let volumes = &mut self.spec.template.volumes;
         let name = name.clone();
-        if volumes.iter().all(|one| one.name != name) {
+        if volumes.iter().all(|shared| shared.name != name) {
             volumes.push(SharedVolume { name, memory, size });
         }
     }
@@ -205,7 +205,7 @@ fn add_mount(
         Source::Host(source, required) => {
             settings
                 .host_path_types
-                .extend(required.map(|one| (target.clone(), one)));
+                .extend(required.map(|path_type| (target.clone(), path_type)));
             MountKind::Bind {
                 source,
                 create_host_path: required.is_none(),

@@ -18,7 +18,7 @@ pub(super) const KIND: &str = "HorizontalPodAutoscaler";
 pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &str), spec: &mut ServiceSpec) {
     spec.autoscale = None;
     let mut all = active(write.state(), KIND, namespace);
-    all.retain(|one| target_of(one) == target);
+    all.retain(|other| target_of(other) == target);
     let (
         Some(autoscaler),
         Mode::Replicated {
@@ -59,9 +59,9 @@ const NO_METRIC: &str = "it needs a CPU or memory metric, and for a utilization 
 
 /// Returns what a utilization refers to: the requests of a pod's containers and sidecars for `cpu` or `memory`.
 pub(super) fn requested(spec: &ServiceSpec, resource: &str) -> u64 {
-    let requests = spec.template.long_running().map(|one| match resource {
-        "cpu" => one.resources.cpu_reservation.0,
-        _ => one.resources.memory_reservation.0,
+    let requests = spec.template.long_running().map(|container| match resource {
+        "cpu" => container.resources.cpu_reservation.0,
+        _ => container.resources.memory_reservation.0,
     });
     requests.fold(0, u64::saturating_add)
 }
@@ -72,7 +72,7 @@ fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec) -> Option<u64> 
     let metrics = autoscaler
         .items("spec.metrics")
         .iter()
-        .filter(|one| one.text("resource.name") == resource);
+        .filter(|metric| metric.text("resource.name") == resource);
     let targets = metrics.filter_map(|metric| match count(metric.at("resource.target.averageUtilization")) {
         Some(percent) => Some(requested.saturating_mul(percent.into()).div_ceil(100)),
         None => amount(resource, metric.at("resource.target.averageValue")),
@@ -94,7 +94,7 @@ pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
             "spec.scaleTargetRef is ignored: Gantry scales only {}",
             SCALED_KINDS.join(", ")
         ));
-    } else if service_of(write.state(), autoscaler).is_some_and(|one| one.kubernetes_owner().is_none()) {
+    } else if service_of(write.state(), autoscaler).is_some_and(|service| service.kubernetes_owner().is_none()) {
         write.warn(
             "spec.scaleTargetRef is ignored: it is a Gantry service, so set x-gantry.autoscale in its Compose file",
         );
@@ -107,7 +107,7 @@ pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
         let at = autoscaler.at("metadata.creationTimestamp");
         json!({"type": kind, "status": status, "lastTransitionTime": at, "reason": reason, "message": message})
     };
-    let Some(service) = service_of(state, autoscaler).filter(|one| one.kubernetes_owner().is_some()) else {
+    let Some(service) = service_of(state, autoscaler).filter(|service| service.kubernetes_owner().is_some()) else {
         let unable = condition(
             "AbleToScale",
             false,
@@ -136,7 +136,10 @@ pub(super) fn status(state: &State, autoscaler: &Value) -> Value {
         condition("AbleToScale", true, "SucceededGetScale", "the target exists"),
         scaling,
     ];
-    let current = state.replicas_of(service.id).filter(|one| one.is_active()).count();
+    let current = state
+        .replicas_of(service.id)
+        .filter(|replica| replica.is_active())
+        .count();
     let metrics = current_metrics(autoscaler, &service.spec);
     json!({"currentReplicas": current, "desiredReplicas": desired, "currentMetrics": metrics, "conditions": conditions})
 }

@@ -34,15 +34,16 @@ pub(super) fn limit_updates(spec: &mut ServiceSpec) {
 pub(super) fn status(state: &State, budget: &Value) -> Value {
     let mut expected = 0_u32;
     let mut healthy = 0_u32;
-    let is_selected = |one: &&Service| !one.deleting && one.spec.cron.is_none() && selects(budget, &one.spec);
+    let is_selected =
+        |service: &&Service| !service.deleting && service.spec.cron.is_none() && selects(budget, &service.spec);
     for service in services(state, budget.text("metadata.namespace")).filter(is_selected) {
         let number = |is_counted: &dyn Fn(&Replica) -> bool| {
-            let counted = state.replicas_of(service.id).filter(|one| is_counted(one));
+            let counted = state.replicas_of(service.id).filter(|replica| is_counted(replica));
             u32::try_from(counted.count()).unwrap_or(u32::MAX)
         };
         let slots = service.spec.mode.slots().filter(|_| !service.spec.mode.is_job());
         expected = expected.saturating_add(slots.unwrap_or_else(|| number(&Replica::is_active)));
-        healthy = healthy.saturating_add(number(&|one| is_healthy(state, one)));
+        healthy = healthy.saturating_add(number(&|replica| is_healthy(state, replica)));
     }
     let desired = to_native(budget).required(expected);
     let allowed = healthy.saturating_sub(desired);
@@ -67,14 +68,14 @@ pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Resu
     let state = write.state().clone();
     let service = state
         .service(replica.service)
-        .filter(|one| one.spec.template.pod.is_some());
+        .filter(|service| service.spec.template.pod.is_some());
     let Some(service) = service else {
         return Ok(gantry_reconcile::eviction_blocker(&state, replica));
     };
     let budgets = active(&state, KIND, replica.namespace.as_str());
     for budget in budgets
         .iter()
-        .filter(|one| is_healthy(&state, replica) && selects(one, &service.spec))
+        .filter(|budget| is_healthy(&state, replica) && selects(budget, &service.spec))
     {
         let key = ObjectKey::of(budget);
         let status = status(&state, budget);

@@ -62,7 +62,7 @@ pub(crate) fn show_defaults(pod: &mut Value, spec: &ServiceSpec) {
             let Some(native) = spec
                 .template
                 .all()
-                .find(|one| one.name.as_str() == container.text("name"))
+                .find(|native| native.name.as_str() == container.text("name"))
             else {
                 continue;
             };

@@ -50,7 +50,8 @@ impl Handler for Policies {
             _ => quota::status(state, &object.value),
         };
         object.value.set("status", status);
-        let keys = services(state, &entry.key.namespace).flat_map(|one| [Key::Service(one.id), Key::Status(one.id)]);
+        let keys = services(state, &entry.key.namespace)
+            .flat_map(|service| [Key::Service(service.id), Key::Status(service.id)]);
         object.version = keys.map(|key| state.modified(&key)).fold(object.version, u64::max);
         Some(object)
     }
@@ -60,8 +61,8 @@ impl Handler for Policies {
             return document::entry_of(resource, &change.key).into_iter().collect();
         };
         let service = after.service(id).or_else(|| before.service(id));
-        service.map_or_else(Vec::new, |one| {
-            document::list(after, resource, Some(one.namespace.as_str()))
+        service.map_or_else(Vec::new, |service| {
+            document::list(after, resource, Some(service.namespace.as_str()))
         })
     }
 
@@ -115,7 +116,7 @@ fn carry_out(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> 
         return quota::apply(write, resource, former);
     }
     let ids: Vec<ServiceId> = services(write.state(), &ObjectKey::of(former).namespace)
-        .map(|one| one.id)
+        .map(|service| service.id)
         .collect();
     ids.into_iter().try_for_each(|id| reconfigure(write, id))
 }
@@ -135,8 +136,8 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
 /// Writes the service of a workload if [`configure`] changes it.
 pub(crate) fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
     let state = write.state().clone();
-    let service = state.service(id).filter(|one| !one.deleting);
-    let Some((service, owner)) = service.and_then(|one| Some((one, one.kubernetes_owner()?))) else {
+    let service = state.service(id).filter(|service| !service.deleting);
+    let Some((service, owner)) = service.and_then(|service| Some((service, service.kubernetes_owner()?))) else {
         return Ok(());
     };
     let (kind, name, _) = workloads::object_of(&state, service);
@@ -153,13 +154,13 @@ pub(crate) fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), St
 /// Returns the objects of a kind that are not being deleted.
 fn active(state: &State, kind: &str, namespace: &str) -> Vec<Value> {
     let mut all = document::read_all(state, kind, Some(namespace));
-    all.retain(|one| !one.has("metadata.deletionTimestamp"));
+    all.retain(|object| !object.has("metadata.deletionTimestamp"));
     all
 }
 
 fn services<'a>(state: &'a State, namespace: &'a str) -> impl Iterator<Item = &'a Service> {
     let from = state.services_from(namespace, "");
-    from.take_while(move |one| one.namespace.as_str() == namespace)
+    from.take_while(move |service| service.namespace.as_str() == namespace)
 }
 
 /// Reads a number that is not negative, saturating.

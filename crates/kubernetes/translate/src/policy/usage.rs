@@ -64,7 +64,7 @@ fn has_changed(stored: &Value, measured: &Value) -> bool {
 pub(super) fn stored(state: &State, key: &ObjectKey) -> Value {
     let autoscaler = document::read(state, KIND, &key.namespace, &key.name);
     autoscaler
-        .and_then(|mut one| one.remove_at("status"))
+        .and_then(|mut object| object.remove_at("status"))
         .unwrap_or_default()
 }
 

@@ -25,7 +25,7 @@ impl Handler for Claims {
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
         let volume = volume_of(&entry.key.namespace, &entry.key.name);
-        let Some(record) = records(state, &volume).find(|one| one.deleted_at.is_none()) else {
+        let Some(record) = records(state, &volume).find(|record| record.deleted_at.is_none()) else {
             object.value.set("status", json!({"phase": "Pending"}));
             return Some(object);
         };
@@ -81,7 +81,7 @@ impl Handler for Claims {
             stored.set_default("spec.storageClassName", CLASS);
         }
         let mut finalizers = stored.strings("metadata.finalizers");
-        if !stored.has("metadata.deletionTimestamp") && finalizers.iter().all(|one| one != FINALIZER) {
+        if !stored.has("metadata.deletionTimestamp") && finalizers.iter().all(|finalizer| finalizer != FINALIZER) {
             finalizers.push(FINALIZER.to_string());
             stored.set("metadata.finalizers", finalizers);
         }

@@ -37,7 +37,7 @@ impl Handler for Classes {
 
     fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
         let mut entries = document::list(state, resource, None);
-        entries.retain(|one| one.key.name != CLASS);
+        entries.retain(|entry| entry.key.name != CLASS);
         entries.push(entry(resource, ObjectKey::new("", CLASS)));
         entries
     }

@@ -74,7 +74,7 @@ pub(crate) fn authorize(
             "StorageClass" => return vec![Settings::at(object, "parameters")],
             _ => &[],
         };
-        claims.iter().map(|one| Settings::at(one, ANNOTATIONS)).collect()
+        claims.iter().map(|claim| Settings::at(claim, ANNOTATIONS)).collect()
     };
     let known = old.map(claims).unwrap_or_default();
     for (index, settings) in claims(new).into_iter().enumerate() {
@@ -161,14 +161,18 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
             policies.extend(of_volume(write, templates, name, node_name));
         }
     }
-    if spec.mode.slots().is_none() && policies.iter().any(|one| one.backup.is_some() || one.standby.is_some()) {
+    if spec.mode.slots().is_none()
+        && policies
+            .iter()
+            .any(|policy| policy.backup.is_some() || policy.standby.is_some())
+    {
         write.warn("each pod of a DaemonSet has its own copy of a claim, which gets no backup and no standby copy");
         policies.retain_mut(|policy| {
             (policy.backup, policy.standby) = (None, None);
             policy.size.is_some()
         });
     }
-    policies.sort_by(|one, other| one.volume.cmp(&other.volume));
+    policies.sort_by(|first, other| first.volume.cmp(&other.volume));
     spec.volume_policies = policies.into();
 }
 
@@ -183,7 +187,7 @@ fn of_volume(write: &mut Write<'_>, templates: &[Value], name: &Name, node_name:
     let claim = document::read(write.state(), "PersistentVolumeClaim", namespace, &claim).or_else(|| {
         let mut templates = templates.iter();
         let mut template = templates
-            .find(|one| one.text("metadata.name") == name.as_str())?
+            .find(|template| template.text("metadata.name") == name.as_str())?
             .clone();
         inherit(write.state(), &mut template);
         Some(template)
@@ -217,13 +221,15 @@ pub(super) fn carry_out(
         let first = document::read(&state, "PersistentVolumeClaim", &key.namespace, &format!("{base}-0"));
         if ordinal == "0" {
             users.extend(sets);
-        } else if sets.peek().is_some() && first.is_some_and(|one| of_claim(&one, &any_volume()).ok() != Some(policy)) {
+        } else if sets.peek().is_some()
+            && first.is_some_and(|claim| of_claim(&claim, &any_volume()).ok() != Some(policy))
+        {
             write.warn(format!(
                 "the size limit, backups and standby copies of all pods follow claim \"{base}-0\""
             ));
         }
     }
-    for service in users.into_iter().filter(|one| one.owner.is_none()) {
+    for service in users.into_iter().filter(|service| service.owner.is_none()) {
         let Some(owner) = service.kubernetes_owner() else {
             continue;
         };

@@ -40,7 +40,8 @@ pub(super) fn stop(
     let Some(service) = state.service(replica.service) else {
         return Ok(());
     };
-    let is_other = |one: &Replica| one.id != replica.id && one.desired == Desired::Run && pods::is_visible(&state, one);
+    let is_other =
+        |other: &Replica| other.id != replica.id && other.desired == Desired::Run && pods::is_visible(&state, other);
     let is_last = !state.replicas_of(service.id).any(is_other);
     if is_last && (service.deleting || is_orphan(service)) {
         return service::delete(write, resource, service, options.grace_period_seconds);
@@ -106,7 +107,7 @@ fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool 
         .node
         .and_then(|id| state.node(id))
         .is_some_and(|node| !node.is_schedulable());
-    let stays = |one: &Replica| one.id != replica.id && one.is_endpoint() && one.relocation_reason().is_none();
+    let stays = |other: &Replica| other.id != replica.id && other.is_endpoint() && other.relocation_reason().is_none();
     may_move
         && is_cordoned
         && replica.is_endpoint()

@@ -31,8 +31,9 @@ impl Handler for Workloads {
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-        let views = services(state, namespace).filter(|one| views::is_view(one) && kind_by_mode(one) == resource.kind);
-        let views = views.map(|one| entry(resource, one.namespace.as_str(), one.name.as_str()));
+        let views = services(state, namespace)
+            .filter(|service| views::is_view(service) && kind_by_mode(service) == resource.kind);
+        let views = views.map(|service| entry(resource, service.namespace.as_str(), service.name.as_str()));
         let mut entries = document::list(state, resource, namespace);
         entries.extend(views.filter(|view| state.get(&view.source).is_none()));
         entries
@@ -104,11 +105,14 @@ impl Handler for Workloads {
         }
         put_document(write, resource, subresource, &stored)?;
         let is_scaled = old.is_some_and(|old| old.at("spec.replicas") != new.at("spec.replicas"));
-        let is_autoscaled = existing.as_ref().is_some_and(|one| one.spec.autoscale.is_some());
+        let is_autoscaled = existing
+            .as_ref()
+            .is_some_and(|service| service.spec.autoscale.is_some());
         if is_scaled && is_autoscaled && new.integer("spec.replicas") != Some(0) {
             write.warn("spec.replicas is ignored, because a HorizontalPodAutoscaler sets it");
         }
-        match existing.filter(|one| subresource == "scale" && one.spec.autoscale.is_none() && !one.deleting) {
+        match existing.filter(|service| subresource == "scale" && service.spec.autoscale.is_none() && !service.deleting)
+        {
             Some(service) => {
                 service::scale(write, resource, &service, new)?;
                 crate::policy::reconfigure(write, service.id)

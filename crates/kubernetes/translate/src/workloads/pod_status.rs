@@ -26,8 +26,8 @@ struct Pod<'a> {
 pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node: Option<&Node>) -> Value {
     let observed = &replica.observed;
     let containers = observed.container_statuses(&spec.template);
-    let has_started = |one: &ObservedContainer| {
-        one.started_at.is_some() && spec.template.containers.iter().any(|main| main.name == one.name)
+    let has_started = |observed: &ObservedContainer| {
+        observed.started_at.is_some() && spec.template.containers.iter().any(|main| main.name == observed.name)
     };
     let pod = Pod {
         service,
@@ -50,7 +50,7 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
         let own = if spec.host_network {
             Some(host.to_string())
         } else {
-            replica.address.map(|one| one.to_string())
+            replica.address.map(|address| address.to_string())
         };
         status.set("hostIP", host);
         status.set("hostIPs", json!([{"ip": host}]));
@@ -60,7 +60,9 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
     }
     if replica.node.is_some() || awaits_images(spec, replica) {
         let statuses = |list: &[Container]| {
-            let found = |own: &Container| Some(pod.container(own, containers.iter().find(|one| one.name == own.name)?));
+            let found = |own: &Container| {
+                Some(pod.container(own, containers.iter().find(|observed| observed.name == own.name)?))
+            };
             list.iter().filter_map(found).collect::<Value>()
         };
         status.set_or_omit("initContainerStatuses", statuses(&spec.template.init_containers));
@@ -70,8 +72,8 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
 }
 
 fn qos_class(spec: &ServiceSpec) -> &'static str {
-    let amounts = spec.template.all().flat_map(|one| {
-        let resources = &one.resources;
+    let amounts = spec.template.all().flat_map(|container| {
+        let resources = &container.resources;
         [
             (resources.cpu_reservation.0, resources.cpu_limit.map(|limit| limit.0)),
             (
@@ -113,7 +115,9 @@ pub(super) fn waiting(
     replica: &Replica,
     observed: &ObservedContainer,
 ) -> (&'static str, String) {
-    let is_next = |one: &Container| one.name == observed.name && service.next_pull() == Some(one.spec.image.as_str());
+    let is_next = |container: &Container| {
+        container.name == observed.name && service.next_pull() == Some(container.spec.image.as_str())
+    };
     let mut containers = spec.template.init_containers.iter().chain(&spec.template.containers);
     if awaits_images(spec, replica) && containers.any(is_next) {
         let reason = match service.pull.attempts {
@@ -192,7 +196,7 @@ impl Pod<'_> {
             .template
             .init_containers
             .iter()
-            .any(|one| one.name == container.name)
+            .any(|init| init.name == container.name)
             && !container.sidecar;
         let has_succeeded =
             observed.state == RunState::Terminated && observed.last_exit.is_some_and(|exit| exit.code == 0);

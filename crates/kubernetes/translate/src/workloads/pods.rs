@@ -40,9 +40,12 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         return current(state, state.replicas_of(service_of(state, resource, &key)?.id));
     }
     let (prefix, suffix) = pod_name.rsplit_once('-').unwrap_or((pod_name, ""));
-    let is_named = |one: &&Replica| is_visible(state, one) && name_of(state, one) == pod_name;
+    let is_named = |replica: &&Replica| is_visible(state, replica) && name_of(state, replica) == pod_name;
     let by_id = suffix.parse().ok().and_then(|id| state.replica(id));
-    if let Some(replica) = by_id.filter(|one| one.namespace.as_str() == namespace).filter(is_named) {
+    if let Some(replica) = by_id
+        .filter(|replica| replica.namespace.as_str() == namespace)
+        .filter(is_named)
+    {
         return Some(replica);
     }
     let ordinal = suffix.parse::<u64>().ok();
@@ -50,9 +53,9 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         service::named_after(state, namespace, pod_name).chain(service::named_after(state, namespace, prefix));
     let replicas = candidates.flat_map(|service| {
         let naming = service.spec.template.pod.as_ref().map(|pod| &pod.naming);
-        let may_match = move |one: &&Replica| match naming {
+        let may_match = move |replica: &&Replica| match naming {
             Some(PodNaming::Fixed(_)) => true,
-            Some(naming @ PodNaming::Ordinal { .. }) => naming.index(one.slot) == ordinal,
+            Some(naming @ PodNaming::Ordinal { .. }) => naming.index(replica.slot) == ordinal,
             Some(PodNaming::Generated { .. }) | None => false,
         };
         state.replicas_of(service.id).filter(may_match)
@@ -115,14 +118,14 @@ fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
 
 /// Selects among replicas of one name: the oldest that is alive, preferably on a reachable node, or else the latest.
 fn current<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> Option<&'a Replica> {
-    replicas.max_by_key(|one| {
-        let is_alive = !one.observed.phase.is_terminal();
-        let is_reachable = is_alive && one.node.is_none_or(|node| state.is_ready(node));
+    replicas.max_by_key(|replica| {
+        let is_alive = !replica.observed.phase.is_terminal();
+        let is_reachable = is_alive && replica.node.is_none_or(|node| state.is_ready(node));
         (
             is_reachable,
             is_alive,
-            Reverse(is_alive.then_some(one.created_at)),
-            one.created_at,
+            Reverse(is_alive.then_some(replica.created_at)),
+            replica.created_at,
         )
     })
 }
@@ -160,8 +163,8 @@ impl Handler for Pods {
         let mut entries = document::list(state, resource, namespace);
         entries.extend(
             replicas
-                .filter(|one| is_visible(state, one))
-                .map(|one| entry_of(state, resource, one)),
+                .filter(|replica| is_visible(state, replica))
+                .map(|replica| entry_of(state, resource, replica)),
         );
         entries.sort_unstable();
         entries.dedup();
@@ -212,7 +215,10 @@ impl Handler for Pods {
             }
             _ => return document::entry_of(resource, &change.key).into_iter().collect(),
         };
-        replicas.into_iter().map(|one| entry_of(after, resource, one)).collect()
+        replicas
+            .into_iter()
+            .map(|replica| entry_of(after, resource, replica))
+            .collect()
     }
 
     fn put(
@@ -268,7 +274,7 @@ impl Handler for Pods {
 
 fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mut Prototypes) -> Option<Object> {
     let replica = match entry.source {
-        Key::Replica(id) => state.replica(id).filter(|one| is_visible(state, one)),
+        Key::Replica(id) => state.replica(id).filter(|replica| is_visible(state, replica)),
         _ => replica_named(state, &entry.key.namespace, &entry.key.name),
     };
     let Some(mut object) = document::render(state, resource, entry) else {
@@ -413,7 +419,7 @@ fn add_ordinal(pod: &mut Value, spec: &ServiceSpec, name: &str, ordinal: u64) {
         .chain(pod.items("spec.initContainers"));
     for mount in containers.flat_map(|container| container.items("volumeMounts")) {
         let volume = mount.text("name");
-        if volumes.iter().all(|one| one.text("name") != volume) {
+        if volumes.iter().all(|existing| existing.text("name") != volume) {
             volumes.push(json!({"name": volume, "persistentVolumeClaim": {"claimName": format!("{volume}-{name}")}}));
         }
     }

@@ -21,8 +21,8 @@ pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
     if name.is_empty() {
         let all = document::read_all(state, "PriorityClass", None).into_iter();
         return all
-            .filter(|one| one.is_true("globalDefault"))
-            .min_by_key(|one| one.integer("value"));
+            .filter(|class| class.is_true("globalDefault"))
+            .min_by_key(|class| class.integer("value"));
     }
     operations::get(state, ResourceType::named("PriorityClass"), &ObjectKey::new("", name)).map(|found| found.value)
 }
@@ -46,7 +46,7 @@ fn collision(state: &State, new: &Value) -> Option<String> {
     let classes = document::read_all(state, "PriorityClass", None);
     let mut values = classes
         .iter()
-        .filter_map(|one| Some((one.text("metadata.name"), one.integer("value")?)));
+        .filter_map(|class| Some((class.text("metadata.name"), class.integer("value")?)));
     let (name, other) = values.find(|(_, other)| *other != value && native(*other) == native(value))?;
     Some(format!(
         "value: Gantry keeps only the first two digits, so this class has the same priority as {name} ({other}), and their pods do not \

@@ -52,12 +52,12 @@ fn shown<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a
     let has_pods = move |number: u32| {
         state
             .replicas_of(service.id)
-            .any(|one| one.revision == number && pods::is_visible(state, one))
+            .any(|replica| replica.revision == number && pods::is_visible(state, replica))
     };
     let records = state.revisions_of(service.id).enumerate();
     records
-        .filter(move |(index, one)| *index >= old || one.number == service.revision || has_pods(one.number))
-        .map(|(_, one)| one)
+        .filter(move |(index, record)| *index >= old || record.number == service.revision || has_pods(record.number))
+        .map(|(_, record)| record)
 }
 
 impl<Submitted> Revisions<Submitted> {
@@ -65,13 +65,18 @@ impl<Submitted> Revisions<Submitted> {
         let (name, hash) = key.name.rsplit_once('-')?;
         self.owners.iter().find_map(|kind| {
             let service = service_of(state, ResourceType::named(kind), &ObjectKey::new(&key.namespace, name))?;
-            let has_hash = |one: &&RevisionRecord| template::hash_of(kind, &one.spec) == Some(hash);
+            let has_hash = |record: &&RevisionRecord| template::hash_of(kind, &record.spec) == Some(hash);
             let records = || shown(state, service).filter(has_hash);
-            let rank = |one: &&RevisionRecord| (one.number == service.revision, template::revision_number(&one.spec));
+            let rank = |record: &&RevisionRecord| {
+                (
+                    record.number == service.revision,
+                    template::revision_number(&record.spec),
+                )
+            };
             Some(View {
                 service: service.kubernetes_owner().map(|_| service)?,
                 record: records().max_by_key(rank)?,
-                numbers: records().map(|one| one.number).collect(),
+                numbers: records().map(|record| record.number).collect(),
                 hash,
             })
         })
@@ -83,8 +88,8 @@ impl<Submitted> Revisions<Submitted> {
         if !self.owners.contains(&kind) || service.kubernetes_owner().is_none() {
             return BTreeSet::new();
         }
-        let records = shown(state, service).filter(|one| only.is_none_or(|number| number == one.number));
-        let names = records.filter_map(|one| Some(name_and_uid(service, template::hash_of(kind, &one.spec)?).0));
+        let records = shown(state, service).filter(|record| only.is_none_or(|number| number == record.number));
+        let names = records.filter_map(|record| Some(name_and_uid(service, template::hash_of(kind, &record.spec)?).0));
         names
             .map(|name| entry(resource, service.namespace.as_str(), name))
             .collect()
@@ -119,7 +124,7 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
         let live = services(state, namespace)
-            .filter(|one| one.kubernetes_owner().is_some_and(|owner| state.has_uid(owner.uid)));
+            .filter(|service| service.kubernetes_owner().is_some_and(|owner| state.has_uid(owner.uid)));
         let mut entries = BTreeSet::from_iter(document::list(state, resource, namespace));
         entries.extend(live.flat_map(|service| self.entries(state, resource, service, None)));
         entries.into_iter().collect()
@@ -214,13 +219,13 @@ impl View<'_> {
     fn add_replicas(&self, state: &State, value: &mut Value) -> u64 {
         let service = self.service;
         let spec = &self.record.spec;
-        let is_own = |one: &Replica| self.numbers.contains(&one.revision);
-        let replicas = || state.replicas_of(service.id).filter(|one| is_own(one));
-        let active = status::count(replicas().filter(|one| one.is_active()));
-        let ready = status::count(replicas().filter(|one| one.is_endpoint()));
+        let is_own = |replica: &Replica| self.numbers.contains(&replica.revision);
+        let replicas = || state.replicas_of(service.id).filter(|replica| is_own(replica));
+        let active = status::count(replicas().filter(|replica| replica.is_active()));
+        let ready = status::count(replicas().filter(|replica| replica.is_endpoint()));
         let desired = service.spec.mode.slots().unwrap_or(0);
-        let has_all =
-            self.record.number == service.revision && !service.rollout.as_ref().is_some_and(|one| one.is_open());
+        let has_all = self.record.number == service.revision
+            && !service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
         let annotations = [
             (ANNOTATION_REVISION, template::revision_number(spec)),
             (
@@ -240,7 +245,7 @@ impl View<'_> {
             status::replica_set(active, ready, status::count_available(state, service, is_own)),
         );
         value.set("status.observedGeneration", 1);
-        let keys = replicas().map(|one| Key::Replica(one.id));
+        let keys = replicas().map(|replica| Key::Replica(replica.id));
         let keys = keys.chain([Key::Service(service.id), Key::Status(service.id)]);
         keys.map(|key| state.modified(&key)).max().unwrap_or(0)
     }

@@ -30,8 +30,9 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
             |error| status_of(resource, &key.name, error),
         )?;
     }
-    let stored = document::stored(&state, resource, &key).filter(|one| one.metadata.deleted_at.is_none());
-    let Some((stored, namespace)) = stored.and_then(|one| Some((one, one.metadata.namespace.as_ref()?))) else {
+    let stored = document::stored(&state, resource, &key).filter(|stored| stored.metadata.deleted_at.is_none());
+    let Some((stored, namespace)) = stored.and_then(|stored| Some((stored, stored.metadata.namespace.as_ref()?)))
+    else {
         return Ok(());
     };
     let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key));
@@ -145,8 +146,8 @@ pub(super) fn named_after<'a>(
     let exact = exact.filter(|service| service.namespace.as_str() == namespace && service.name.as_str() == name);
     let stem = stem(name);
     let derived = state.services_from(namespace, &stem);
-    let derived =
-        derived.take_while(move |one| one.namespace.as_str() == namespace && one.name.as_str().starts_with(&stem));
+    let derived = derived
+        .take_while(move |service| service.namespace.as_str() == namespace && service.name.as_str().starts_with(&stem));
     exact.into_iter().chain(derived)
 }
 
@@ -182,7 +183,7 @@ fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey) 
     // A stem of full length may be that of another name.
     let is_certain = |service: &Service| key.name.len() < STEM_LENGTH_MAX || service.name.as_str() == key.name;
     let mut candidates = named_after(state, &key.namespace, &key.name);
-    candidates.find(|one| is_orphan(one) && !one.deleting && is_alike(one) && is_certain(one))
+    candidates.find(|service| is_orphan(service) && !service.deleting && is_alike(service) && is_certain(service))
 }
 
 fn add(

@@ -137,8 +137,9 @@ impl Workload<'_> {
         let prefix = self.name().to_string();
         let is_indexed = settings.text("completionMode") == "Indexed";
         let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
-        let is_same =
-            |one: &&Service| one.spec.cron.is_none() && template::of_spec(&one.spec).as_ref() == Some(&template);
+        let is_same = |service: &&Service| {
+            service.spec.cron.is_none() && template::of_spec(&service.spec).as_ref() == Some(&template)
+        };
         let mut spec = match (self.existing.filter(is_same), is_indexed) {
             (Some(service), _) => ServiceSpec::clone(&service.spec),
             (None, true) => {
@@ -222,7 +223,7 @@ impl Workload<'_> {
             template.set_or_omit(path, self.object.at(path).clone());
         }
         let is_same =
-            |one: &&Service| template::of_spec(&one.spec).is_some_and(|old| images(&old) == images(&template));
+            |service: &&Service| template::of_spec(&service.spec).is_some_and(|old| images(&old) == images(&template));
         let mut spec = match self.existing.filter(is_same) {
             Some(service) => ServiceSpec::clone(&service.spec),
             None => self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?,
@@ -259,8 +260,9 @@ pub(super) fn is_suspended(job: &Value) -> bool {
 /// Whether the pods of a template tolerate an unreachable node for no time.
 fn wants_lease(template: &Value) -> bool {
     let mut tolerations = template.items("spec.tolerations").iter();
-    tolerations
-        .any(|one| one.text("key") == "node.kubernetes.io/unreachable" && one.integer("tolerationSeconds") == Some(0))
+    tolerations.any(|toleration| {
+        toleration.text("key") == "node.kubernetes.io/unreachable" && toleration.integer("tolerationSeconds") == Some(0)
+    })
 }
 
 /// Rewrites the two day fields. If both are restricted, either suffices. `*/2` is a restriction in Kubernetes, but not in crontab(5).

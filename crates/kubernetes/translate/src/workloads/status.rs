@@ -45,7 +45,7 @@ pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Va
         object,
         service,
         status,
-        counts: status.map(|one| one.replicas).unwrap_or_default(),
+        counts: status.map(|status| status.replicas).unwrap_or_default(),
     };
     let mut value = match kind {
         "Job" => return progress.job(),
@@ -72,7 +72,7 @@ pub(super) fn runs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<
     others
         .into_iter()
         .flatten()
-        .filter(move |one| one.owner == Some(service.id))
+        .filter(move |other| other.owner == Some(service.id))
 }
 
 /// Counts the selected replicas that have been ready for `minReadySeconds`. There is no clock here, so that is certain only once the
@@ -82,17 +82,20 @@ pub(super) fn count_available(state: &State, service: &Service, is_selected: imp
     let has_converged = status.is_some_and(ServiceStatus::is_converged);
     let recorded = state
         .replicas_of(service.id)
-        .flat_map(|one| [Some(one.observed.at), one.desired_since.get()]);
-    let recorded = recorded
-        .flatten()
-        .chain(status.iter().flat_map(|one| &one.conditions).map(|one| one.since));
+        .flat_map(|replica| [Some(replica.observed.at), replica.desired_since.get()]);
+    let recorded = recorded.flatten().chain(
+        status
+            .iter()
+            .flat_map(|status| &status.conditions)
+            .map(|condition| condition.since),
+    );
     let latest = recorded
-        .chain(service.rollout.as_ref().and_then(|one| one.ended_at))
+        .chain(service.rollout.as_ref().and_then(|rollout| rollout.ended_at))
         .max();
-    let is_available = |one: &&Replica| has_converged || available_at(&service.spec, one) <= latest;
+    let is_available = |replica: &&Replica| has_converged || available_at(&service.spec, replica) <= latest;
     let ready = state
         .replicas_of(service.id)
-        .filter(|one| one.is_endpoint() && is_selected(one));
+        .filter(|replica| replica.is_endpoint() && is_selected(replica));
     count(ready.filter(is_available))
 }
 
@@ -137,16 +140,16 @@ fn condition((kind, status): (&str, &str), reason: &str, message: &str, at: Time
 impl Progress<'_> {
     fn is_current(&self) -> bool {
         self.status
-            .is_some_and(|one| one.observed_generation == self.service.generation())
+            .is_some_and(|status| status.observed_generation == self.service.generation())
     }
 
     fn is_rolling(&self) -> bool {
-        self.service.rollout.as_ref().is_some_and(|one| one.is_open())
+        self.service.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
     }
 
     fn since(&self, kind: ConditionKind) -> Timestamp {
-        let condition = self.status.and_then(|one| one.condition(kind));
-        condition.map_or(self.service.created_at, |one| one.since)
+        let condition = self.status.and_then(|status| status.condition(kind));
+        condition.map_or(self.service.created_at, |condition| condition.since)
     }
 
     fn available(&self) -> u32 {
@@ -204,10 +207,10 @@ impl Progress<'_> {
     }
 
     fn is_late(&self) -> bool {
-        let failed = self.status.and_then(|one| one.condition(ConditionKind::Failed));
-        failed.is_some_and(|one| {
+        let failed = self.status.and_then(|status| status.condition(ConditionKind::Failed));
+        failed.is_some_and(|condition| {
             matches!(
-                one.reason,
+                condition.reason,
                 ConditionReason::ProgressDeadlineExceeded | ConditionReason::ImagePullFailed
             )
         })
@@ -216,7 +219,7 @@ impl Progress<'_> {
     fn message(&self) -> &str {
         let Some(status) = self.status else { return "created" };
         let failed = status.condition(ConditionKind::Failed);
-        failed.map_or(status.summary.as_str(), |one| one.message.as_str())
+        failed.map_or(status.summary.as_str(), |condition| condition.message.as_str())
     }
 
     fn stateful_set(&self) -> Value {
@@ -230,7 +233,7 @@ impl Progress<'_> {
         let rollout = service.rollout.as_ref().filter(|_| self.is_rolling());
         let from = rollout.and_then(|rollout| self.state.revision_of(service.id, rollout.from));
         let update = label(&service.spec);
-        let current = label(from.map_or(&service.spec, |one| &one.spec));
+        let current = label(from.map_or(&service.spec, |revision| &revision.spec));
         let mut status = json!({"replicas": counts.active, "availableReplicas": self.available(), "collisionCount": 0});
         status.set_or_omit("readyReplicas", counts.ready);
         let old = counts.active.saturating_sub(updated);
@@ -248,11 +251,11 @@ impl Progress<'_> {
         let replicas = || {
             self.state
                 .replicas_of(service.id)
-                .filter(|one| one.revision == service.revision)
+                .filter(|replica| replica.revision == service.revision)
         };
-        let completed = replicas().filter(|one| one.observed.phase == Phase::Completed);
-        let completed: BTreeSet<_> = completed.map(|one| one.slot).collect();
-        let failed = count(replicas().filter(|one| gantry_reconcile::has_failed(&service.spec, one)));
+        let completed = replicas().filter(|replica| replica.observed.phase == Phase::Completed);
+        let completed: BTreeSet<_> = completed.map(|replica| replica.slot).collect();
+        let failed = count(replicas().filter(|replica| gantry_reconcile::has_failed(&service.spec, replica)));
         // With `OnFailure`, the backoff limit stops the pod that kept restarting.
         let gave_up = ended.is_some_and(|end| end.failure.is_some());
         let counts = if ended.is_some() {

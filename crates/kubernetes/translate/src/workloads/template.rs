@@ -70,7 +70,7 @@ pub(super) fn with_hash(
         std::iter::once(&service.spec).chain(earlier)
     });
     let mut retained = retained.filter_map(|spec| of_spec(spec));
-    if let Some(known) = retained.find(|one| without_hash(kind, one.clone()) == template) {
+    if let Some(known) = retained.find(|known| without_hash(kind, known.clone()) == template) {
         return known;
     }
     if let Some(key) = hash_label(kind) {
@@ -100,7 +100,9 @@ pub(super) fn record_history(state: &State, service: Option<&Service>, object: &
     let number = match service {
         Some(service) if hash_of(kind, &service.spec) == hash_of(kind, spec) => revision_number(&service.spec),
         Some(service) => {
-            let numbers = state.revisions_of(service.id).map(|one| revision_number(&one.spec));
+            let numbers = state
+                .revisions_of(service.id)
+                .map(|revision| revision_number(&revision.spec));
             numbers.max().unwrap_or(0).saturating_add(1)
         }
         None => 1,

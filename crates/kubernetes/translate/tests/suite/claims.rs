@@ -22,7 +22,7 @@ fn phases(cluster: &Cluster, kind: &str) -> Vec<String> {
     cluster
         .list(kind)
         .iter()
-        .map(|one| one.text("status.phase").to_string())
+        .map(|object| object.text("status.phase").to_string())
         .collect()
 }
 
@@ -262,7 +262,10 @@ fn a_claim_that_cannot_be_provided_is_refused() {
 }
 
 fn policies(cluster: &Cluster, service: &str) -> Vec<VolumePolicy> {
-    let found = cluster.state().services().find(|one| one.name.as_str() == service);
+    let found = cluster
+        .state()
+        .services()
+        .find(|candidate| candidate.name.as_str() == service);
     found.expect("the service exists").spec.volume_policies.to_vec()
 }
 

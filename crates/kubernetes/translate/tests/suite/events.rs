@@ -22,7 +22,7 @@ const CRASH: Exit = Exit {
 #[track_caller]
 fn assert_warning(cluster: &Cluster, texts: &[&str]) {
     let events = cluster.events("Warning");
-    let matches = |one: &String| one.starts_with(texts[0]) && texts.iter().all(|text| one.contains(text));
+    let matches = |line: &String| line.starts_with(texts[0]) && texts.iter().all(|text| line.contains(text));
     assert!(events.iter().any(matches), "{texts:?}: {events:#?}");
     for term in ["x-gantry", "_STS", "db.1", "paused", "node.labels"] {
         assert!(!events.concat().contains(term), "{term}: {events:#?}");
@@ -228,13 +228,13 @@ fn the_events_of_a_deleted_pod_keep_its_name_and_do_not_pass_to_its_successor() 
     assert!(
         normal
             .iter()
-            .all(|one| one.starts_with("Pod/a ") || one.starts_with("Node/")),
+            .all(|line| line.starts_with("Pod/a ") || line.starts_with("Node/")),
         "{normal:#?}"
     );
     let uid = cluster.get("Pod/a")["metadata"]["uid"].take();
     let events = cluster.list("Event");
-    let own = events.iter().filter(|one| *one.at("involvedObject.uid") == uid);
-    let reasons = Vec::from_iter(own.map(|one| one.text("reason")));
+    let own = events.iter().filter(|event| *event.at("involvedObject.uid") == uid);
+    let reasons = Vec::from_iter(own.map(|event| event.text("reason")));
     assert!(
         reasons.contains(&"Created") && !reasons.contains(&"Warning"),
         "{reasons:?}"

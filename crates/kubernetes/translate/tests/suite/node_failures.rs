@@ -23,7 +23,11 @@ fn with_pod(object: &str, yaml: &str) -> (Cluster, String) {
 }
 
 fn running(cluster: &Cluster) -> usize {
-    cluster.state().replicas().filter(|one| one.holds_resources()).count()
+    cluster
+        .state()
+        .replicas()
+        .filter(|replica| replica.holds_resources())
+        .count()
 }
 
 /// Differs: Kubernetes evicts the pods after 300 seconds.
@@ -36,9 +40,12 @@ fn a_pod_that_must_not_run_twice_waits_for_its_node_and_continues() {
         ("Pod/a", "spec: {restartPolicy: Never}"),
     ] {
         let (mut cluster, node) = with_pod(object, yaml);
-        let ids = |cluster: &Cluster| Vec::from_iter(cluster.state().replicas().map(|one| one.id));
+        let ids = |cluster: &Cluster| Vec::from_iter(cluster.state().replicas().map(|replica| replica.id));
         let before = ids(&cluster);
-        assert!(!cluster.state().services().any(|one| one.spec.is_leased()), "{object}");
+        assert!(
+            !cluster.state().services().any(|service| service.spec.is_leased()),
+            "{object}"
+        );
         cluster.disconnect(&node);
         cluster.skip(3600);
         let pod = cluster.list("Pod").remove(0);

@@ -11,8 +11,13 @@ const LABELS: &str = "metadata: {labels: {app: web}}";
 /// Lists the ports and pods of each slice, such as `8080: a b`.
 fn slices(cluster: &Cluster) -> Vec<String> {
     let describe = |slice: &Value| {
-        let ports = Vec::from_iter(slice.items("ports").iter().map(|one| one["port"].to_string()));
-        let mut pods = Vec::from_iter(slice.items("endpoints").iter().map(|one| one.text("targetRef.name")));
+        let ports = Vec::from_iter(slice.items("ports").iter().map(|port| port["port"].to_string()));
+        let mut pods = Vec::from_iter(
+            slice
+                .items("endpoints")
+                .iter()
+                .map(|endpoint| endpoint.text("targetRef.name")),
+        );
         pods.sort_unstable();
         format!("{}: {}", ports.join(" "), pods.join(" "))
     };

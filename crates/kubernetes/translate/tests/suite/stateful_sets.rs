@@ -139,7 +139,11 @@ fn an_evicted_pod_returns_under_its_name_after_it_has_exited() {
     cluster.delay_stops(true);
     assert_eq!(cluster.evict("db-0"), Ok(()));
     assert_eq!(
-        cluster.state().replicas().filter(|one| one.holds_resources()).count(),
+        cluster
+            .state()
+            .replicas()
+            .filter(|replica| replica.holds_resources())
+            .count(),
         1
     );
     cluster.delay_stops(false);
@@ -155,7 +159,14 @@ fn a_recreated_set_waits_until_the_pods_of_the_deleted_one_have_exited() {
     cluster.set_image(DB, "v2");
     cluster.wait(5);
     assert_eq!(cluster.named_pods(), "db-0 v1 Terminating");
-    assert_eq!(cluster.state().replicas().filter(|one| one.node.is_some()).count(), 1);
+    assert_eq!(
+        cluster
+            .state()
+            .replicas()
+            .filter(|replica| replica.node.is_some())
+            .count(),
+        1
+    );
     cluster.delay_stops(false);
     assert_eq!(cluster.named_pods(), "db-0 v2 Ready");
 }

@@ -754,7 +754,7 @@ pub fn port(published: u16, protocol: Protocol, mode: PortMode) -> PortSpec {
 pub fn assert_black_hole_is_detected(lab: &mut Lab, overhead: std::ops::RangeInclusive<u32>) {
     const BYTES: u32 = 1440;
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let mut web = service(1, "web", &[&two]);
     web.ports = vec![port(8080, Protocol::Udp, PortMode::Ingress)];
@@ -771,7 +771,7 @@ pub fn assert_black_hole_is_detected(lab: &mut Lab, overhead: std::ops::RangeInc
     };
     for address in [IpAddr::V4(two.address), gantry_netplan::mapped_ipv6(two.address).into()] {
         eventually("a replica gets a response", || {
-            one.run(move || send((address, 80).into())).is_ok()
+            first.run(move || send((address, 80).into())).is_ok()
         });
     }
     let published = SocketAddr::from((underlay_address(1), 8080));

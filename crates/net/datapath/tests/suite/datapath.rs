@@ -30,25 +30,25 @@ fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
 #[test]
 fn replicas_on_different_nodes_connect_without_nat() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let same = lab.nodes[0].replica(12);
     let other = lab.nodes[1].replica(21);
     for to in [&same, &other] {
         let address = at(to.address, 80);
-        let answer = one.run(move || request_tcp(address)).expect("the replica responds");
-        assert_eq!(answer, (to.name.clone(), IpAddr::V4(one.address)));
+        let answer = first.run(move || request_tcp(address)).expect("the replica responds");
+        assert_eq!(answer, (to.name.clone(), IpAddr::V4(first.address)));
     }
 }
 
 #[test]
 fn vip_is_balanced_over_all_endpoints_from_replicas_and_nodes() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let client = lab.nodes[0].replica(12);
-    lab.publish(&service(1, "web", &[&one, &two]));
+    lab.publish(&service(1, "web", &[&first, &two]));
     let to = at(vip(1), 80);
-    let both = BTreeSet::from([one.name.clone(), two.name.clone()]);
+    let both = BTreeSet::from([first.name.clone(), two.name.clone()]);
     let ask = move || async move {
         let mut names = BTreeSet::new();
         for _ in 0..BALANCED_TRIES {
@@ -102,11 +102,11 @@ fn replica_reaches_itself_through_its_vip() {
 #[test]
 fn no_new_connection_fails_during_endpoint_churn() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let three = lab.nodes[0].replica(13);
     let client = lab.nodes[0].replica(12);
-    let mut web = service(1, "web", &[&one, &two]);
+    let mut web = service(1, "web", &[&first, &two]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
     lab.publish(&web);
     let stop = Arc::new(AtomicBool::new(false));
@@ -125,7 +125,7 @@ fn no_new_connection_fails_during_endpoint_churn() {
         let outside = &lab.outside;
         let outside = scope.spawn(|| outside.run(move || count(at(underlay_address(1), 8080), outside_stop)));
         for round in 0..ROUNDS {
-            let endpoints = [&one, &two, &three];
+            let endpoints = [&first, &two, &three];
             let left = endpoints.iter().skip(round % 2).take(1 + round % 3);
             web.endpoints = left.map(|replica| replica.endpoint()).collect();
             let node = &mut lab.nodes[0];
@@ -190,10 +190,10 @@ fn no_new_connection_fails_during_full_table_replacement() {
 fn an_established_connection_survives_the_removal_of_its_endpoint() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[0].replica(12);
     let client = lab.nodes[0].replica(13);
-    lab.publish(&service(1, "web", &[&one]));
+    lab.publish(&service(1, "web", &[&first]));
     let (changed, wait) = tokio::sync::oneshot::channel::<()>();
     let (connected, ready) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
@@ -224,9 +224,9 @@ fn an_established_connection_survives_the_removal_of_its_endpoint() {
 #[test]
 fn udp_flow_is_rebalanced_when_its_endpoint_is_removed() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[0].replica(12);
-    let mut web = service(1, "web", &[&one]);
+    let mut web = service(1, "web", &[&first]);
     web.ports = vec![port(5353, Protocol::Udp, PortMode::Ingress)];
     lab.publish(&web);
     let to = at(underlay_address(1), 5353);
@@ -234,7 +234,7 @@ fn udp_flow_is_rebalanced_when_its_endpoint_is_removed() {
         .outside
         .run(|| async { UdpSocket::bind("0.0.0.0:0").await.map(Arc::new) });
     let socket = socket.expect("bind a socket");
-    for expected in [&one, &two] {
+    for expected in [&first, &two] {
         web.endpoints = vec![expected.endpoint()];
         lab.publish(&web);
         let socket = Arc::clone(&socket);
@@ -413,10 +413,10 @@ fn clients_are_rejected_immediately_without_a_ready_endpoint() {
 #[test]
 fn attach_completes_a_partially_attached_replica() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[0].replica(12);
     let inside = |command: &'static str| {
-        one.run(move || async move {
+        first.run(move || async move {
             let words: Vec<&str> = command.split(' ').collect();
             std::process::Command::new("ip")
                 .args(&words)
@@ -426,10 +426,10 @@ fn attach_completes_a_partially_attached_replica() {
         })
     };
     assert!(inside("addr flush dev eth0") && inside("link set lo down"));
-    lab.nodes[0].attach(one.id, one.address);
+    lab.nodes[0].attach(first.id, first.address);
     let to = at(two.address, 80);
     assert_eq!(
-        one.run(move || request_tcp(to)).expect("the replica is reattached").0,
+        first.run(move || request_tcp(to)).expect("the replica is reattached").0,
         two.name
     );
 }
@@ -437,7 +437,7 @@ fn attach_completes_a_partially_attached_replica() {
 #[test]
 fn unreachable_node_is_reported_and_others_still_work() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let stray = gantry_netplan::Peer::new(
         "10.128.9.0/24".parse().expect("valid CIDR"),
@@ -455,7 +455,7 @@ fn unreachable_node_is_reported_and_others_still_work() {
     assert!(node.apply().unreachable.is_empty());
     let to = at(two.address, 80);
     assert_eq!(
-        one.run(move || request_tcp(to)).expect("the replica responds").0,
+        first.run(move || request_tcp(to)).expect("the replica responds").0,
         two.name
     );
 }
@@ -526,11 +526,11 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
     });
     let accepted = node.machine.command("iptables -S FORWARD");
     assert_eq!(accepted.matches("ACCEPT").count(), 4, "{accepted}");
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let to = at(two.address, 80);
     assert_eq!(
-        one.run(move || request_tcp(to)).expect("the replica responds").0,
+        first.run(move || request_tcp(to)).expect("the replica responds").0,
         two.name
     );
     lab.nodes[0].teardown();
@@ -543,10 +543,10 @@ fn accept_rules_are_added_to_a_default_drop_iptables_firewall() {
 #[test]
 fn a_detached_replica_leaves_nothing_behind() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
-    let id = one.id;
-    let path = one.path.clone();
-    drop(one);
+    let first = lab.nodes[0].replica(11);
+    let id = first.id;
+    let path = first.path.clone();
+    drop(first);
     let node = &lab.nodes[0];
     let datapath = Arc::clone(&node.datapath);
     let gone = path.clone();
@@ -602,8 +602,8 @@ fn teardown_leaves_no_trace() {
     let settings = "sysctl net.ipv4.conf.eth0.route_localnet";
     let before = lab.nodes[0].machine.command(settings);
     let routes = |lab: &Lab| lab.nodes[0].machine.ip("route show");
-    let one = lab.nodes[0].replica(11);
-    let mut web = service(1, "web", &[&one]);
+    let first = lab.nodes[0].replica(11);
+    let mut web = service(1, "web", &[&first]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
     web.node_access.loopback_ports = [8080].into();
     lab.publish(&web);
@@ -612,7 +612,7 @@ fn teardown_leaves_no_trace() {
         before,
         "the sysctl must change for this test to be meaningful"
     );
-    drop(one);
+    drop(first);
     lab.nodes[0].teardown();
     let node = &lab.nodes[0];
     assert_eq!(node.machine.command("nft list ruleset"), "");
@@ -644,8 +644,8 @@ fn replica_mtu_follows_the_underlay() {
         .machine
         .run(move || async move { datapath.reapply(&plan).await });
     reapplied.expect("the plan is reapplied");
-    let one = lab.nodes[0].replica(11);
-    let link = one.run(|| async { std::process::Command::new("ip").args(["link", "show", "eth0"]).output() });
+    let first = lab.nodes[0].replica(11);
+    let link = first.run(|| async { std::process::Command::new("ip").args(["link", "show", "eth0"]).output() });
     let link = String::from_utf8(link.expect("ip runs").stdout).expect("valid UTF-8");
     assert!(link.contains("mtu 1280"), "{link}");
 }
@@ -671,7 +671,7 @@ fn assert_repaired(node: &lab::Node, tamper: &str, is_healthy: impl FnMut() -> b
 #[test]
 fn external_changes_are_repaired_automatically() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let mut web = service(1, "web", &[&two]);
     web.ports = vec![port(8080, Protocol::Tcp, PortMode::Ingress)];
@@ -690,7 +690,7 @@ fn external_changes_are_repaired_automatically() {
             .expect("nft runs");
         sorted_lines(&String::from_utf8_lossy(&listed.stdout))
     };
-    let link = format!("gv{}", one.id);
+    let link = format!("gv{}", first.id);
     let bridge = node.config.link.clone();
     for tamper in [
         format!("nft delete table ip {table}"),
@@ -699,7 +699,7 @@ fn external_changes_are_repaired_automatically() {
         format!("nft add rule ip {table} forward drop"),
         "nft flush chain ip NAME post_nat".replace("NAME", &table),
         "ip route del 10.128.2.0/24".to_string(),
-        format!("ip route del {}", one.address),
+        format!("ip route del {}", first.address),
         format!("ip addr del {gateway}/32 dev {bridge}"),
         format!("ip link set {bridge} down"),
         format!("ip link del {bridge}"),
@@ -708,7 +708,7 @@ fn external_changes_are_repaired_automatically() {
     ] {
         let before = rules();
         assert_repaired(node, &tamper, || {
-            let is_reachable = one.run(move || async move {
+            let is_reachable = first.run(move || async move {
                 let direct = request_tcp(at(vip(1), 80)).await.is_ok();
                 direct && request_tcp(at(gateway, 8080)).await.is_ok()
             });

@@ -38,7 +38,7 @@ fn is_served(lab: &Lab, number: u8) -> bool {
 fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let banned = lab.nodes[0].replica(12);
     let two = lab.nodes[1].replica(21);
     publish(&mut lab, &two);
@@ -55,7 +55,7 @@ fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
              chain through {{ type filter hook forward priority 0 ; policy {policy} ; ip saddr {} reject ; {last} ; }} ; }}",
             banned.address
         ));
-        eventually("traffic passes the firewall", || reaches(&one, &two));
+        eventually("traffic passes the firewall", || reaches(&first, &two));
         assert!(!reaches(&banned, &two), "{}", listed());
         let connected = two.run(move || async move {
             tokio::time::timeout(lab::RESPONSE_TIMEOUT, tokio::net::TcpStream::connect(names)).await
@@ -75,7 +75,7 @@ fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     eventually("no blocking rules", || node.apply().firewall.blocking_rules.is_empty());
     eventually("traffic passes the tunnel", || is_served(&lab, 1));
     let to = SocketAddr::from((mapped_ipv6(two.address), 80));
-    one.run(move || request_tcp(to)).expect("IPv6 passes");
+    first.run(move || request_tcp(to)).expect("IPv6 passes");
     assert_eq!(listed().matches("gantry: ").count(), 12, "{}", listed());
     drop(repairing);
     node.teardown();
@@ -153,7 +153,7 @@ fn replica_cannot_spoof_by_sending_vxlan_packets() {
 #[test]
 fn lost_interface_affects_only_its_node_and_recovers() {
     let mut lab = Lab::start(3);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let same_node = lab.nodes[0].replica(12);
     let two = lab.nodes[1].replica(21);
     let three = lab.nodes[2].replica(31);
@@ -161,19 +161,19 @@ fn lost_interface_affects_only_its_node_and_recovers() {
     lab.connect_tunnels();
     lab.nodes[0].machine.ip("link del eth0");
     let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
-    assert!(!reaches(&one, &two));
-    assert!(reaches(&one, &same_node) && reaches(&three, &two) && is_served(&lab, 3));
+    assert!(!reaches(&first, &two));
+    assert!(reaches(&first, &same_node) && reaches(&three, &two) && is_served(&lab, 3));
     lab.plug(&lab.nodes[0]);
     let own = SocketAddr::from((Ipv4Addr::LOCALHOST, PUBLISHED));
     eventually("all paths work through the new interface", || {
-        reaches(&one, &two) && is_served(&lab, 1) && lab.nodes[0].machine.run(move || request_tcp(own)).is_ok()
+        reaches(&first, &two) && is_served(&lab, 1) && lab.nodes[0].machine.run(move || request_tcp(own)).is_ok()
     });
 }
 
 #[test]
 fn partition_between_two_nodes_does_not_affect_the_rest() {
     let mut lab = Lab::start(3);
-    let [one, two, three] = [0, 1, 2].map(|index| lab.nodes[index].replica(11 + index as u64));
+    let [first, two, three] = [0, 1, 2].map(|index| lab.nodes[index].replica(11 + index as u64));
     publish(&mut lab, &two);
     lab.connect_tunnels();
     let _repairing: Vec<_> = lab.nodes.iter().map(Node::repair_drift).collect();
@@ -182,15 +182,15 @@ fn partition_between_two_nodes_does_not_affect_the_rest() {
     eventually("both nodes detect the partition", || {
         lab.nodes[..2].iter().all(|node| node.reached() == 1)
     });
-    assert!(reaches(&one, &three) && reaches(&three, &two) && is_served(&lab, 3));
+    assert!(reaches(&first, &three) && reaches(&three, &two) && is_served(&lab, 3));
     partitioned.command("nft delete table ip deaf");
-    eventually("the partition heals", || reaches(&one, &two) && is_served(&lab, 1));
+    eventually("the partition heals", || reaches(&first, &two) && is_served(&lab, 1));
 }
 
 #[test]
 fn duplicate_address_does_not_hijack_traffic() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let attacker = lab.nodes[1].replica(22);
     publish(&mut lab, &two);
@@ -217,8 +217,8 @@ fn duplicate_address_does_not_hijack_traffic() {
     assert_eq!(lab.nodes[0].apply().warnings, [Warning::SubnetTaken { node, subnet }]);
     let vip = SocketAddr::from((lab::vip(1), 80));
     assert_eq!(
-        one.run(move || request_tcp(vip)).expect("the service responds").0,
+        first.run(move || request_tcp(vip)).expect("the service responds").0,
         two.name
     );
-    assert!(reaches(&one, &two) && is_served(&lab, 1));
+    assert!(reaches(&first, &two) && is_served(&lab, 1));
 }

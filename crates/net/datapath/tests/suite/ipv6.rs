@@ -31,10 +31,10 @@ fn at(address: Ipv4Addr) -> SocketAddr {
 fn replicas_and_vips_are_reachable_from_every_node() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
-    for client in [&one, &two] {
+    for client in [&first, &two] {
         for to in [at(two.address), at(vip(1))] {
             let answer = client.run(move || request_tcp(to)).expect("TCP responds");
             assert_eq!(answer.0, two.name);
@@ -54,7 +54,7 @@ fn replicas_and_vips_are_reachable_from_every_node() {
 fn published_ports_and_egress_work_over_ipv6() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     for node in &lab.nodes {
@@ -68,7 +68,7 @@ fn published_ports_and_egress_work_over_ipv6() {
     let listener = listener.expect("bind an external listener");
     let from = std::thread::scope(|scope| {
         let accepted = scope.spawn(|| lab.outside.run(move || async move { listener.accept().await }));
-        let connected = one.run(move || async move { tokio::net::TcpStream::connect(listen).await.map(|_| ()) });
+        let connected = first.run(move || async move { tokio::net::TcpStream::connect(listen).await.map(|_| ()) });
         connected.expect("the external host is reachable");
         accepted
             .join()
@@ -124,7 +124,7 @@ fn explicit_ipv6_host_ip_and_vip_are_honored() {
     let chosen: Ipv6Addr = "fd00:28::10".parse().expect("valid address");
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     let mut web = web(&[&two]);
     web.ports.truncate(1);
@@ -143,7 +143,7 @@ fn explicit_ipv6_host_ip_and_vip_are_honored() {
             .expect_err("the port is bound to IPv6 only");
     }
     let to = SocketAddr::from((chosen, 80));
-    let answer = one
+    let answer = first
         .run(move || request_tcp(to))
         .expect("the service responds at its VIP");
     assert_eq!(answer.0, two.name);
@@ -176,7 +176,7 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
         return;
     }
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     let node = &lab.nodes[0];
@@ -189,7 +189,7 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
     );
     let to = at(two.address);
     assert_eq!(
-        one.run(move || request_tcp(to)).expect("the replica responds").0,
+        first.run(move || request_tcp(to)).expect("the replica responds").0,
         two.name
     );
     node.teardown();
@@ -201,7 +201,7 @@ fn accept_rules_are_added_to_a_default_drop_ip6tables_firewall() {
 fn external_ipv6_changes_are_repaired_automatically() {
     let mut lab = Lab::start(2);
     lab.enable_ipv6();
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     lab.publish(&web(&[&two]));
     let node = &lab.nodes[0];
@@ -209,14 +209,14 @@ fn external_ipv6_changes_are_repaired_automatically() {
     let bridge = node.config.link.clone();
     for tamper in [
         format!("ip -6 addr del {gateway}/128 dev {bridge}"),
-        format!("ip -6 route del {}/128", mapped_ipv6(one.address)),
+        format!("ip -6 route del {}/128", mapped_ipv6(first.address)),
     ] {
         let _repairing = node.repair_drift();
         node.machine.command(&tamper);
         eventually(&tamper, || {
             let addresses = node.machine.ip(&format!("-6 addr show dev {bridge}"));
             let mut targets = [at(two.address), at(vip(1))].into_iter();
-            addresses.contains(&gateway.to_string()) && targets.all(|to| one.run(move || request_tcp(to)).is_ok())
+            addresses.contains(&gateway.to_string()) && targets.all(|to| first.run(move || request_tcp(to)).is_ok())
         });
     }
 }

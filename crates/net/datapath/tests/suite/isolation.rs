@@ -27,8 +27,8 @@ fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
 /// Builds a service in `namespace` whose replicas are on all of the networks. Its VIPs are `vip(id)`, `vip(id + 1)` and
 /// so on.
 fn service_on(id: u64, namespace: &str, name: &str, networks: &[&str], replicas: &[&Replica]) -> FrontendAssignment {
-    let mut one = service(id, name, replicas);
-    one.namespace = Name::new(namespace).expect("valid name");
+    let mut frontend = service(id, name, replicas);
+    frontend.namespace = Name::new(namespace).expect("valid name");
     let mut addresses: Vec<Ipv4Addr> = replicas.iter().map(|replica| replica.address).collect();
     addresses.sort_unstable();
     let attached = |(index, network): (usize, &&str)| {
@@ -43,12 +43,12 @@ fn service_on(id: u64, namespace: &str, name: &str, networks: &[&str], replicas:
             },
         )
     };
-    one.networks = networks.iter().enumerate().map(attached).collect();
-    one.members = networks
+    frontend.networks = networks.iter().enumerate().map(attached).collect();
+    frontend.members = networks
         .iter()
         .map(|network| (network.to_string(), addresses.clone()))
         .collect();
-    one
+    frontend
 }
 
 /// A service and its replicas, one on each node.
@@ -342,25 +342,26 @@ fn published_ports_are_open_to_replicas_of_all_networks() {
     let mut sides = sides(&mut lab, &[("shop", &["shop_front"]), ("bank", &["bank_front"])]);
     let bank = &mut sides[1];
     let there = [(0, 8080), (1, 8081)].map(|(node, published)| {
-        let mut one = bank.service.clone();
-        one.id = ServiceId(u64::from(published));
-        one.networks.clear();
-        one.ports = vec![port(published, Protocol::Tcp, PortMode::Ingress)];
-        one.endpoints
+        let mut frontend = bank.service.clone();
+        frontend.id = ServiceId(u64::from(published));
+        frontend.networks.clear();
+        frontend.ports = vec![port(published, Protocol::Tcp, PortMode::Ingress)];
+        frontend
+            .endpoints
             .retain(|endpoint| endpoint.replica == bank.replicas[node].id);
-        (one, published)
+        (frontend, published)
     });
-    for (one, _) in &there {
-        lab.publish(one);
+    for (frontend, _) in &there {
+        lab.publish(frontend);
     }
     for client in &sides[0].replicas {
         for number in [1, 2] {
-            for (one, published) in &there {
+            for (frontend, published) in &there {
                 let what = format!("{} to port {published} of node {number}", client.name);
                 let to = at(underlay_address(number), *published);
                 let answer = client.run(move || request_tcp(to)).expect(&what);
                 assert_eq!(
-                    one.endpoints[0].replica.0,
+                    frontend.endpoints[0].replica.0,
                     answer.0[1..].parse::<u64>().expect("a number"),
                     "{what}"
                 );
@@ -431,7 +432,7 @@ fn internal_network_has_no_egress() {
 #[test]
 fn replica_cannot_spoof_its_source_address() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let sender = lab.nodes[0].replica(11);
     let forged = lab.nodes[0].replica(12);
     let target = lab.nodes[0].replica(13);
     let listener = target
@@ -440,9 +441,9 @@ fn replica_cannot_spoof_its_source_address() {
     listener.set_nonblocking(true).expect("set non-blocking mode");
     let to = at(target.address, 81);
     let outside = Ipv4Addr::new(192, 0, 2, 7);
-    let own = one.address;
+    let own = sender.address;
     let sent = [forged.address, lab.nodes[0].network.gateway, outside, own];
-    one.run(move || async move {
+    sender.run(move || async move {
         for address in sent {
             // Root in the namespace can assign any address.
             if address != own {
@@ -547,8 +548,8 @@ fn send(from: &Replica, frames: Vec<Vec<u8>>) {
     from.run(move || async move {
         let link = nix::ifaddrs::getifaddrs()
             .expect("addresses can be listed")
-            .filter(|one| one.interface_name == "eth0")
-            .find_map(|one| one.address?.as_link_addr().copied())
+            .filter(|interface| interface.interface_name == "eth0")
+            .find_map(|interface| interface.address?.as_link_addr().copied())
             .expect("the replica has a link");
         let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::empty(), None).expect("open a raw socket");
         for frame in frames {

@@ -94,15 +94,15 @@ fn containers_reach_each_other_and_external_hosts_but_not_replicas() {
     lab.apply();
     let (_dir, run_dir) = run_dir();
     let local = Local::open(&lab.nodes[0], &run_dir);
-    let one = local.container(901);
+    let first = local.container(901);
     let two = local.container(902);
-    let answer = one.run({
+    let answer = first.run({
         let to = at(two.address, 80);
         move || request_tcp(to)
     });
     assert_eq!(
         answer.expect("the other container responds"),
-        (two.name.clone(), IpAddr::V4(one.address))
+        (two.name.clone(), IpAddr::V4(first.address))
     );
     lab.outside.run(|| async {
         let listener = tokio::net::TcpListener::bind("0.0.0.0:90")
@@ -115,22 +115,22 @@ fn containers_reach_each_other_and_external_hosts_but_not_replicas() {
             }
         });
     });
-    let seen = one.run(|| request_tcp(at(OUTSIDE, 90))).expect("masqueraded").1;
+    let seen = first.run(|| request_tcp(at(OUTSIDE, 90))).expect("masqueraded").1;
     assert_eq!(seen, IpAddr::V4(underlay_address(1)));
     let to = at(replica.address, 80);
-    let refused = one
+    let refused = first
         .run(move || request_tcp(to))
         .expect_err("the container shares no network with replicas");
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
-    let to = at(one.address, 80);
+    let to = at(first.address, 80);
     assert!(
         here.run(move || request_tcp(to)).is_err(),
         "replicas cannot reach the container"
     );
     // There is no ingress without a published port.
     lab.outside
-        .ip(&format!("route add {}/32 via {}", one.address, underlay_address(1)));
-    let direct = at(one.address, 80);
+        .ip(&format!("route add {}/32 via {}", first.address, underlay_address(1)));
+    let direct = at(first.address, 80);
     assert!(
         lab.outside.run(move || request_tcp(direct)).is_err(),
         "an external client reached the container"

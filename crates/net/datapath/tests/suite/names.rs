@@ -190,25 +190,25 @@ fn set(message: &Message) -> BTreeSet<Ipv4Addr> {
 fn replicas_resolve_only_names_on_their_networks() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let one = node.replica(11);
+    let first = node.replica(11);
     let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
-    let mut web = service(1, "web", &[&one, &two]);
+    let mut web = service(1, "web", &[&first, &two]);
     let network = web.networks.get_mut("shop_default").expect("the service is attached");
     network.names.push("www".to_string());
     dns.publish(&web);
-    let both = BTreeSet::from([one.address, two.address]);
+    let both = BTreeSet::from([first.address, two.address]);
     for name in ["web.", "WWW.", "web.shop."] {
-        let answer = resolve(&one, name, RecordType::A);
+        let answer = resolve(&first, name, RecordType::A);
         assert_eq!(addresses(&answer), [vip(1)], "{name}");
         assert!(answer.metadata.authoritative);
         assert!(answer.answers[0].ttl <= 5);
     }
     for name in ["tasks.web.", "tasks.web.shop."] {
-        assert_eq!(set(&resolve(&one, name, RecordType::A)), both, "{name}");
+        assert_eq!(set(&resolve(&first, name, RecordType::A)), both, "{name}");
     }
     for kind in [RecordType::AAAA, RecordType::MX] {
-        let nothing = resolve(&one, "web.", kind);
+        let nothing = resolve(&first, "web.", kind);
         assert_eq!(nothing.metadata.response_code, ResponseCode::NoError);
         assert!(nothing.answers.is_empty(), "{kind}");
     }
@@ -221,10 +221,10 @@ fn dual_stack_services_have_a_and_aaaa_records() {
     let mut dns = DnsLab::start();
     dns.lab.enable_ipv6();
     let node = &mut dns.lab.nodes[0];
-    let one = node.replica(11);
+    let first = node.replica(11);
     let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
-    let mut web = service(1, "web", &[&one, &two]);
+    let mut web = service(1, "web", &[&first, &two]);
     let network = web.networks.get_mut("shop_default").expect("the service is attached");
     network.ipv6 = true;
     dns.publish(&web);
@@ -236,20 +236,23 @@ fn dual_stack_services_have_a_and_aaaa_records() {
         message.answers.iter().filter_map(address).collect()
     };
     assert_eq!(
-        ipv6(&resolve(&one, "web.", RecordType::AAAA)),
+        ipv6(&resolve(&first, "web.", RecordType::AAAA)),
         BTreeSet::from([mapped_ipv6(vip(1))])
     );
-    assert_eq!(addresses(&resolve(&one, "web.", RecordType::A)), [vip(1)]);
-    let both = BTreeSet::from([mapped_ipv6(one.address), mapped_ipv6(two.address)]);
-    assert_eq!(ipv6(&resolve(&one, "tasks.web.", RecordType::AAAA)), both);
+    assert_eq!(addresses(&resolve(&first, "web.", RecordType::A)), [vip(1)]);
+    let both = BTreeSet::from([mapped_ipv6(first.address), mapped_ipv6(two.address)]);
+    assert_eq!(ipv6(&resolve(&first, "tasks.web.", RecordType::AAAA)), both);
     assert_eq!(ipv6(&resolve(&outsider, "web.", RecordType::AAAA)), BTreeSet::new());
     let chosen = "fd00:28::10".parse().expect("valid address");
     let network = web.networks.get_mut("shop_default").expect("the service is attached");
     network.vip_ipv6 = Some(chosen);
     dns.publish(&web);
-    assert_eq!(ipv6(&resolve(&one, "web.", RecordType::AAAA)), BTreeSet::from([chosen]));
     assert_eq!(
-        ipv6(&resolve(&one, "tasks.web.", RecordType::AAAA)),
+        ipv6(&resolve(&first, "web.", RecordType::AAAA)),
+        BTreeSet::from([chosen])
+    );
+    assert_eq!(
+        ipv6(&resolve(&first, "tasks.web.", RecordType::AAAA)),
         both,
         "replica addresses are unaffected"
     );
@@ -305,13 +308,13 @@ fn flooding_replica_does_not_starve_others() {
 fn dnsrr_rotates_endpoints_and_drops_removed_ones() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let one = node.replica(11);
+    let first_replica = node.replica(11);
     let two = node.replica(12);
-    let mut web = service(1, "web", &[&one, &two]);
+    let mut web = service(1, "web", &[&first_replica, &two]);
     web.endpoint_mode = EndpointMode::Dnsrr;
     dns.publish(&web);
     let packet = build_query("web.", RecordType::A).to_vec().expect("encode the query");
-    let first = one.run(move || async move {
+    let first = first_replica.run(move || async move {
         let mut first = BTreeSet::new();
         for _ in 0..2 {
             let answer = query_udp(gateway(), packet.clone()).await.expect("a response");
@@ -320,13 +323,16 @@ fn dnsrr_rotates_endpoints_and_drops_removed_ones() {
         }
         first
     });
-    assert_eq!(first, BTreeSet::from([one.address, two.address]));
+    assert_eq!(first, BTreeSet::from([first_replica.address, two.address]));
     web.endpoints.truncate(1);
     dns.publish(&web);
-    assert_eq!(addresses(&resolve(&one, "web.", RecordType::A)), [one.address]);
+    assert_eq!(
+        addresses(&resolve(&first_replica, "web.", RecordType::A)),
+        [first_replica.address]
+    );
     web.endpoints.clear();
     dns.publish(&web);
-    let empty = resolve(&one, "web.", RecordType::A);
+    let empty = resolve(&first_replica, "web.", RecordType::A);
     assert_eq!(
         (empty.metadata.response_code, empty.answers.len()),
         (ResponseCode::NoError, 0)
@@ -336,15 +342,15 @@ fn dnsrr_rotates_endpoints_and_drops_removed_ones() {
 #[test]
 fn external_names_are_forwarded_and_cached() {
     let mut dns = DnsLab::start();
-    let one = dns.lab.nodes[0].replica(11);
+    let first = dns.lab.nodes[0].replica(11);
     dns.zone.store(Arc::new(dns.lab.nodes[0].plan().zone));
     dns.lab.apply();
     assert_eq!(
-        addresses(&resolve(&one, "example.org.", RecordType::A)),
+        addresses(&resolve(&first, "example.org.", RecordType::A)),
         [UPSTREAM_ANSWER]
     );
     assert_eq!(
-        addresses(&resolve(&one, "Example.org.", RecordType::A)),
+        addresses(&resolve(&first, "Example.org.", RecordType::A)),
         [UPSTREAM_ANSWER]
     );
     assert_eq!(
@@ -357,7 +363,7 @@ fn external_names_are_forwarded_and_cached() {
 #[test]
 fn unresponsive_resolver_is_tried_last() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let _queried = serve_upstream(&lab);
     let silent = SocketAddr::from((OUTSIDE, 5353));
     let queried = Arc::new(AtomicUsize::new(0));
@@ -378,13 +384,13 @@ fn unresponsive_resolver_is_tried_last() {
         let packet = question.to_vec().expect("encode the query");
         eventually("the second resolver is queried", || {
             let packet = packet.clone();
-            one.run(move || query_udp(gateway(), packet)).is_ok()
+            first.run(move || query_udp(gateway(), packet)).is_ok()
         });
     }
     let before = queried.load(Ordering::Relaxed);
     for name in ["two.example.", "three.example."] {
         assert_eq!(
-            addresses(&resolve(&one, name, RecordType::A)),
+            addresses(&resolve(&first, name, RecordType::A)),
             [UPSTREAM_ANSWER],
             "{name}"
         );
@@ -399,11 +405,11 @@ fn unresponsive_resolver_is_tried_last() {
 #[test]
 fn servfail_when_no_upstream_responds() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let zone = Arc::new(ArcSwap::from_pointee(lab.nodes[0].plan().zone));
     // Nothing listens on this port, so the external machine rejects queries immediately.
     let _stop = serve(&lab, &zone, Upstreams::List(vec![SocketAddr::from((OUTSIDE, 54))]));
-    let answer = resolve(&one, "example.org.", RecordType::A);
+    let answer = resolve(&first, "example.org.", RecordType::A);
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
 }
 
@@ -427,8 +433,8 @@ fn external_clients_are_refused() {
 #[test]
 fn large_response_is_truncated_over_udp_and_complete_over_tcp() {
     let mut dns = DnsLab::start();
-    let one = dns.lab.nodes[0].replica(11);
-    let mut web = service(1, "web", &[&one]);
+    let first = dns.lab.nodes[0].replica(11);
+    let mut web = service(1, "web", &[&first]);
     let endpoint = |id: u32| Endpoint {
         earlier_ports: Default::default(),
         replica: ReplicaId(u64::from(id)),
@@ -442,7 +448,7 @@ fn large_response_is_truncated_over_udp_and_complete_over_tcp() {
         .to_vec()
         .expect("encode the query");
     let again = packet.clone();
-    let over_udp = one
+    let over_udp = first
         .run(move || query_udp(gateway(), packet))
         .expect("a response over UDP");
     assert!(over_udp.metadata.truncation);
@@ -451,7 +457,7 @@ fn large_response_is_truncated_over_udp_and_complete_over_tcp() {
         "the answers that fit are included: {}",
         over_udp.answers.len()
     );
-    let over_tcp = one
+    let over_tcp = first
         .run(move || query_tcp(gateway(), again))
         .expect("a response over TCP");
     assert_eq!((over_tcp.metadata.truncation, over_tcp.answers.len()), (false, 200));
@@ -460,10 +466,10 @@ fn large_response_is_truncated_over_udp_and_complete_over_tcp() {
 #[test]
 fn hostile_clients_do_not_stop_the_server() {
     let mut dns = DnsLab::start();
-    let one = dns.lab.nodes[0].replica(11);
-    dns.publish(&service(1, "web", &[&one]));
+    let first = dns.lab.nodes[0].replica(11);
+    dns.publish(&service(1, "web", &[&first]));
     let query = build_query("web.", RecordType::A).to_vec().expect("encode the query");
-    one.run(move || async move {
+    first.run(move || async move {
         let socket = UdpSocket::bind("0.0.0.0:0").await.expect("bind a socket");
         socket.connect(gateway()).await.expect("connect to the server");
         for length in 0..query.len() {
@@ -492,28 +498,28 @@ fn hostile_clients_do_not_stop_the_server() {
     });
     eventually("TCP is served again", || {
         let packet = build_query("web.", RecordType::A).to_vec().expect("encode the query");
-        one.run(move || query_tcp(gateway(), packet)).is_ok()
+        first.run(move || query_tcp(gateway(), packet)).is_ok()
     });
 }
 
 #[test]
 fn published_port_53_does_not_shadow_the_dns_server() {
     let mut dns = DnsLab::start();
-    let one = dns.lab.nodes[0].replica(11);
-    let mut resolver = service(1, "dns", &[&one]);
+    let first = dns.lab.nodes[0].replica(11);
+    let mut resolver = service(1, "dns", &[&first]);
     resolver.ports = vec![
         port(53, Protocol::Udp, PortMode::Ingress),
         port(53, Protocol::Tcp, PortMode::Ingress),
     ];
     dns.publish(&resolver);
-    assert_eq!(addresses(&resolve(&one, "dns.", RecordType::A)), [vip(1)]);
+    assert_eq!(addresses(&resolve(&first, "dns.", RecordType::A)), [vip(1)]);
     let published = SocketAddr::from((underlay_address(1), 53));
     let answer = dns
         .lab
         .outside
         .run(move || lab::request_tcp(published))
         .expect("the port is published");
-    assert_eq!(answer, (one.name.clone(), IpAddr::V4(OUTSIDE)));
+    assert_eq!(answer, (first.name.clone(), IpAddr::V4(OUTSIDE)));
 }
 
 #[test]
@@ -539,13 +545,13 @@ fn server_stops_on_shutdown() {
 fn srv_and_ptr_queries_are_resolved() {
     let mut dns = DnsLab::start();
     let node = &mut dns.lab.nodes[0];
-    let one = node.replica(11);
+    let first = node.replica(11);
     let two = node.replica(12);
     let outsider = node.replica_on(13, "bank", &["bank_default"]);
-    let mut web = service(1, "web", &[&one, &two]);
+    let mut web = service(1, "web", &[&first, &two]);
     web.ports = vec![lab::port(8080, Protocol::Tcp, PortMode::Ingress)];
     dns.publish(&web);
-    let answer = resolve(&one, "_80._tcp.web.", RecordType::SRV);
+    let answer = resolve(&first, "_80._tcp.web.", RecordType::SRV);
     let records = |message: &Message| -> BTreeSet<String> {
         message.answers.iter().map(|record| record.data.to_string()).collect()
     };
@@ -556,22 +562,22 @@ fn srv_and_ptr_queries_are_resolved() {
         2,
         "the targets' addresses are additional records"
     );
-    assert_eq!(addresses(&resolve(&one, "web.12.", RecordType::A)), [two.address]);
+    assert_eq!(addresses(&resolve(&first, "web.12.", RecordType::A)), [two.address]);
     let [_, b, c, d] = two.address.octets();
     let reverse = format!("{d}.{c}.{b}.10.in-addr.arpa.");
     let expected = BTreeSet::from(["web.12.shop.".to_string()]);
-    assert_eq!(records(&resolve(&one, &reverse, RecordType::PTR)), expected);
+    assert_eq!(records(&resolve(&first, &reverse, RecordType::PTR)), expected);
     let hidden = resolve(&outsider, &reverse, RecordType::PTR);
     assert_eq!(hidden.metadata.response_code, ResponseCode::NXDomain);
     assert_eq!(dns.upstream_queries.load(Ordering::Relaxed), 0, "no query is forwarded");
     assert_eq!(
-        addresses(&resolve(&one, "example.org.", RecordType::A)),
+        addresses(&resolve(&first, "example.org.", RecordType::A)),
         [UPSTREAM_ANSWER]
     );
     let attached = web.networks.get_mut("shop_default").expect("the service is attached");
     attached.internal = true;
     dns.publish(&web);
-    let confined = resolve(&one, "example.org.", RecordType::A);
+    let confined = resolve(&first, "example.org.", RecordType::A);
     assert_eq!(
         confined.metadata.response_code,
         ResponseCode::NXDomain,

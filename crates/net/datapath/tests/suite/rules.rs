@@ -13,7 +13,7 @@ use crate::lab::{self, Lab, port, request_tcp, service, sorted_lines, underlay_a
 #[test]
 fn apply_is_idempotent_and_a_new_agent_finds_its_replicas() {
     let mut lab = Lab::start(2);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[1].replica(21);
     lab.publish(&service(1, "web", &[&two]));
     let node = &lab.nodes[0];
@@ -26,8 +26,8 @@ fn apply_is_idempotent_and_a_new_agent_finds_its_replicas() {
     let fresh = Arc::new(fresh.expect("a new datapath opens"));
     let datapath = Arc::clone(&fresh);
     let plan = node.plan();
-    let id = one.id;
-    let address = one.address;
+    let id = first.id;
+    let address = first.address;
     let path = node.machine.run(move || async move {
         datapath.apply(&plan).await.expect("a new agent applies the plan");
         datapath
@@ -35,14 +35,14 @@ fn apply_is_idempotent_and_a_new_agent_finds_its_replicas() {
             .await
             .expect("a new agent attaches the replica again")
     });
-    assert_eq!(path, one.path);
-    assert_eq!(fresh.list().expect("list replicas"), [one.id]);
+    assert_eq!(path, first.path);
+    assert_eq!(fresh.list().expect("list replicas"), [first.id]);
     assert_eq!(sorted_lines(&node.machine.command("nft list ruleset")), rules);
     assert_eq!(node.machine.ip("-o link show"), links);
-    let to = SocketAddr::from((one.address, 80));
+    let to = SocketAddr::from((first.address, 80));
     assert_eq!(
         two.run(move || request_tcp(to)).expect("the replica still responds").0,
-        one.name
+        first.name
     );
 }
 
@@ -122,12 +122,12 @@ fn adding_a_service_does_not_replace_the_table() {
 #[test]
 fn flushed_rules_are_restored_by_the_next_change() {
     let mut lab = Lab::start(1);
-    let one = lab.nodes[0].replica(11);
+    let first = lab.nodes[0].replica(11);
     let two = lab.nodes[0].replica(12);
-    lab.publish(&service(1, "web", &[&one]));
+    lab.publish(&service(1, "web", &[&first]));
     lab.nodes[0].machine.command("nft flush ruleset");
     lab.publish(&service(1, "web", &[&two]));
-    let answer = one
+    let answer = first
         .run(move || request_tcp(SocketAddr::from((vip(1), 80))))
         .expect("the service responds");
     assert_eq!(answer.0, two.name);

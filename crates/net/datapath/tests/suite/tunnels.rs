@@ -171,18 +171,18 @@ fn replicas_connect_over_an_underlay_that_filters_their_addresses() {
         if has_router {
             lab.insert_router();
         }
-        let one = lab.nodes[0].replica(11);
+        let first = lab.nodes[0].replica(11);
         let two = lab.nodes[1].replica(21);
         publish(&mut lab, &two);
         let _repairing: Vec<_> = lab.nodes.iter().map(lab::Node::repair_drift).collect();
         let to = SocketAddr::from((two.address, 80));
         let vip = SocketAddr::from((lab::vip(1), 80));
         eventually("the replica on the other node responds", || {
-            one.run(move || request_tcp(to)).is_ok()
+            first.run(move || request_tcp(to)).is_ok()
         });
         for to in [to, vip] {
-            let seen = one.run(move || request_tcp(to)).expect("the replica responds").1;
-            assert_eq!(seen, IpAddr::V4(one.address), "with a router: {has_router}");
+            let seen = first.run(move || request_tcp(to)).expect("the replica responds").1;
+            assert_eq!(seen, IpAddr::V4(first.address), "with a router: {has_router}");
         }
         let own = lab.nodes[0].machine.run(move || request_tcp(vip));
         assert_eq!(own.expect("the node gets a response").0, two.name);
@@ -190,7 +190,7 @@ fn replicas_connect_over_an_underlay_that_filters_their_addresses() {
             seen_by(&lab, 1).is_ok_and(|seen| seen == [IpAddr::V4(OUTSIDE); 2])
         });
         // More than one packet in each direction.
-        let received = one.run(move || lab::exchange(to, 200_000));
+        let received = first.run(move || lab::exchange(to, 200_000));
         assert!(received.expect("large packets arrive") > 100_000);
     }
 }

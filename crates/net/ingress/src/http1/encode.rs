@@ -95,7 +95,9 @@ impl Encoder {
         };
         bytes.extend_from_slice(b"0\r\n");
         for (name, value) in trailers.into_iter().flatten() {
-            if headers::is_allowed_in_trailers(name.as_str()) && announced.iter().any(|one| one == name.as_str()) {
+            if headers::is_allowed_in_trailers(name.as_str())
+                && announced.iter().any(|trailer| trailer == name.as_str())
+            {
                 field(bytes, name.as_str(), &[value.as_bytes()]);
             }
         }

@@ -165,7 +165,10 @@ fn replicas_resolve_before_they_are_ready() {
     ring.endpoints = vec![endpoint(REMOTE, 3)];
     // The second one is about to replace the first.
     ring.hosts = vec![host(3, 3, "Three"), host(4, 3, "Three"), host(5, 5, "five")];
-    ring.members = BTreeMap::from([("front".to_string(), ring.hosts.iter().map(|one| one.address).collect())]);
+    ring.members = BTreeMap::from([(
+        "front".to_string(),
+        ring.hosts.iter().map(|host| host.address).collect(),
+    )]);
     network.add_service(ring);
     let zone = network.plan().zone;
     let cases: [(&str, Option<&[u8]>); 10] = [
@@ -182,7 +185,7 @@ fn replicas_resolve_before_they_are_ready() {
     ];
     for (name, expected) in cases {
         let found = zone.lookup(client, name);
-        let found: Option<Vec<u8>> = found.map(|all| all.iter().map(|one| one.octets()[3]).collect());
+        let found: Option<Vec<u8>> = found.map(|all| all.iter().map(|address| address.octets()[3]).collect());
         assert_eq!(found.as_deref(), expected, "{name}");
     }
 }
@@ -195,11 +198,11 @@ fn another_namespace_takes_neither_a_slot_nor_a_public_name() {
     network.add_service(web);
     let mut other = service(8, "bank", "shop-web-3", &["common"]);
     other.endpoints = vec![endpoint(REMOTE, 4), endpoint(REMOTE, 5)];
-    for (one, hostname) in other.endpoints.iter().zip(["vault", "git.example.org"]) {
+    for (endpoint, hostname) in other.endpoints.iter().zip(["vault", "git.example.org"]) {
         other.hosts.push(gantry_model::assignment::ReplicaHost {
-            replica: one.replica,
-            address: one.address,
-            slot: one.slot,
+            replica: endpoint.replica,
+            address: endpoint.address,
+            slot: endpoint.slot,
             hostname: Some(hostname.to_string()),
         });
     }

@@ -540,7 +540,10 @@ fn sticky_clients_keep_their_replica_when_others_change() {
         );
     }
     for host in [2, 3, 4, 5] {
-        let has = four.iter().filter(|one| **one == format!("10.128.1.{host}")).count();
+        let has = four
+            .iter()
+            .filter(|address| **address == format!("10.128.1.{host}"))
+            .count();
         assert!((32..=96).contains(&has), "replica {host} has {has} of 256 buckets");
     }
 }
@@ -582,15 +585,15 @@ fn locality_prefers_node_then_zone_then_any() {
     web.endpoints = [1, 2, 3].map(|node| endpoint(NodeId(node), 9)).to_vec();
     for (near_zone, expected) in [(true, [1, 3, 2]), (false, [1, 2, 2])] {
         web.balance.near_zone = near_zone;
-        let mut one = web.clone();
+        let mut current = web.clone();
         for node in expected {
-            network.add_service(one.clone());
+            network.add_service(current.clone());
             let endpoints = network.plan().endpoints();
             let first = Ipv4Addr::new(10, 128, node, 9);
             assert!(endpoints.contains(&first), "node {node} is next: {endpoints:?}");
-            assert_eq!(endpoints.len(), if node == 2 { one.endpoints.len() } else { 1 });
-            if one.endpoints.len() > 1 && node != 2 {
-                one.endpoints.retain(|endpoint| endpoint.address != first);
+            assert_eq!(endpoints.len(), if node == 2 { current.endpoints.len() } else { 1 });
+            if current.endpoints.len() > 1 && node != 2 {
+                current.endpoints.retain(|endpoint| endpoint.address != first);
             }
         }
     }

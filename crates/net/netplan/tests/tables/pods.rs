@@ -44,7 +44,7 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
     alias.external_name = Some("example.com".to_string());
     [frontend(7, "shop", "web"), db, alias]
         .into_iter()
-        .for_each(|one| network.add_service(one));
+        .for_each(|service| network.add_service(service));
     let zone = network.plan().zone;
     let target = |name: &str, address, port| SrvTarget {
         name: format!("{name}.shop.svc.cluster.local"),

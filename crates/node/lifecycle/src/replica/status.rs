@@ -36,7 +36,7 @@ impl Machine {
             observed.started_at = first.started_at().into();
             observed.health = first.health();
         }
-        if self.mains().any(|one| one.health() == Health::Unhealthy) {
+        if self.mains().any(|container| container.health() == Health::Unhealthy) {
             observed.health = Health::Unhealthy;
         }
         observed.last_exit = self.last_exit().into();
@@ -57,7 +57,7 @@ impl Machine {
     fn phase(&self) -> Phase {
         if self.mains().any(ContainerMachine::has_run) {
             Phase::Running
-        } else if self.mains().any(|one| one.stage() == Stage::Starting) {
+        } else if self.mains().any(|container| container.stage() == Stage::Starting) {
             Phase::Starting
         } else if self.state == State::Active {
             Phase::Preparing
@@ -68,7 +68,9 @@ impl Machine {
 
     /// Returns the last exit of a main container, preferring one that has failed the replica.
     fn last_exit(&self) -> Option<Exit> {
-        let failed = self.mains().find(|one| one.stage() == Stage::Ended(Ending::Failed));
+        let failed = self
+            .mains()
+            .find(|container| container.stage() == Stage::Ended(Ending::Failed));
         let latest = || {
             self.mains()
                 .filter_map(ContainerMachine::last_exit)
@@ -203,7 +205,9 @@ impl Machine {
     /// Returns the outcome if all main containers have completed.
     pub(super) fn completion(&self) -> Option<Termination> {
         let first = self.mains().next()?;
-        let is_complete = self.mains().all(|one| one.stage() == Stage::Ended(Ending::Completed));
+        let is_complete = self
+            .mains()
+            .all(|container| container.stage() == Stage::Ended(Ending::Completed));
         is_complete.then(|| Termination {
             phase: Phase::Completed,
             message: first.message().to_string(),

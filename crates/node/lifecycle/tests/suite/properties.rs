@@ -131,7 +131,7 @@ fn event(machine: &Machine, (choice, index, lag, _): Step, now: Timestamp) -> Ev
     let found = |dead: RecoveredContainer, survives: bool| {
         let pid = 2;
         let started_at = now;
-        let find = |one: &gantry_lifecycle::ContainerMachine| match survives && one.has_process() {
+        let find = |container: &gantry_lifecycle::ContainerMachine| match survives && container.has_process() {
             true => RecoveredContainer::Running { pid, started_at },
             false => dead,
         };
@@ -247,7 +247,7 @@ impl Checker {
             if *role == Role::Init && is_live(stage) {
                 let mut later = all[index + 1..].iter();
                 assert!(
-                    later.all(|(_, one)| !is_live(one.stage())),
+                    later.all(|(_, machine)| !is_live(machine.stage())),
                     "container {index} has not completed"
                 );
             }
@@ -262,7 +262,7 @@ impl Checker {
             {
                 assert!(
                     all.iter()
-                        .all(|(role, one)| role.is_auxiliary() || !is_live(one.stage()))
+                        .all(|(role, machine)| role.is_auxiliary() || !is_live(machine.stage()))
                 );
             }
         }

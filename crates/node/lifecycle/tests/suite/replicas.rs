@@ -123,7 +123,12 @@ fn containers_start_in_order_and_auxiliary_ones_stop_last() {
     assert!(!fixture.observed().ready);
     fixture.start(4);
     assert_eq!(fixture.status(), (true, ""));
-    let states: Vec<RunState> = fixture.observed().containers.iter().map(|one| one.state).collect();
+    let states: Vec<RunState> = fixture
+        .observed()
+        .containers
+        .iter()
+        .map(|container| container.state)
+        .collect();
     assert_eq!(
         states[..3],
         [RunState::Running, RunState::Terminated, RunState::Running]
@@ -178,7 +183,12 @@ fn containers_restart_on_their_own() {
     );
     fixture.start(0);
     assert_eq!(fixture.status(), (true, ""));
-    let restarts: Vec<u32> = fixture.observed().containers.iter().map(|one| one.restarts).collect();
+    let restarts: Vec<u32> = fixture
+        .observed()
+        .containers
+        .iter()
+        .map(|container| container.restarts)
+        .collect();
     assert_eq!((restarts, fixture.observed().restarts), (vec![1, 0, 1], 1));
 }
 

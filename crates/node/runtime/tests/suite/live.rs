@@ -323,7 +323,7 @@ fn assert_copy_round_trip(handle: &Handle) {
     let mut exported = Vec::new();
     handle.export(&mut exported).expect("exports");
     let exported = listing_of_names(&exported);
-    let has = |path: &str| exported.iter().any(|one| one.trim_start_matches("./") == path);
+    let has = |path: &str| exported.iter().any(|entry| entry.trim_start_matches("./") == path);
     assert!(has("tmp/in/file") && has("proc") && has("dev"), "{exported:?}");
     assert!(!has("proc/self") && !has("dev/null"), "mounts are not exported");
     let missing = handle.copy_out(Path::new("/nope"), Vec::new());

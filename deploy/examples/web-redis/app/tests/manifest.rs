@@ -66,7 +66,7 @@ fn web_service_updates_one_by_one_with_rollback() {
 
 #[test]
 fn versions_differ_only_in_the_image() {
-    let one = application(Some("v1"));
+    let first = application(Some("v1"));
     let mut two = application(Some("v2"));
     let web = two
         .services
@@ -74,7 +74,7 @@ fn versions_differ_only_in_the_image() {
         .expect("the service");
     assert_eq!(web.template.containers[0].spec.image, "web-redis:v2");
     web.template.containers[0].spec.image = "web-redis:v1".to_string();
-    assert_eq!(one, two);
+    assert_eq!(first, two);
 }
 
 #[test]

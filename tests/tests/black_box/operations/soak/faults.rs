@@ -100,8 +100,8 @@ impl Fault {
             }
             Self::KillDatabase => {
                 let all = processes::of_host(lab, "h4").into_iter();
-                all.filter(|one| processes::read(*one, "comm") == "postgres\n")
-                    .for_each(|one| one.kill());
+                all.filter(|process| processes::read(*process, "comm") == "postgres\n")
+                    .for_each(|process| process.kill());
             }
             Self::StopDaemon => {
                 daemon.signal("STOP");
@@ -165,11 +165,11 @@ fn power_off(lab: &Lab, host: &str) {
         // The host's init restarts its `sleep 1000`.
         let alive: Vec<_> = all
             .into_iter()
-            .filter(|one| one.is_alive() && processes::read(*one, "cmdline") != "sleep\x001000\x00")
+            .filter(|process| process.is_alive() && processes::read(*process, "cmdline") != "sleep\x001000\x00")
             .collect();
         // Stopped first, so that none records the death of another.
-        alive.iter().for_each(|one| one.signal("STOP"));
-        alive.iter().for_each(|one| one.signal("KILL"));
+        alive.iter().for_each(|process| process.signal("STOP"));
+        alive.iter().for_each(|process| process.signal("KILL"));
         if alive.is_empty() {
             Ok(())
         } else {

@@ -80,7 +80,7 @@ fn random_faults_lose_no_row_duplicate_no_instance_and_leak_nothing() {
             soak.inject(fault, &[]);
         }
     }
-    let partial: Vec<Fault> = Fault::ALL.into_iter().filter(|one| !one.restarts_all()).collect();
+    let partial: Vec<Fault> = Fault::ALL.into_iter().filter(|fault| !fault.restarts_all()).collect();
     let mut samples = Vec::new();
     while samples.len() < SAMPLES_MIN || watch.elapsed() < duration {
         let fault = soak.random.pick(&partial);

@@ -33,9 +33,12 @@ pub fn of_host(lab: &Lab, host: &str) -> Vec<Process> {
     let init = Process(init.trim().parse().expect("a process id"));
     let namespace = pid_namespace(init).expect("the host's init is running");
     let cgroup = format!("/gantry-{}-{host}/", lab.name());
-    let is_on_host =
-        |one: Process| pid_namespace(one).as_ref() == Some(&namespace) || read(one, "cgroup").contains(&cgroup);
-    all().filter(|one| *one != init && is_on_host(*one)).collect()
+    let is_on_host = |process: Process| {
+        pid_namespace(process).as_ref() == Some(&namespace) || read(process, "cgroup").contains(&cgroup)
+    };
+    all()
+        .filter(|process| *process != init && is_on_host(*process))
+        .collect()
 }
 
 /// Continuously looks for two containers of an exclusive service, until it is dropped.
@@ -54,7 +57,7 @@ impl InstanceWatch {
             let mut seen = [false; EXCLUSIVE.len()];
             while stopped.recv_timeout(SCAN_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 scans += 1;
-                let names: Vec<(Process, String)> = all().map(|one| (one, read(one, "comm"))).collect();
+                let names: Vec<(Process, String)> = all().map(|process| (process, read(process, "comm"))).collect();
                 for (program, seen) in EXCLUSIVE.into_iter().zip(&mut seen) {
                     let found = instances(&names, program, &cgroup);
                     *seen |= !found.is_empty();
@@ -83,7 +86,7 @@ impl InstanceWatch {
 fn instances(names: &[(Process, String)], program: &str, cgroup: &str) -> Vec<Process> {
     let matching = names
         .iter()
-        .filter(|(one, name)| name.trim() == program && read(*one, "cgroup").contains(cgroup));
+        .filter(|(process, name)| name.trim() == program && read(*process, "cgroup").contains(cgroup));
     let mut found: BTreeMap<PathBuf, Process> = BTreeMap::new();
     for (process, _) in matching {
         if let Some(namespace) = pid_namespace(*process) {
@@ -91,5 +94,5 @@ fn instances(names: &[(Process, String)], program: &str, cgroup: &str) -> Vec<Pr
         }
     }
     // One may have exited during the scan, before the other started.
-    found.into_values().filter(|one| one.is_alive()).collect()
+    found.into_values().filter(|process| process.is_alive()).collect()
 }

@@ -38,7 +38,7 @@ pub fn report(samples: &[Usage]) -> Vec<String> {
     let mut violations = Vec::new();
     for (daemon, (role, _)) in MEASURED.into_iter().enumerate() {
         for (index, (quantity, slack)) in QUANTITIES.into_iter().enumerate() {
-            let peak = |part: &[Usage]| part.iter().map(|one| one.0[daemon][index]).max().unwrap_or(0);
+            let peak = |part: &[Usage]| part.iter().map(|usage| usage.0[daemon][index]).max().unwrap_or(0);
             let first = peak(&samples[..third]);
             let last = peak(&samples[samples.len() - third..]);
             let line = format!("{role} {quantity}: {first} at first, {last} at the end");

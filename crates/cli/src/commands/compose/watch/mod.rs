@@ -286,13 +286,13 @@ fn report(outcome: Outcome) -> Result<bool, Failure> {
 /// Returns the named services that have rules, or all of them.
 fn watched(manifest: &Manifest, named: &[String]) -> Result<Vec<Watched>, ApiError> {
     let invalid = |name: &str, reason: &str| ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
-    let is_declared = |name: &str| manifest.images.keys().any(|one| one.as_str() == name);
+    let is_declared = |name: &str| manifest.images.keys().any(|declared| declared.as_str() == name);
     if let Some(unknown) = named.iter().find(|name| !is_declared(name)) {
         return Err(invalid(unknown, "is not in the manifest"));
     }
     let mut services = Vec::new();
     for (name, source) in &manifest.images {
-        if source.watch.is_empty() || !(named.is_empty() || named.iter().any(|one| one == name.as_str())) {
+        if source.watch.is_empty() || !(named.is_empty() || named.iter().any(|wanted| wanted == name.as_str())) {
             continue;
         }
         let context = source.build.as_ref().map(|build| Path::new(&build.context));

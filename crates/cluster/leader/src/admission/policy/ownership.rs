@@ -42,7 +42,7 @@ fn may_be_same_volume(left: &str, right: &str) -> bool {
     let is_distinct = || {
         separators(left)
             .zip(separators(right))
-            .is_some_and(|(one, other)| one != other)
+            .is_some_and(|(first, other)| first != other)
     };
     left == right || ((covers(left, right) || covers(right, left)) && !is_distinct())
 }
@@ -137,7 +137,7 @@ fn uses_network(state: &State, namespace: &Name, network: &str) -> bool {
     state
         .network_users(network)
         .any(|service| service.namespace == *namespace)
-        || frontends.any(|one| one.networks.contains_key(network))
+        || frontends.any(|frontend| frontend.networks.contains_key(network))
 }
 
 /// Returns whether `name` is `NAMESPACE_KEY` for this namespace only. Since namespaces and keys may contain `_`, every `_` ends the

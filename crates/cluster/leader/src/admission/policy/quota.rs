@@ -230,7 +230,7 @@ pub(super) fn check_data(state: &State, namespace: &Name, written: &[&Resource],
 /// Fails if the write adds containers without a limit on the quantity.
 fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result<(), ApiError> {
     let per_replica = |spec: &ServiceSpec| {
-        let all = spec.template.all().map(|one| &one.resources);
+        let all = spec.template.all().map(|container| &container.resources);
         let count = all
             .filter(|resources| matches!(quantity.bounds(resources), Some((0, _))))
             .count();
@@ -321,8 +321,10 @@ impl Quantity {
     fn stopping(self, state: &State, namespace: &Name) -> u64 {
         let mut total = 0_u64;
         for service in state.services_in(namespace) {
-            let live = state.replicas_of(service.id).filter(|one| one.holds_resources());
-            for replica in live.filter(|one| service.deleting || one.desired != Desired::Run) {
+            let live = state
+                .replicas_of(service.id)
+                .filter(|replica| replica.holds_resources());
+            for replica in live.filter(|replica| service.deleting || replica.desired != Desired::Run) {
                 total = total.saturating_add(match self {
                     Self::Services => 0,
                     Self::Replicas => 1,
@@ -352,9 +354,9 @@ impl Quantity {
         let is_projected = move |name: &Name| spec.template.pod.iter().any(|pod| pod.projections.contains_key(name));
         let volumes = spec.template.volumes.iter();
         volumes
-            .filter(move |one| !is_projected(&one.name))
-            .filter(move |one| one.memory && matches!(self, Self::Memory))
-            .map(|one| one.size.map(|size| size.0))
+            .filter(move |volume| !is_projected(&volume.name))
+            .filter(move |volume| volume.memory && matches!(self, Self::Memory))
+            .map(|volume| volume.size.map(|size| size.0))
             .chain(pod.map(|pod| Some(projected_bytes(pod))))
     }
 }
@@ -362,7 +364,7 @@ impl Quantity {
 /// Returns the size that the projected volumes of a pod can reach, since a config or secret can grow without a write of the service.
 /// The node enforces the maximum. Credentials and short fields are not counted.
 fn projected_bytes(pod: &PodSettings) -> u64 {
-    let files = pod.projections.values().flat_map(|one| one.files.iter());
+    let files = pod.projections.values().flat_map(|projection| projection.files.iter());
     let large = files
         .filter(|file| file.source.reference().is_some() || matches!(file.source, FileSource::Field(PodField::Labels)));
     (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64

@@ -92,7 +92,10 @@ impl Leader {
     }
 
     fn events(&self) -> usize {
-        self.state.events().filter(|one| one.kind == EVENT_QUARANTINED).count()
+        self.state
+            .events()
+            .filter(|event| event.kind == EVENT_QUARANTINED)
+            .count()
     }
 }
 

@@ -72,12 +72,14 @@ pub(super) fn resolve(state: &State, namespace: &Name, policies: &[NetworkPolicy
         Some((from, rule.ports.clone()))
     };
     let egress = |rule: &NetworkPolicyRule| resolver.egress(rule);
-    let policy = |one: &NetworkPolicy| Resolved {
-        selector: one.pod_selector.clone(),
-        ingress: one
+    let policy = |stored: &NetworkPolicy| Resolved {
+        selector: stored.pod_selector.clone(),
+        ingress: stored
             .ingress_rules()
             .map(|rules| rules.iter().filter_map(ingress).collect()),
-        egress: one.egress_rules().map(|rules| rules.iter().flat_map(egress).collect()),
+        egress: stored
+            .egress_rules()
+            .map(|rules| rules.iter().flat_map(egress).collect()),
     };
     policies.iter().map(policy).collect()
 }
@@ -85,7 +87,10 @@ pub(super) fn resolve(state: &State, namespace: &Name, policies: &[NetworkPolicy
 /// Returns the current revision, followed by the earlier ones that have placed replicas.
 pub(super) fn groups<'a>(state: &'a State, service: &'a Service) -> Vec<Group<'a>> {
     let mut addresses: BTreeMap<u32, Vec<Ipv4Addr>> = BTreeMap::new();
-    for replica in state.replicas_of(service.id).filter(|one| one.holds_resources()) {
+    for replica in state
+        .replicas_of(service.id)
+        .filter(|replica| replica.holds_resources())
+    {
         addresses.entry(replica.revision).or_default().extend(replica.address);
     }
     let current = Group::new(&service.spec, addresses.remove(&service.revision).unwrap_or_default());
@@ -132,8 +137,8 @@ impl<'a> Group<'a> {
     fn named_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let index = self.named_ports.get_or_init(|| {
             let mut index = BTreeMap::new();
-            for one in self.spec.template.pod.iter().flat_map(|pod| pod.ports.iter()) {
-                index.entry((one.name.as_str(), one.protocol)).or_insert(one.port);
+            for port in self.spec.template.pod.iter().flat_map(|pod| pod.ports.iter()) {
+                index.entry((port.name.as_str(), port.protocol)).or_insert(port.port);
             }
             index
         });
@@ -147,8 +152,8 @@ impl<'a> Resolver<'a> {
         let mut selection = self.select(&rule.peers);
         let peers = self.peers(&rule.peers, &selection);
         let mut rules = Vec::from_iter(peers.and_then(|from| rule_of(&from, &rule.ports, None)));
-        let is_named = |one: &&NetworkPolicyPort| matches!(one.port, Some(PortReference::Name(_)));
-        if rule.peers.is_empty() && rule.ports.iter().any(|one| is_named(&one)) {
+        let is_named = |port: &&NetworkPolicyPort| matches!(port.port, Some(PortReference::Name(_)));
+        if rule.peers.is_empty() && rule.ports.iter().any(|port| is_named(&port)) {
             selection = self.select(&[NetworkPolicyPeer {
                 namespace_selector: Some(PodSelector::default()),
                 ..NetworkPolicyPeer::default()
@@ -201,7 +206,7 @@ impl<'a> Resolver<'a> {
         let mut selection = Selection::new();
         for peer in peers.iter().filter(|peer| peer.ip_block.is_none()) {
             let selector = peer.pod_selector.as_ref();
-            let matches = |spec: &ServiceSpec| selector.is_none_or(|one| one.matches(&spec.template.labels));
+            let matches = |spec: &ServiceSpec| selector.is_none_or(|selector| selector.matches(&spec.template.labels));
             for candidate in self.candidates(peer).into_iter().flatten() {
                 if candidate.retained.iter().copied().any(matches) {
                     let groups = self.groups_of(candidate).iter().enumerate();
@@ -221,16 +226,19 @@ impl<'a> Resolver<'a> {
             return Vec::from_iter(peer.pod_selector.is_some().then(own));
         };
         let all = self.all.get_or_init(|| {
-            let names: BTreeSet<&Name> = state.network_users(POD_NETWORK).map(|one| &one.namespace).collect();
+            let names: BTreeSet<&Name> = state
+                .network_users(POD_NETWORK)
+                .map(|service| &service.namespace)
+                .collect();
             let namespace = |name: &Name| Namespace {
                 labels: namespace_labels(state, name),
                 candidates: OnceCell::new(),
             };
             names.into_iter().map(|name| (name, namespace(name))).collect()
         });
-        let selected = all.iter().filter(|(_, one)| selector.matches(&one.labels));
+        let selected = all.iter().filter(|(_, namespace)| selector.matches(&namespace.labels));
         selected
-            .map(|(&name, one)| one.candidates.get_or_init(|| candidates_in(state, name)))
+            .map(|(&name, namespace)| namespace.candidates.get_or_init(|| candidates_in(state, name)))
             .collect()
     }
 
@@ -241,10 +249,10 @@ impl<'a> Resolver<'a> {
 
 fn candidates_in<'a>(state: &'a State, namespace: &'a Name) -> Vec<Candidate<'a>> {
     let services = state.services_in(namespace);
-    let attached = services.filter(|one| one.networks.contains_key(POD_NETWORK));
+    let attached = services.filter(|service| service.networks.contains_key(POD_NETWORK));
     let candidate = |service: &'a Service| Candidate {
         service,
-        retained: state.revisions_of(service.id).map(|one| &*one.spec).collect(),
+        retained: state.revisions_of(service.id).map(|revision| &*revision.spec).collect(),
         groups: OnceCell::new(),
     };
     attached.map(candidate).collect()
@@ -252,7 +260,9 @@ fn candidates_in<'a>(state: &'a State, namespace: &'a Name) -> Vec<Candidate<'a>
 
 fn namespace_labels(state: &State, namespace: &Name) -> BTreeMap<String, String> {
     let stored = state.resource(&ResourceKey::new(Kind::Namespace, "", namespace.as_str()));
-    let mut labels = stored.map(|one| one.metadata.labels.clone()).unwrap_or_default();
+    let mut labels = stored
+        .map(|resource| resource.metadata.labels.clone())
+        .unwrap_or_default();
     labels.insert(LABEL_NAMESPACE.to_string(), namespace.to_string());
     labels
 }

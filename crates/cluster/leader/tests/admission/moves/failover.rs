@@ -44,13 +44,13 @@ fn with_backups() -> World {
     let mut world = World::with_policy(1, &["data"], Some(policy(Some(backup), None)));
     let backup = world.machines[world.home()].volumes.clone();
     world.backup = backup;
-    world.run_until(|world| world.state().volume(DATA).is_some_and(|one| one.backup.is_some()));
+    world.run_until(|world| world.state().volume(DATA).is_some_and(|volume| volume.backup.is_some()));
     world
 }
 
 fn has_copy(world: &World) -> bool {
     let standby = world.state().standby_of(DATA);
-    standby.is_some_and(|one| world.state().standby_taken_at(one).is_some())
+    standby.is_some_and(|standby| world.state().standby_taken_at(standby).is_some())
 }
 
 /// Disconnects the volumes' node until it is declared down, and returns it.
@@ -108,7 +108,14 @@ fn automatic_promotion_never_runs_two_writers_whatever_crashes() {
             world.check();
         }
         world.reconnect();
-        let has_one_original = |world: &World| world.machines.iter().filter(|one| !one.volumes.is_empty()).count() == 1;
+        let has_one_original = |world: &World| {
+            world
+                .machines
+                .iter()
+                .filter(|machine| !machine.volumes.is_empty())
+                .count()
+                == 1
+        };
         world.run_until(|world| has_copy(world) && world.running() == 2 && has_one_original(world));
         replacements += world.replacements;
     }
@@ -120,9 +127,14 @@ fn an_old_copy_is_not_promoted_automatically() {
     let mut world = with_standby(1, Some(DurationMs::secs(6)));
     let home = lose_home(&mut world);
     (0..60).for_each(|_| world.round());
-    let failure = world.state().standby_of(DATA).and_then(|one| one.failure.clone());
+    let failure = world
+        .state()
+        .standby_of(DATA)
+        .and_then(|standby| standby.failure.clone());
     assert!(
-        failure.as_ref().is_some_and(|one| one.contains("the maximum is 6s")),
+        failure
+            .as_ref()
+            .is_some_and(|message| message.contains("the maximum is 6s")),
         "{failure:?}"
     );
     assert_eq!(world.home(), home);
@@ -167,7 +179,7 @@ fn a_cancelled_promotion_leaves_the_successors_waiting_for_the_former_replicas()
     world.run_until(|world| world.phase() == Some(MovePhase::Finalizing));
     world.commit(&world.admit_cancel().expect("admitted"));
     let former = world.state().replicas_on(world.machines[home].id);
-    assert_eq!(former.filter(|one| one.holds_resources()).count(), 2);
+    assert_eq!(former.filter(|replica| replica.holds_resources()).count(), 2);
     world.reconnect();
     world.run_until(|world| world.running() == 2 && has_copy(world));
     assert_eq!((world.home(), world.replacements), (home, 0));
@@ -185,7 +197,7 @@ fn the_last_copy_outlives_its_services() {
     (0..30).for_each(|_| world.round());
     assert!(has_copy(&world));
     world.reconnect();
-    world.run_until(|world| world.machines.iter().all(|one| one.staged.is_empty()));
+    world.run_until(|world| world.machines.iter().all(|machine| machine.staged.is_empty()));
 }
 
 #[test]
@@ -240,7 +252,7 @@ fn a_failed_backup_is_retried_and_becomes_overdue() {
         world
             .state()
             .volume(DATA)
-            .and_then(|one| one.backup.clone())
+            .and_then(|volume| volume.backup.clone())
             .expect("a status")
     };
     let is_due = |world: &World| !backups::due(world.state(), world.now).is_empty();

@@ -81,11 +81,14 @@ impl Machine {
 
     /// Receives the moves. That cancels a failing replication, and clears its error.
     pub fn assign(&mut self, moves: Vec<MoveAssignment>) {
-        for one in moves.iter().filter(|one| one.phase == MovePhase::Stopping) {
+        for assignment in moves
+            .iter()
+            .filter(|assignment| assignment.phase == MovePhase::Stopping)
+        {
             if let Some(report) = self
                 .reports
-                .get_mut(&one.transfer.id)
-                .filter(|one| one.taken_at.is_some())
+                .get_mut(&assignment.transfer.id)
+                .filter(|report| report.taken_at.is_some())
             {
                 report.error = None;
             }
@@ -94,10 +97,14 @@ impl Machine {
     }
 
     fn position(&self, id: MoveId) -> (Option<MovePhase>, Option<CopyState>) {
-        let assignment = self.assigned.iter().flatten().find(|one| one.transfer.id == id);
+        let assignment = self
+            .assigned
+            .iter()
+            .flatten()
+            .find(|assignment| assignment.transfer.id == id);
         (
-            assignment.map(|one| one.phase),
-            self.reports.get(&id).map(|one| one.state),
+            assignment.map(|assignment| assignment.phase),
+            self.reports.get(&id).map(|report| report.state),
         )
     }
 
@@ -105,8 +112,8 @@ impl Machine {
         let Some(assigned) = &self.assigned else {
             return Vec::new();
         };
-        let assigned = assigned.iter().map(|one| &one.transfer);
-        let transfers = assigned.chain(self.reports.values().map(|one| &one.transfer));
+        let assigned = assigned.iter().map(|assignment| &assignment.transfer);
+        let transfers = assigned.chain(self.reports.values().map(|report| &report.transfer));
         let action = |transfer: &Transfer| {
             let (phase, state) = self.position(transfer.id);
             Some((

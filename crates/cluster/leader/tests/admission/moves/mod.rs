@@ -47,7 +47,11 @@ impl Run {
         let is_outdated = |backup: &mut State| {
             let moves = self.world.state().volume_moves();
             moves
-                .filter(|one| backup.volume_move(one.id()).is_none_or(|old| !old.phase.has_ended()))
+                .filter(|volume_move| {
+                    backup
+                        .volume_move(volume_move.id())
+                        .is_none_or(|old| !old.phase.has_ended())
+                })
                 .count()
                 > 1
         };

@@ -108,12 +108,12 @@ impl World {
 
     /// The phase of the current or the latest move.
     pub fn phase(&self) -> Option<MovePhase> {
-        self.state().move_of(DATA).map(|one| one.phase)
+        self.state().move_of(DATA).map(|volume_move| volume_move.phase)
     }
 
     /// The number of replicas that the leader knows to be ready.
     pub fn running(&self) -> usize {
-        self.state().replicas().filter(|one| one.is_ready()).count()
+        self.state().replicas().filter(|replica| replica.is_ready()).count()
     }
 
     pub fn commit(&mut self, transaction: &Transaction) -> Outcome {
@@ -177,13 +177,17 @@ impl World {
         for node in 0..NODES {
             let state = &self.cluster.state;
             let machine = &mut self.machines[node];
-            let is_known = |id| state.replica(id).is_some_and(|one| one.node == Some(machine.id));
+            let is_known = |id| {
+                state
+                    .replica(id)
+                    .is_some_and(|replica| replica.node == Some(machine.id))
+            };
             machine.replicas.retain(|id, _| is_known(*id));
             let is_removed = |id, phase| phase > Phase::Assigned && !machine.replicas.contains_key(&id);
             let removed = state
                 .replicas_on(machine.id)
-                .filter(|one| is_removed(one.id, one.observed.phase));
-            let removed = removed.map(|one| Op::Delete(Key::Replica(one.id))).collect();
+                .filter(|replica| is_removed(replica.id, replica.observed.phase));
+            let removed = removed.map(|replica| Op::Delete(Key::Replica(replica.id))).collect();
             machine.assigned = None;
             self.write(removed);
             self.report_facts(node);
@@ -338,7 +342,7 @@ impl World {
         let is_staged = machine
             .reports
             .get(&transfer.id)
-            .is_some_and(|one| one.state == CopyState::Staged);
+            .is_some_and(|report| report.state == CopyState::Staged);
         match action {
             _ if is_failing => machine.fail(transfer),
             MoveAction::Replicate => machine.replicate(transfer, served, self.now),
@@ -383,13 +387,17 @@ impl World {
             .iter()
             .filter(|_| !self.written.is_empty() && self.replacements == 0)
         {
-            let named = || self.machines.iter().filter(|one| one.volumes.contains_key(name));
+            let named = || {
+                self.machines
+                    .iter()
+                    .filter(|machine| machine.volumes.contains_key(name))
+            };
             assert!(
-                named().filter(|one| !one.is_reserved()).count() <= 1,
+                named().filter(|machine| !machine.is_reserved()).count() <= 1,
                 "{name} exists twice"
             );
             assert!(
-                named().any(|one| one.volumes[name] == self.written),
+                named().any(|machine| machine.volumes[name] == self.written),
                 "{name} lacks writes"
             );
         }
@@ -426,8 +434,11 @@ impl World {
 
     /// Whether all moves have ended and are forgotten, and both services run.
     pub fn is_settled(&self) -> bool {
-        let is_clean = |one: &Machine| one.reports.is_empty() && one.durable.is_empty() && one.staged.is_empty();
-        self.state().volume_moves().all(|one| one.phase.has_ended())
+        let is_clean =
+            |machine: &Machine| machine.reports.is_empty() && machine.durable.is_empty() && machine.staged.is_empty();
+        self.state()
+            .volume_moves()
+            .all(|volume_move| volume_move.phase.has_ended())
             && self.machines.iter().all(is_clean)
             && self.running() == 2
     }

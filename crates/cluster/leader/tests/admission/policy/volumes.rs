@@ -204,7 +204,11 @@ fn services_cannot_have_different_policies_for_one_volume() {
     assert_fails(partial.map(drop), ErrorCode::Conflict, "in service shop/tool");
     let both = backed_up(&[("db", "/two"), ("tool", "/two")]);
     let decision = admission::apply(&cluster.state, &cluster.env, &both, false).expect("they agree");
-    let change = decision.changes.iter().find(|one| one.name == "db").expect("a change");
+    let change = decision
+        .changes
+        .iter()
+        .find(|change| change.name == "db")
+        .expect("a change");
     assert!(!change.rollout);
     assert_eq!(change.details, ["volumes.data.backup.to: /one -> /two"]);
 }

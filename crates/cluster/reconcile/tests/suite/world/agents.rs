@@ -80,15 +80,15 @@ impl World {
         self.partitioned_since.remove(&id);
         self.acks.lease_ended.remove(&id);
         let replicas = self.state.replicas_on(id);
-        let ended = replicas.filter(|one| one.holds_resources() && self.self_fences(one));
-        let ended: Vec<ReplicaId> = ended.map(|one| one.id).collect();
+        let ended = replicas.filter(|replica| replica.holds_resources() && self.self_fences(replica));
+        let ended: Vec<ReplicaId> = ended.map(|replica| replica.id).collect();
         self.fenced.extend(ended);
     }
 
     fn self_fences(&self, replica: &Replica) -> bool {
         let revision = self.state.revision_of(replica.service, replica.revision);
         let fences = replica.node.and_then(|node| self.state.node(node));
-        fences.is_some_and(|node| node.facts.fences) && revision.is_some_and(|one| one.spec.is_leased())
+        fences.is_some_and(|node| node.facts.fences) && revision.is_some_and(|revision| revision.spec.is_leased())
     }
 
     /// Whether the replica's container may actually be running, regardless of the stored state.
@@ -96,7 +96,9 @@ impl World {
         let cut_since = replica.node.and_then(|node| self.partitioned_since.get(&node));
         let is_over = cut_since.is_some_and(|since| {
             let revision = self.state.revision_of(replica.service, replica.revision);
-            let ending = revision.map(|one| one.spec.shutdown_time()).unwrap_or_default();
+            let ending = revision
+                .map(|revision| revision.spec.shutdown_time())
+                .unwrap_or_default();
             self.self_fences(replica) && self.now >= since.after(ending)
         });
         replica.holds_resources() && !is_over && !self.fenced.contains(&replica.id)
@@ -185,7 +187,7 @@ impl World {
 
     /// Steps each agent with a probability of two thirds.
     pub fn agents_step(&mut self) {
-        let replicas: Vec<ReplicaId> = self.state.replicas().map(|one| one.id).collect();
+        let replicas: Vec<ReplicaId> = self.state.replicas().map(|replica| replica.id).collect();
         for replica in replicas {
             if !self.rng.one_in(3) {
                 self.agent_step(replica);
@@ -195,8 +197,11 @@ impl World {
 
     /// Acknowledges all drains on behalf of all nodes.
     pub fn acknowledge_all(&mut self) {
-        let draining = self.state.replicas().filter(|one| one.desired == Desired::Drain);
-        let ids: Vec<ReplicaId> = draining.map(|one| one.id).collect();
+        let draining = self
+            .state
+            .replicas()
+            .filter(|replica| replica.desired == Desired::Drain);
+        let ids: Vec<ReplicaId> = draining.map(|replica| replica.id).collect();
         self.acks.drained.extend(ids);
     }
 }

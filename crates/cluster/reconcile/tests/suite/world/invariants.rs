@@ -24,7 +24,7 @@ pub fn check(world: &World) {
         let holding: Vec<&Replica> = world
             .state
             .replicas_on(node.id)
-            .filter(|one| one.holds_resources())
+            .filter(|replica| replica.holds_resources())
             .collect();
         check_capacity(world, node, &holding);
         check_ports(world, &holding);
@@ -34,21 +34,21 @@ pub fn check(world: &World) {
 }
 
 fn check_capacity(world: &World, node: &Node, holding: &[&Replica]) {
-    let spec = |one: &Replica| {
+    let spec = |replica: &Replica| {
         world
             .state
-            .revision_of(one.service, one.revision)
+            .revision_of(replica.service, replica.revision)
             .expect("its revision is retained")
             .spec
             .clone()
     };
     let cpu: u64 = holding
         .iter()
-        .map(|one| spec(one).template.containers[0].resources.cpu_reservation.0)
+        .map(|replica| spec(replica).template.containers[0].resources.cpu_reservation.0)
         .sum();
     let memory: u64 = holding
         .iter()
-        .map(|one| spec(one).template.containers[0].resources.memory_reservation.0)
+        .map(|replica| spec(replica).template.containers[0].resources.memory_reservation.0)
         .sum();
     assert!(
         MilliCpu(cpu) <= node.facts.cpu,
@@ -65,22 +65,22 @@ fn check_capacity(world: &World, node: &Node, holding: &[&Replica]) {
 
 fn check_ports(world: &World, holding: &[&Replica]) {
     let mut taken = BTreeMap::new();
-    for one in holding {
+    for replica in holding {
         let spec = &world
             .state
-            .revision_of(one.service, one.revision)
+            .revision_of(replica.service, replica.revision)
             .expect("its revision is retained")
             .spec;
         for port in spec.ports.iter().filter(|port| port.mode == PortMode::Host) {
-            let other = taken.insert((port.protocol, port.published), one.id);
+            let other = taken.insert((port.protocol, port.published), replica.id);
             assert_eq!(other, None, "port {port} is allocated twice: {:#?}", world.describe());
         }
     }
 }
 
 fn check_addresses(node: &Node, holding: &[&Replica]) {
-    for one in holding {
-        let address = one.address.expect("a placed replica has an address");
+    for replica in holding {
+        let address = replica.address.expect("a placed replica has an address");
         let edges = [
             node.subnet.address(0),
             node.subnet.address(1),
@@ -97,8 +97,8 @@ fn check_addresses(node: &Node, holding: &[&Replica]) {
 /// A slot has two active replicas only during a replacement.
 fn check_slots(world: &World) {
     let mut active = BTreeMap::new();
-    for one in world.state.replicas().filter(|one| one.is_active()) {
-        *active.entry((one.service, one.slot)).or_insert(0) += 1;
+    for replica in world.state.replicas().filter(|replica| replica.is_active()) {
+        *active.entry((replica.service, replica.slot)).or_insert(0) += 1;
     }
     let overfull: Vec<_> = active.into_iter().filter(|(_, count)| *count > 2).collect();
     assert!(overfull.is_empty(), "{overfull:?}: {:#?}", world.describe());

@@ -230,34 +230,36 @@ impl World {
 
     /// All services and replicas as text, for failed assertions.
     pub fn describe(&self) -> Vec<String> {
-        let services = self.state.services().map(|one| {
-            let mode = one.spec.mode;
+        let services = self.state.services().map(|service| {
+            let mode = service.spec.mode;
             format!(
                 "{} revision {} {mode:?} deleting {} {:?}",
-                one.object(),
-                one.revision,
-                one.deleting,
-                one.rollout
+                service.object(),
+                service.revision,
+                service.deleting,
+                service.rollout
             )
         });
-        let replicas = self.state.replicas().map(|one| {
+        let replicas = self.state.replicas().map(|replica| {
             format!(
                 "  {} {} r{} node {:?} desired {:?} ({}) {} ready {} {:?}",
-                one.object(),
-                one.id,
-                one.revision,
-                one.node,
-                one.desired,
-                one.desired_reason,
-                one.observed.phase,
-                one.observed.ready,
-                one.explanation.as_ref().map(|why| &why.summary)
+                replica.object(),
+                replica.id,
+                replica.revision,
+                replica.node,
+                replica.desired,
+                replica.desired_reason,
+                replica.observed.phase,
+                replica.observed.ready,
+                replica.explanation.as_ref().map(|why| &why.summary)
             )
         });
-        let nodes = self
-            .state
-            .nodes()
-            .map(|one| format!("  node {} {} {} {:?}", one.id, one.status, one.availability, one.labels));
+        let nodes = self.state.nodes().map(|node| {
+            format!(
+                "  node {} {} {} {:?}",
+                node.id, node.status, node.availability, node.labels
+            )
+        });
         services.chain(replicas).chain(nodes).collect()
     }
 }
@@ -282,7 +284,7 @@ impl World {
     pub fn rounds(&mut self, count: usize) {
         for _ in 0..count {
             self.reconcile_all();
-            let ids: Vec<ReplicaId> = self.state.replicas().map(|one| one.id).collect();
+            let ids: Vec<ReplicaId> = self.state.replicas().map(|replica| replica.id).collect();
             ids.into_iter().for_each(|id| self.agent_step(id));
             self.acknowledge_all();
             self.advance(DurationMs::secs(1));
@@ -294,7 +296,7 @@ impl World {
     pub fn endpoints(&self, service: ServiceId) -> Vec<&Replica> {
         self.state
             .replicas_of(service)
-            .filter(|one| one.is_endpoint())
+            .filter(|replica| replica.is_endpoint())
             .collect()
     }
 

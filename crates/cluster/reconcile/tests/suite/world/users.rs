@@ -152,7 +152,7 @@ impl World {
         let number = 1 + self
             .state
             .revisions_of(existing.id)
-            .map(|one| one.number)
+            .map(|revision| revision.number)
             .max()
             .unwrap_or(0);
         self.start_rollout(&existing, spec, number, RolloutKind::Update);
@@ -222,8 +222,8 @@ impl World {
         let kept: Vec<u32> = self
             .state
             .revisions_of(id)
-            .map(|one| one.number)
-            .filter(|one| *one != service.revision)
+            .map(|revision| revision.number)
+            .filter(|number| *number != service.revision)
             .collect();
         let Some(to) = self.rng.pick(&kept) else { return };
         let spec = self.state.revision_of(id, to).expect("it was just listed").spec.clone();

@@ -149,7 +149,7 @@ impl Writer<'_> {
         for item in at.items_or_one() {
             match self.value(&item, shape) {
                 Value::Array(several) => items.extend(several),
-                one => items.push(one),
+                single => items.push(single),
             }
         }
         items.into()

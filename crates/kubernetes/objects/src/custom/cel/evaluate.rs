@@ -41,7 +41,7 @@ impl<'a> Evaluator<'a> {
                 let value = Value::try_from(&*literal.to_val()).map_err(|error| error.to_string())?;
                 library::weigh(&value, 0, self.budget).map(|_| value)
             }
-            Expr::Ident(name) => match self.variables.iter().rfind(|(one, _)| one == name) {
+            Expr::Ident(name) => match self.variables.iter().rfind(|(variable, _)| variable == name) {
                 Some((_, value)) => Ok(value.clone()),
                 None if name == "oldSelf" => Err("no such attribute: oldSelf".into()),
                 None => Ok(Object::Type(name.clone()).into()),
@@ -71,7 +71,7 @@ impl<'a> Evaluator<'a> {
             }
             (operators::LOGICAL_AND | operators::LOGICAL_OR, operands, _) => decide(
                 name == operators::LOGICAL_OR,
-                operands.iter().map(|one| self.condition(one)),
+                operands.iter().map(|operand| self.condition(operand)),
             ),
             (operators::INDEX, [operand, key], _) => {
                 let operand = self.evaluate(operand)?;
@@ -89,7 +89,10 @@ impl<'a> Evaluator<'a> {
             }
             (_, _, Some(target)) if !bound_variables(call).is_empty() => self.binding_macro(call, target),
             (_, arguments, target) => {
-                let arguments = target.into_iter().chain(arguments).map(|one| self.evaluate(one));
+                let arguments = target
+                    .into_iter()
+                    .chain(arguments)
+                    .map(|argument| self.evaluate(argument));
                 let arguments = arguments.collect::<Outcome<Vec<_>>>()?;
                 library::call(name, target.is_some(), &arguments, self.budget)
             }

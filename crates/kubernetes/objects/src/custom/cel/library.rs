@@ -33,13 +33,13 @@ static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
 });
 
 pub(super) fn is_known(name: &str) -> bool {
-    let is_operator =
-        name.starts_with(['_', '@', '!', '-']) && name.contains(|one: char| one != '_' && one.is_ascii_punctuation());
+    let is_operator = name.starts_with(['_', '@', '!', '-'])
+        && name.contains(|character: char| character != '_' && character.is_ascii_punctuation());
     is_operator
         || objects::is_format(name)
         || [STANDARD, OWN, objects::FUNCTIONS]
             .iter()
-            .any(|names| names.split(' ').any(|one| one == name))
+            .any(|names| names.split(' ').any(|known| known == name))
 }
 
 /// Calls a function. If it is a member function, its target is the first argument.
@@ -49,7 +49,7 @@ pub(super) fn call(name: &str, is_member: bool, arguments: &[Value], budget: &mu
     }
     let weights = arguments
         .iter()
-        .map(|one| weigh(one, 0, budget))
+        .map(|argument| weigh(argument, 0, budget))
         .collect::<Outcome<Vec<_>>>()?;
     budget.charge(growth(name, arguments, &weights))?;
     match (name, arguments) {
@@ -148,7 +148,7 @@ fn search(name: &str, text: &str, pattern: &str, rest: &[Value], budget: &mut Bu
 
 fn list_function(name: &str, items: &[Value], rest: &[Value]) -> Option<Outcome> {
     let position = |found: Option<usize>| Value::Int(found.map_or(-1, |index| index as i64));
-    let includes = |all: &[Value], some: &[Value]| some.iter().all(|one| all.contains(one));
+    let includes = |all: &[Value], some: &[Value]| some.iter().all(|item| all.contains(item));
     let extreme = |wanted| {
         items.iter().reduce(|best, item| {
             if item.partial_cmp(best) == Some(wanted) {
@@ -180,7 +180,7 @@ fn list_function(name: &str, items: &[Value], rest: &[Value]) -> Option<Outcome>
         }
         ("sets.contains", [Value::List(other)]) => Value::Bool(includes(items, other)),
         ("sets.equivalent", [Value::List(other)]) => Value::Bool(includes(items, other) && includes(other, items)),
-        ("sets.intersects", [Value::List(other)]) => Value::Bool(other.iter().any(|one| items.contains(one))),
+        ("sets.intersects", [Value::List(other)]) => Value::Bool(other.iter().any(|item| items.contains(item))),
         _ => return None,
     }))
 }

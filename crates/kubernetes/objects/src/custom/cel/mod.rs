@@ -251,7 +251,7 @@ impl<'a> Checker<'a> {
             Expr::List(list) => list
                 .elements
                 .iter_mut()
-                .try_for_each(|one| self.check(one, depth).map(drop))?,
+                .try_for_each(|element| self.check(element, depth).map(drop))?,
             Expr::Map(map) => {
                 for entry in &mut map.entries {
                     if let EntryExpr::MapEntry(entry) = &mut entry.expr {
@@ -300,7 +300,8 @@ impl<'a> Checker<'a> {
     ) -> Outcome<()> {
         let outer = self.locals.len();
         self.locals.extend(names);
-        body.into_iter().try_for_each(|one| self.check(one, depth).map(drop))?;
+        body.into_iter()
+            .try_for_each(|expression| self.check(expression, depth).map(drop))?;
         self.locals.truncate(outer);
         Ok(())
     }

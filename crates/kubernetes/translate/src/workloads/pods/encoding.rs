@@ -26,7 +26,7 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
     let mut revisions = BTreeMap::new();
     Box::new(move |entry| {
         let Key::Replica(id) = entry.source else { return None };
-        let replica = state.replica(id).filter(|one| is_visible(state, one))?;
+        let replica = state.replica(id).filter(|replica| is_visible(state, replica))?;
         let shared = revisions.entry((replica.service, replica.revision));
         let shared = shared.or_insert_with(|| Shared::of(state, replica)).as_ref()?;
         let json = shared.merge(&view(state, replica, &entry.key.name, Value::Null)?.versioned())?;

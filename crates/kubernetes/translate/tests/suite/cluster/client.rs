@@ -111,7 +111,7 @@ impl Cluster {
     #[track_caller]
     pub fn assert_warned(&self, text: &str) {
         assert!(
-            self.warnings.iter().any(|one| one.contains(text)),
+            self.warnings.iter().any(|warning| warning.contains(text)),
             "{:?}",
             self.warnings
         );
@@ -137,7 +137,10 @@ impl Cluster {
     }
 
     pub fn names(&self, kind: &str) -> Vec<String> {
-        self.list(kind).iter().map(|one| ObjectKey::of(one).name).collect()
+        self.list(kind)
+            .iter()
+            .map(|object| ObjectKey::of(object).name)
+            .collect()
     }
 
     /// Counts the pods by image tag and state, such as `1 broken Running, 3 v1 Ready`.
@@ -173,8 +176,8 @@ pub fn condition(object: &Value, kind: &str) -> String {
     let found = object
         .items("status.conditions")
         .iter()
-        .find(|one| one.text("type") == kind);
-    let text = found.map(|one| format!("{} {}", one.text("status"), one.text("reason")));
+        .find(|condition| condition.text("type") == kind);
+    let text = found.map(|condition| format!("{} {}", condition.text("status"), condition.text("reason")));
     text.unwrap_or_default().trim().to_string()
 }
 

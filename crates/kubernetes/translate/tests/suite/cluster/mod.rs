@@ -178,7 +178,7 @@ impl Cluster {
             for sample in self
                 .state
                 .replicas()
-                .filter_map(|one| Some(MetricSample::Use(one.id, usage?)))
+                .filter_map(|replica| Some(MetricSample::Use(replica.id, usage?)))
             {
                 self.controller.record_sample(sample, self.env.monotonic());
             }
@@ -243,7 +243,7 @@ impl Cluster {
     }
 
     fn run_agents(&mut self) -> bool {
-        let step = |one: &Replica| report(&self.state, one.node?, one.id, self.next_report(one)?);
+        let step = |replica: &Replica| report(&self.state, replica.node?, replica.id, self.next_report(replica)?);
         let ops: Vec<Op> = self.state.replicas().filter_map(step).collect();
         let has_reports = !ops.is_empty();
         self.controller.report(ops);

@@ -32,10 +32,13 @@ impl Cluster {
 
     /// Lists the events of a type, such as `Pod/a BackOff: container main: exit code 1`.
     pub fn events(&self, kind: &str) -> Vec<String> {
-        let events = self.list("Event").into_iter().filter(|one| one.text("type") == kind);
-        let lines = events.map(|one| {
+        let events = self
+            .list("Event")
+            .into_iter()
+            .filter(|event| event.text("type") == kind);
+        let lines = events.map(|event| {
             let [kind, name, reason, message] =
-                ["involvedObject.kind", "involvedObject.name", "reason", "message"].map(|path| one.text(path));
+                ["involvedObject.kind", "involvedObject.name", "reason", "message"].map(|path| event.text(path));
             format!("{kind}/{name} {reason}: {message}")
         });
         lines.collect()

@@ -194,9 +194,9 @@ mod tests {
             cgroup_parent: "../up".into(),
             ..AgentConfig::default()
         };
-        let problem = errors.check().expect_err("three errors");
+        let error = errors.check().expect_err("three errors");
         for word in ["data directory", "'alpha'", "'../up'"] {
-            assert!(problem.reason.contains(word), "{problem}");
+            assert!(error.reason.contains(word), "{error}");
         }
     }
 

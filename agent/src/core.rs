@@ -502,8 +502,8 @@ impl Core {
 async fn save_set(shared: Arc<Shared>, set: AssignmentSet) -> TaskResult {
     let start = shared.clock.now();
     let disk = Arc::clone(&shared);
-    if let Err(problem) = blocking(move || disk.disk.save_set(&set.items())).await {
-        tracing::warn!(%problem, "failed to save the assignment set");
+    if let Err(error) = blocking(move || disk.disk.save_set(&set.items())).await {
+        tracing::warn!(%error, "failed to save the assignment set");
     }
     TaskResult::Saved(shared.clock.now().since(start))
 }
@@ -511,8 +511,8 @@ async fn save_set(shared: Arc<Shared>, set: AssignmentSet) -> TaskResult {
 /// An orphan whose volumes cannot be retained stays on the node, stopped.
 async fn retain_volumes(shared: Arc<Shared>, id: ReplicaId, containers: Vec<ReplicaId>) -> TaskResult {
     for container in containers {
-        if let Err(problem) = shared.drivers.volumes.retain_anonymous(container).await {
-            tracing::error!(%problem, replica = %id, "failed to retain anonymous volumes; keeping the replica");
+        if let Err(error) = shared.drivers.volumes.retain_anonymous(container).await {
+            tracing::error!(%error, replica = %id, "failed to retain anonymous volumes; keeping the replica");
             return TaskResult::Done;
         }
     }
@@ -529,13 +529,13 @@ async fn all_stopped(shared: Arc<Shared>, replicas: BTreeSet<ReplicaId>) {
 
 async fn scan_replicas(shared: Arc<Shared>) -> TaskResult {
     let disk = Arc::clone(&shared);
-    let mut found = blocking(move || disk.disk.replicas()).await.unwrap_or_else(|problem| {
-        tracing::warn!(%problem, "failed to scan for leftover replicas");
+    let mut found = blocking(move || disk.disk.replicas()).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to scan for leftover replicas");
         Vec::new()
     });
     match shared.drivers.network.attached().await {
         Ok(attached) => found.extend(attached),
-        Err(problem) => tracing::warn!(%problem, "failed to scan for leftover network namespaces"),
+        Err(error) => tracing::warn!(%error, "failed to scan for leftover network namespaces"),
     }
     found.sort_unstable();
     found.dedup();
@@ -546,7 +546,7 @@ async fn remove_leftovers(shared: Arc<Shared>, left: Vec<ReplicaId>) -> TaskResu
     for id in left {
         match remove_leftover(&shared, id).await {
             Ok(()) => tracing::info!(replica = %id, "removed leftover replica"),
-            Err(problem) => tracing::warn!(%problem, replica = %id, "failed to remove leftover replica"),
+            Err(error) => tracing::warn!(%error, replica = %id, "failed to remove leftover replica"),
         }
     }
     TaskResult::Done

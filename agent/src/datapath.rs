@@ -187,8 +187,8 @@ impl Datapath {
                 self.update_ingress(is_saved_set, now).await;
                 self.applied.send_replace(desired.set);
             }
-            Err(problem) => {
-                tracing::error!(%problem, "failed to apply the node network, retrying");
+            Err(error) => {
+                tracing::error!(%error, "failed to apply the node network, retrying");
                 self.retry_at = Some(next_attempt(&mut self.retry, now));
             }
         }

@@ -222,7 +222,7 @@ impl Disk {
             match self.record(id) {
                 Ok(Some(record)) if record.item.id == id => records.push(record),
                 Ok(_) => {}
-                Err(problem) => tracing::warn!(%problem, replica = %id, "ignoring corrupt replica record"),
+                Err(error) => tracing::warn!(%error, replica = %id, "ignoring corrupt replica record"),
             }
         }
         Ok(records)
@@ -272,8 +272,8 @@ impl Disk {
         let files = [self.data_dir.join("set.json"), self.run_dir.join("secrets.json")];
         let load = |path: PathBuf| match read::<Vec<Assignment>>(&path) {
             Ok(items) => items.unwrap_or_default(),
-            Err(problem) => {
-                tracing::warn!(%problem, "ignoring corrupt saved assignment set");
+            Err(error) => {
+                tracing::warn!(%error, "ignoring corrupt saved assignment set");
                 Vec::new()
             }
         };
@@ -479,10 +479,10 @@ mod tests {
         let data_dir = tempfile::tempdir().expect("a temp dir");
         let run_dir = tempfile::tempdir().expect("a temp dir");
         let first = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT).expect("opened");
-        let problem = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT)
+        let error = Disk::open(data_dir.path(), run_dir.path(), VersionRange::CURRENT)
             .err()
             .expect("in use");
-        assert!(problem.reason.contains("another agent"), "{problem}");
+        assert!(error.reason.contains("another agent"), "{error}");
         drop(first);
     }
 

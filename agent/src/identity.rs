@@ -194,7 +194,7 @@ async fn replace_certificate(
     } else {
         let addresses = servers.addresses();
         let enrolled = enroll_again(&addresses, token, identity, csr_der).await;
-        enrolled.map_err(|problem| format!("{}: {}", problem.object, problem.reason))
+        enrolled.map_err(|error| format!("{}: {}", error.object, error.reason))
     };
     replaced.map_err(|cause| {
         let reason = format!("its certificate has expired or is not valid yet, and cannot be replaced: {cause}");

@@ -94,9 +94,9 @@ impl NodeIngress {
         content.host_ports.clone_from(host_ports);
         let mut state = self.state.lock().await;
         if let Err(error) = state.reconcile(spec, content).await {
-            let problem = with_source(&error);
-            tracing::error!(problem, "failed to update the ingress routing table");
-            state.problems = vec![problem];
+            let message = with_source(&error);
+            tracing::error!(message, "failed to update the ingress routing table");
+            state.problems = vec![message];
         }
     }
 
@@ -215,8 +215,8 @@ impl State {
         }
         let before = self.applied.take();
         self.problems = process.apply(before.as_ref(), &content).await?;
-        for problem in &self.problems {
-            tracing::warn!(problem, "ingress configuration was only partially applied");
+        for warning in &self.problems {
+            tracing::warn!(warning, "ingress configuration was only partially applied");
         }
         self.applied = Some(content);
         Ok(())

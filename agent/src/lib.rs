@@ -361,9 +361,9 @@ impl Agent {
         let mut outcome = Ok(());
         while let Some(ended) = tasks.join_next().await {
             let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
-            if let Err(problem) = ended.unwrap_or_else(crashed) {
-                tracing::error!(%problem, "agent is exiting; replicas keep running");
-                outcome = outcome.and(Err(problem));
+            if let Err(error) = ended.unwrap_or_else(crashed) {
+                tracing::error!(%error, "agent is exiting; replicas keep running");
+                outcome = outcome.and(Err(error));
             }
             scope.cancel();
         }

@@ -134,13 +134,13 @@ pub(crate) fn joined(config: &AgentConfig, disk: &Disk) -> Result<(), ApiError> 
 
 /// Stops the replicas of a rejected node, whose replacements run elsewhere, and deletes the saved secrets.
 pub(crate) async fn stop_replicas(shared: &Shared) {
-    let records = shared.disk.records().unwrap_or_else(|problem| {
-        tracing::error!(%problem, "failed to list the replicas to stop");
+    let records = shared.disk.records().unwrap_or_else(|error| {
+        tracing::error!(%error, "failed to list the replicas to stop");
         Vec::new()
     });
     join_all(records.iter().map(|record| stop_replica(shared, record))).await;
-    if let Err(problem) = shared.disk.delete_secrets() {
-        tracing::error!(%problem, "failed to delete the saved secrets");
+    if let Err(error) = shared.disk.delete_secrets() {
+        tracing::error!(%error, "failed to delete the saved secrets");
     }
 }
 
@@ -157,8 +157,8 @@ async fn stop_replica(shared: &Shared, record: &Record) {
         join_all(stops).await;
     }
     for container in spec.template.container_ids(id) {
-        if let Err(problem) = runtime.release(container).await {
-            tracing::error!(%problem, replica = %id, "failed to stop a replica");
+        if let Err(error) = runtime.release(container).await {
+            tracing::error!(%error, replica = %id, "failed to stop a replica");
         }
     }
 }
@@ -231,15 +231,15 @@ fn path(disk: &Disk, file: &str) -> PathBuf {
 }
 
 fn load<T: serde::de::DeserializeOwned>(disk: &Disk, file: &str) -> Option<T> {
-    disk::read(&path(disk, file)).unwrap_or_else(|problem| {
-        tracing::warn!(%problem, "ignoring an unreadable file");
+    disk::read(&path(disk, file)).unwrap_or_else(|error| {
+        tracing::warn!(%error, "ignoring an unreadable file");
         None
     })
 }
 
 /// A failure is only logged: the agent must keep running on a full disk.
 fn save(disk: &Disk, file: &str, value: &impl Serialize) {
-    if let Err(problem) = disk::write(&path(disk, file), value) {
-        tracing::warn!(%problem, "failed to save the membership state");
+    if let Err(error) = disk::write(&path(disk, file), value) {
+        tracing::warn!(%error, "failed to save the membership state");
     }
 }

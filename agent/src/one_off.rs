@@ -133,7 +133,7 @@ async fn start_attached(
     let mut running = runtime.launch(Arc::new(held), attempt).await?;
     let started = match runtime.attach(id, stdin).await {
         Ok(streams) => runtime.start_created(id).await.map(|at| (at, streams)),
-        Err(problem) => Err(not_run(problem.reason)),
+        Err(error) => Err(not_run(error.reason)),
     };
     if started.is_err() {
         // The container would wait forever. It may have exited already.

@@ -56,8 +56,8 @@ impl Process {
             Operation::Signal { signal, thaw } => self.signal(signal.unwrap_or(self.stop_signal), thaw).await,
             Operation::Kill => self.runtime.kill(id, attempt).await,
         };
-        if let Err(problem) = sent {
-            tracing::warn!(%problem, container = %id, "failed to signal container");
+        if let Err(error) = sent {
+            tracing::warn!(%error, container = %id, "failed to signal container");
         }
         None
     }
@@ -74,8 +74,8 @@ impl Process {
         loop {
             match self.runtime.wait(self.id, self.attempt).await {
                 Ok(exit) => return exit,
-                Err(problem) => {
-                    tracing::error!(%problem, container = %self.id, "failed to wait for container, retrying")
+                Err(error) => {
+                    tracing::error!(%error, container = %self.id, "failed to wait for container, retrying")
                 }
             }
             tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
@@ -143,7 +143,7 @@ pub(crate) async fn find(runtime: &dyn Runtime, id: ReplicaId, attempt: Attempt)
     loop {
         match runtime.find(id, attempt).await {
             Ok(found) => return found,
-            Err(problem) => tracing::error!(%problem, container = %id, "failed to look up container, retrying"),
+            Err(error) => tracing::error!(%error, container = %id, "failed to look up container, retrying"),
         }
         tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
     }

@@ -228,29 +228,29 @@ impl Session {
 
     /// Handles a failed attempt. Breaks if the node's identity is rejected for good.
     fn refused(&mut self, address: &str, status: &Status) -> ControlFlow<()> {
-        let problem = status::to_error(status, &Remote::AnyServer.object(address));
+        let error = status::to_error(status, &Remote::AnyServer.object(address));
         let duplicate_named = match Rejection::of(status) {
             Some(Rejection::Revoked) => None,
             Some(Rejection::Duplicate) => Some(self.node_info.name.clone()),
             rejection @ (Some(Rejection::Contested) | None) => {
                 if rejection.is_some() {
-                    tracing::info!(%problem, "another machine may be using this node's identity");
+                    tracing::info!(%error, "another machine may be using this node's identity");
                     let now = self.shared.clock.now();
                     self.verification = self
                         .verification
-                        .map(|verification| verification.contested(&problem, now));
+                        .map(|verification| verification.contested(&error, now));
                 }
-                if problem.code == ErrorCode::Unavailable {
-                    tracing::debug!(%problem, address, "failed to open session");
+                if error.code == ErrorCode::Unavailable {
+                    tracing::debug!(%error, address, "failed to open session");
                 } else {
-                    tracing::warn!(%problem, address, "server refused the session");
+                    tracing::warn!(%error, address, "server refused the session");
                 }
                 return ControlFlow::Continue(());
             }
         };
         self.rejected = Some(Rejected {
             duplicate_named,
-            problem,
+            problem: error,
         });
         ControlFlow::Break(())
     }
@@ -274,8 +274,8 @@ fn save_servers(shared: &Arc<Shared>, servers: &ServerPool) {
     let shared = Arc::clone(shared);
     let servers = servers.clone();
     task::spawn_blocking(move || {
-        if let Err(problem) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
-            tracing::warn!(%problem, "failed to save the server addresses");
+        if let Err(error) = shared.disk.save_servers(|| servers.addresses().to_vec()) {
+            tracing::warn!(%error, "failed to save the server addresses");
         }
     });
 }

@@ -32,8 +32,8 @@ pub async fn announce(context: &Context, config: &ServerConfig) -> ApiError {
         last_warning: String::new(),
     };
     loop {
-        if let Err(problem) = announcer.round().await {
-            return problem;
+        if let Err(error) = announcer.round().await {
+            return error;
         }
         tokio::time::sleep(ROUND_INTERVAL).await;
     }

@@ -228,10 +228,10 @@ impl EnrollmentService {
         let service = self.clone();
         let issued = reply.clone();
         task::spawn(async move {
-            let is_transient = |problem: &ApiError| matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout);
+            let is_transient = |error: &ApiError| matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout);
             let recording = RetryPolicy::DAEMON.retry(is_transient, || service.record(&subject, None, &issued));
-            if let Err(problem) = recording.await {
-                tracing::warn!(%problem, "failed to record this server's certificate; it is listed as expired until its renewal");
+            if let Err(error) = recording.await {
+                tracing::warn!(%error, "failed to record this server's certificate; it is listed as expired until its renewal");
             }
         });
         Ok(reply)
@@ -374,6 +374,6 @@ impl Enrollment for EnrollmentService {
         self.certify(subject, &[], &request.get_ref().csr_der)
             .await
             .map(Response::new)
-            .map_err(|problem| from_error(&problem))
+            .map_err(|error| from_error(&error))
     }
 }

@@ -104,7 +104,7 @@ pub fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, ApiError> {
 pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec<&'a Replica>, ApiError> {
     match service(state, namespace, name) {
         Ok(service) => return Ok(state.replicas_of(service.id).collect()),
-        Err(problem) if problem.code != ErrorCode::NotFound => return Err(problem),
+        Err(error) if error.code != ErrorCode::NotFound => return Err(error),
         Err(_) => {}
     }
     let (namespace, short) = qualify(namespace, name);
@@ -133,13 +133,13 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
         .filter(|replica| is_within(&replica.namespace, namespace) && replica.id.to_string().starts_with(short))
         .collect();
     if by_id.is_empty() {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::NotFound,
             format!("replica {name}"),
             "no such replica or service",
         );
         return Err(
-            problem.hint("run `gantry ps` to list replicas, or `gantry container ls -a` to list standalone containers")
+            error.hint("run `gantry ps` to list replicas, or `gantry container ls -a` to list standalone containers")
         );
     }
     if let [first, second, ..] = by_id.as_slice() {

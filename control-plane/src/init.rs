@@ -129,14 +129,14 @@ fn bootstrap_file(data_dir: &Path) -> PathBuf {
 /// Fails if the file exists but cannot be read.
 pub fn read_bootstrap(keys: &Keyring, data_dir: &Path) -> Result<Option<Bootstrap>, ApiError> {
     let path = bootstrap_file(data_dir);
-    let problem = |reason: String| ApiError::new(ErrorCode::Internal, path.display().to_string(), reason);
+    let internal = |reason: String| ApiError::new(ErrorCode::Internal, path.display().to_string(), reason);
     let decrypt = |stored: Vec<u8>| keys.decrypt(BOOTSTRAP_FILE.as_bytes(), &stored).map(Cow::into_owned);
     match fs::read(&path).and_then(decrypt) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(Some)
-            .map_err(|error| problem(error.to_string())),
+            .map_err(|error| internal(error.to_string())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(problem(format!("failed to read: {error}"))),
+        Err(error) => Err(internal(format!("failed to read: {error}"))),
     }
 }
 
@@ -157,22 +157,22 @@ pub fn delete_bootstrap(data_dir: &Path) -> Result<(), ApiError> {
 
 fn write_bootstrap(keys: &Keyring, data_dir: &Path, bootstrap: &Bootstrap) -> Result<(), ApiError> {
     let path = bootstrap_file(data_dir);
-    let problem = |reason: String| {
+    let internal = |reason: String| {
         ApiError::new(ErrorCode::Internal, path.display().to_string(), reason)
             .hint("check the directory's owner and free space")
     };
-    let bytes = serde_json::to_vec(bootstrap).map_err(|error| problem(error.to_string()))?;
+    let bytes = serde_json::to_vec(bootstrap).map_err(|error| internal(error.to_string()))?;
     let bytes = keys
         .encrypt(BOOTSTRAP_FILE.as_bytes(), bytes)
-        .map_err(|error| problem(error.to_string()))?;
+        .map_err(|error| internal(error.to_string()))?;
     let mut file = fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
         .open(&path)
-        .map_err(|error| problem(format!("failed to create: {error}")))?;
+        .map_err(|error| internal(format!("failed to create: {error}")))?;
     file.write_all(&bytes)
         .and_then(|()| file.sync_all())
-        .map_err(|error| problem(format!("failed to write: {error}")))
+        .map_err(|error| internal(format!("failed to write: {error}")))
 }

@@ -50,9 +50,9 @@ pub async fn ensure_member(context: &Arc<Context>, servers: &[String], advertise
         })
     };
     // Concurrent joins are serialized, so the change may be rejected or time out until earlier ones complete.
-    let is_transient = |problem: &ApiError| {
+    let is_transient = |error: &ApiError| {
         matches!(
-            problem.code,
+            error.code,
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict
         )
     };

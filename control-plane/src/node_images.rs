@@ -22,8 +22,8 @@ pub(crate) fn record_of(image: &ImageInfo, node: NodeId) -> Result<ImageRecord, 
     let facts = image.manifest.clone().map(ManifestMetadata::from_proto);
     let manifest = match facts.transpose() {
         Ok(manifest) => manifest.unwrap_or_default(),
-        Err(problem) => {
-            tracing::warn!(%problem, image = image.digest, "failed to decode manifest metadata");
+        Err(error) => {
+            tracing::warn!(%error, image = image.digest, "failed to decode manifest metadata");
             ManifestMetadata::default()
         }
     };

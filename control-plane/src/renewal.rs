@@ -115,8 +115,8 @@ async fn renew_when_due(
                 );
                 break;
             }
-            Some(Err(problem)) => {
-                tracing::debug!(%problem, "failed to reissue the server certificate for its advertised hosts")
+            Some(Err(error)) => {
+                tracing::debug!(%error, "failed to reissue the server certificate for its advertised hosts")
             }
         }
         let delay = backoff.next_delay(env.as_ref());

@@ -88,9 +88,9 @@ async fn revoke_removed_servers(context: &Context, mut leaving: watch::Receiver<
         let servers = leaving.borrow().clone();
         for server in servers {
             if context.raft.members().get(server).is_none()
-                && let Err(problem) = identities::revoke_removed_server(context, server).await
+                && let Err(error) = identities::revoke_removed_server(context, server).await
             {
-                tracing::warn!(%problem, %server, "failed to revoke a removed server; retrying");
+                tracing::warn!(%error, %server, "failed to revoke a removed server; retrying");
             }
         }
     }

@@ -336,7 +336,7 @@ impl Inner {
         let dir = self.dir(replica).join("log");
         fs::create_dir_all(&dir).map_err(|error| io("create", &dir, error))?;
         let image = image_defaults(launch);
-        let invalid = |problem| to_failure(LaunchError::Invalid(problem));
+        let invalid = |error| to_failure(LaunchError::Invalid(error));
         let reserves_devices = launch.resources.generic_reservations.iter().any(allocation::is_device);
         let _device_lock = reserves_devices.then(|| self.device_lock.lock().unwrap_or_else(PoisonError::into_inner));
         let mut names = launch.container.cdi_devices.clone();
@@ -515,11 +515,11 @@ fn failure(name: &str, error: LaunchError) -> LaunchFailure {
         | LaunchError::Spawn { .. }
         | LaunchError::NoResponse { .. } => true,
     };
-    let problem = error.into_api_error(name);
-    let reason = if problem.hint.is_empty() {
-        problem.reason
+    let error = error.into_api_error(name);
+    let reason = if error.hint.is_empty() {
+        error.reason
     } else {
-        format!("{} ({})", problem.reason, problem.hint)
+        format!("{} ({})", error.reason, error.hint)
     };
     LaunchFailure {
         reason,

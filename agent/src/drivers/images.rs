@@ -144,7 +144,7 @@ impl NodeImages {
                 reported.retain(|(reference, _)| reply.recorded.contains(reference));
                 self.acknowledged(reported).await;
             }
-            Err(problem) => tracing::warn!(%problem, "failed to report images to the leader"),
+            Err(error) => tracing::warn!(%error, "failed to report images to the leader"),
         }
         // Trigger a name sync, even if only a name is new.
         self.inventory.send_modify(|_| {});
@@ -438,18 +438,18 @@ impl NodeImages {
     }
 }
 
-fn failure(reference: &str, problem: ApiError) -> Failure {
-    let retryable = !matches!(problem.code, ErrorCode::Invalid);
-    let hint = if problem.hint.is_empty() {
+fn failure(reference: &str, error: ApiError) -> Failure {
+    let retryable = !matches!(error.code, ErrorCode::Invalid);
+    let hint = if error.hint.is_empty() {
         String::new()
     } else {
-        format!(" ({})", problem.hint)
+        format!(" ({})", error.hint)
     };
     let object = format!("image {reference}");
-    let reason = if problem.object == object {
-        format!("{object}: {}{hint}", problem.reason)
+    let reason = if error.object == object {
+        format!("{object}: {}{hint}", error.reason)
     } else {
-        format!("{object}: {}: {}{hint}", problem.object, problem.reason)
+        format!("{object}: {}: {}{hint}", error.object, error.reason)
     };
     Failure { reason, retryable }
 }

@@ -470,7 +470,7 @@ impl Actor {
     }
 
     fn on_start_failed(&mut self, failure: LaunchFailure) {
-        let problem = ApiError::new(ErrorCode::Invalid, self.record.object(), failure.reason.clone());
+        let error = ApiError::new(ErrorCode::Invalid, self.record.object(), failure.reason.clone());
         let exit_code = failure.exit_code;
         let policy = self.record.policy();
         let now = self.now();
@@ -481,13 +481,13 @@ impl Actor {
         // Update the record first, so that callers see the reason there too.
         self.release();
         for reply in std::mem::take(&mut self.start_waiters) {
-            respond(reply, Err(problem.clone()));
+            respond(reply, Err(error.clone()));
         }
     }
 
     fn on_released(&mut self, result: Result<(), ApiError>) {
-        if let Err(problem) = result {
-            tracing::warn!(%problem, container = %self.record.id, "failed to release container network; will retry on removal");
+        if let Err(error) = result {
+            tracing::warn!(%error, container = %self.record.id, "failed to release container network; will retry on removal");
         } else {
             self.record.addresses = Addresses::default();
             self.record.ports.clear();
@@ -514,11 +514,11 @@ impl Actor {
                     .emit_container(&self.record, "destroy", Attributes::new());
                 self.view.send_modify(|view| view.is_removed = true);
             }
-            Err(problem) => {
-                tracing::warn!(%problem, container = %self.record.id, "failed to remove container");
+            Err(error) => {
+                tracing::warn!(%error, container = %self.record.id, "failed to remove container");
                 self.task = None;
                 self.record.lifecycle.state.status = ContainerStatus::Exited;
-                self.record.lifecycle.state.error = problem.to_string();
+                self.record.lifecycle.state.error = error.to_string();
                 self.changed();
             }
         }

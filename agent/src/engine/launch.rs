@@ -74,7 +74,7 @@ pub(super) async fn launch(
     let save = async move {
         let _guard = dir_lock.lock().await;
         let saved = blocking(move || store.save_starting(&saved)).await;
-        saved.map_err(|problem| engine_failure(&problem))
+        saved.map_err(|error| engine_failure(&error))
     };
     let content = content(context, &record, ready);
     // Await all of them even if one fails: a half-finished operation could not be cleaned up.
@@ -82,7 +82,7 @@ pub(super) async fn launch(
     let (image, mounts) = content?;
     let attachment = attachment?;
     let () = saved?;
-    let options = options(context, &record, attach.as_ref()).map_err(|problem| engine_failure(&problem))?;
+    let options = options(context, &record, attach.as_ref()).map_err(|error| engine_failure(&error))?;
     let launch = LaunchSpec {
         id: record.id,
         name: record.object(),
@@ -126,7 +126,7 @@ async fn attach_and_start(
     attach: AttachRequest,
 ) -> Result<Timestamp, LaunchFailure> {
     let attached = context.runtime.attach(record.id, attach.stdin).await;
-    let attached = attached.map_err(|problem| engine_failure(&problem))?;
+    let attached = attached.map_err(|error| engine_failure(&error))?;
     // The client may have disconnected.
     drop(attach.streams.send(attached));
     context.runtime.start_created(record.id).await
@@ -163,13 +163,13 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
     })
 }
 
-fn engine_failure(problem: &ApiError) -> LaunchFailure {
-    let hint = match problem.hint.as_str() {
+fn engine_failure(error: &ApiError) -> LaunchFailure {
+    let hint = match error.hint.as_str() {
         "" => String::new(),
         hint => format!(" ({hint})"),
     };
     LaunchFailure {
-        reason: format!("{}{hint}", problem.reason),
+        reason: format!("{}{hint}", error.reason),
         retryable: false,
         exit_code: EXIT_ENGINE_ERROR,
     }
@@ -237,7 +237,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
             Ok(on_no_network(LaunchNetwork::Host, hostname))
         }
         NetworkMode::Container(other) => {
-            let (path, hostname) = context.network_of(other).map_err(|problem| engine_failure(&problem))?;
+            let (path, hostname) = context.network_of(other).map_err(|error| engine_failure(&error))?;
             let network = path.map_or(LaunchNetwork::Host, LaunchNetwork::Path);
             Ok(on_no_network(network, hostname))
         }
@@ -249,9 +249,9 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
             };
             let ports = context
                 .claim_ports(record, &own)
-                .map_err(|problem| engine_failure(&problem))?;
+                .map_err(|error| engine_failure(&error))?;
             let attachment = networks::attach(context, record, &ports).await;
-            let attachment = attachment.map_err(|problem| engine_failure(&problem))?;
+            let attachment = attachment.map_err(|error| engine_failure(&error))?;
             let path = attachment
                 .as_ref()
                 .map(|attachment| LaunchNetwork::Path(attachment.namespace.clone()));

@@ -117,9 +117,9 @@ impl Engine {
             drop(self.context.reserve_name(record.id, Some(&record.name)));
         }
         if !records.is_empty()
-            && let Err(problem) = self.context.bridge.ready(self.context.cluster_pools()).await
+            && let Err(error) = self.context.bridge.ready(self.context.cluster_pools()).await
         {
-            tracing::error!(%problem, "failed to set up the standalone container network");
+            tracing::error!(%error, "failed to set up the standalone container network");
         }
         for record in records.into_iter().filter_map(|(_, record)| record) {
             self.spawn(record, None, true).await;
@@ -133,7 +133,7 @@ impl Engine {
     async fn remove_leftovers(&self, mut left: Vec<ReplicaId>, known: &BTreeSet<ReplicaId>) {
         match self.context.bridge.attached().await {
             Ok(attached) => left.extend(attached.into_iter().filter(|id| !known.contains(id))),
-            Err(problem) => tracing::warn!(%problem, "failed to scan for leftover network namespaces"),
+            Err(error) => tracing::warn!(%error, "failed to scan for leftover network namespaces"),
         }
         for id in left {
             let remove = async {
@@ -145,7 +145,7 @@ impl Engine {
             };
             match remove.await {
                 Ok(()) => tracing::info!(container = %id, "removed leftover container"),
-                Err(problem) => tracing::warn!(%problem, container = %id, "failed to remove leftover container"),
+                Err(error) => tracing::warn!(%error, container = %id, "failed to remove leftover container"),
             }
         }
     }
@@ -196,12 +196,12 @@ impl Engine {
         if !container.spec.auto_remove {
             match self.send(id, &entry, |reply| Command::Persist { reply }).await {
                 // A container that was removed concurrently has nothing to persist.
-                Err(problem) if problem.code == ErrorCode::NotFound => {}
+                Err(error) if error.code == ErrorCode::NotFound => {}
                 persisted => persisted?,
             }
         }
         match started {
-            Err(problem) if container.state.error.is_empty() => Err(problem),
+            Err(error) if container.state.error.is_empty() => Err(error),
             Ok(()) | Err(_) => Ok(container),
         }
     }
@@ -232,9 +232,9 @@ impl Engine {
         };
         let store = self.context.store.clone();
         let saved = record.clone();
-        if let Err(problem) = blocking(move || store.create(&saved)).await {
+        if let Err(error) = blocking(move || store.create(&saved)).await {
             self.context.unregister(id);
-            return Err(problem);
+            return Err(error);
         }
         self.context
             .journal
@@ -285,8 +285,8 @@ impl Engine {
                     replica::to_container(&context.shared, &record, &context.node),
                     &context.shared.drivers.volumes,
                 ),
-                Err(problem) if problem.code == ErrorCode::NotFound => return Err(not_found(text, &context.node)),
-                Err(problem) => return Err(problem),
+                Err(error) if error.code == ErrorCode::NotFound => return Err(not_found(text, &context.node)),
+                Err(error) => return Err(error),
             },
         };
         found.anonymous_volumes = volumes.anonymous(found.id);
@@ -493,11 +493,11 @@ async fn wait(id: ReplicaId, mut view: watch::Receiver<ContainerView>, until: Wa
     let record = seen.unwrap_or_else(|_| Arc::clone(&view.borrow().record));
     let state = &record.lifecycle.state;
     if until == WaitCondition::Healthy && state.health != Health::Healthy {
-        let problem = |reason| ApiError::new(ErrorCode::Conflict, format!("container {id}"), reason);
+        let conflict = |reason| ApiError::new(ErrorCode::Conflict, format!("container {id}"), reason);
         return Err(match record.lifecycle.has_no_health_check() {
-            true => problem("has no health check, so it never becomes healthy")
+            true => conflict("has no health check, so it never becomes healthy")
                 .hint("start it with --health-cmd, or wait for it to exit instead"),
-            false => problem("exited before becoming healthy"),
+            false => conflict("exited before becoming healthy"),
         });
     }
     Ok(state.exit_code.unwrap_or(0))

@@ -96,8 +96,8 @@ async fn join_bridge(
     }
     let attached = context.bridge.attach(record.id, avoid.clone()).await?;
     let needs_dns = record.spec.container.dns.is_empty() && ResolvConf::of_node().needs_forwarder();
-    if needs_dns && let Err(problem) = context.bridge.serve_dns(avoid).await {
-        tracing::warn!(%problem, "failed to start the DNS forwarder for containers");
+    if needs_dns && let Err(error) = context.bridge.serve_dns(avoid).await {
+        tracing::warn!(%error, "failed to start the DNS forwarder for containers");
     }
     let mut attachment = attachment.unwrap_or(Attachment {
         namespace: attached.namespace,
@@ -216,9 +216,9 @@ pub(super) async fn connect(
 ) -> Result<Addresses, ApiError> {
     let result = try_connect(context, record, joined).await;
     if result.is_err()
-        && let Err(problem) = disconnect(context, record, joined).await
+        && let Err(error) = disconnect(context, record, joined).await
     {
-        tracing::warn!(%problem, container = %record.id, "failed to clean up after a failed network connect; resources remain until the container exits");
+        tracing::warn!(%error, container = %record.id, "failed to clean up after a failed network connect; resources remain until the container exits");
     }
     result
 }

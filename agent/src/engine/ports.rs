@@ -47,11 +47,11 @@ impl PortAllocator {
             };
             let number = match numbered {
                 Ok(number) => number,
-                Err(problem) => {
+                Err(error) => {
                     self.release(container);
                     return Err(ApiError {
                         object: format!("container {name}"),
-                        ..problem
+                        ..error
                     });
                 }
             };
@@ -204,8 +204,8 @@ mod tests {
             .expect("another address");
         for wanted in [local, port(Some(80), None), port(Some(80), Some([0, 0, 0, 0]))] {
             let result = ports.claim(ReplicaId(3), "three", &[port(Some(81), None), wanted], NO_OWNER);
-            let problem = result.expect_err("taken");
-            assert!(problem.reason.contains("container "), "{problem}");
+            let error = result.expect_err("taken");
+            assert!(error.reason.contains("container "), "{error}");
         }
         ports
             .claim(ReplicaId(4), "four", &[port(Some(81), None)], NO_OWNER)
@@ -230,8 +230,8 @@ mod tests {
         };
         assert_eq!(claim(1, "one"), Ok((Some(8090), None)));
         assert_eq!(claim(2, "two"), Ok((Some(8091), None)));
-        let problem = claim(3, "three").expect_err("both are taken");
-        assert!(problem.reason.contains("from 8090 to 8091"), "{problem}");
+        let error = claim(3, "three").expect_err("both are taken");
+        assert!(error.reason.contains("from 8090 to 8091"), "{error}");
     }
 
     #[test]
@@ -242,9 +242,9 @@ mod tests {
         let allocated = ports.claim(ReplicaId(1), "one", &wanted, &taken).expect("found");
         let numbers: Vec<_> = allocated.iter().map(|port| port.published).collect();
         assert_eq!(numbers, [Some(32_770), Some(32_771)]);
-        let problem = ports
+        let error = ports
             .claim(ReplicaId(2), "two", &[port(Some(400), None)], &taken)
             .expect_err("taken by a service");
-        assert!(problem.to_string().contains("service shop/web"), "{problem}");
+        assert!(error.to_string().contains("service shop/web"), "{error}");
     }
 }

@@ -339,8 +339,8 @@ async fn failed_exec_reports_the_docker_exit_status() {
         ..run_spec("typo")
     };
     let id = agent.create(spec).await;
-    let problem = agent.start("typo").await.expect_err("the program is missing");
-    assert!(problem.reason.contains("no such program"), "{problem}");
+    let error = agent.start("typo").await.expect_err("the program is missing");
+    assert!(error.reason.contains("no such program"), "{error}");
     until("its network is released", || agent.machine.state().bridged.is_empty()).await;
     assert!(agent.machine.state().published.is_empty(), "its port is unpublished");
     let inspected = agent.container("typo");

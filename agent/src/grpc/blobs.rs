@@ -145,7 +145,7 @@ pub(super) async fn write(service: &NodeService, mut input: Streaming<UploadPiec
     let received = receiving.await.unwrap_or(Ok(()));
     match appended {
         // Prefer the stream's own error to the reader's less specific one.
-        Err(problem) if problem.code == ErrorCode::Unavailable => Err(received.err().unwrap_or(problem)),
+        Err(error) if error.code == ErrorCode::Unavailable => Err(received.err().unwrap_or(error)),
         other => other,
     }
 }
@@ -164,9 +164,9 @@ async fn receive(mut input: Streaming<UploadPiece>, chunks: mpsc::Sender<io::Res
             Ok(Some(_)) => {}
             Ok(None) => return Ok(()),
             Err(status) => {
-                let problem = to_error(&status, "upload");
-                let _ = chunks.send(Err(io::Error::other(problem.to_string()))).await;
-                return Err(problem);
+                let error = to_error(&status, "upload");
+                let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
+                return Err(error);
             }
         }
     }
@@ -259,7 +259,7 @@ pub(super) async fn unpin_image(service: &NodeService, request: &PinImageRequest
         }
         match store.remove(&Selector::Digest(digest), &used).map_err(ApiError::from) {
             // The image is now in use, or was already deleted.
-            Err(problem) if !matches!(problem.code, ErrorCode::Conflict | ErrorCode::NotFound) => Err(problem),
+            Err(error) if !matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => Err(error),
             Err(_) | Ok(_) => Ok(()),
         }
     });

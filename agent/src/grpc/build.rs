@@ -109,7 +109,7 @@ pub(super) async fn open(
     task::spawn(async move {
         let last = build(&service, request, &remote, &cancel).await;
         // The client may have disconnected.
-        drop(output.send(last.map_err(|problem| from_error(&problem))).await);
+        drop(output.send(last.map_err(|error| from_error(&error))).await);
         receiving.abort_all();
     });
     Ok(ReceiverStream::new(responses))
@@ -206,10 +206,10 @@ async fn push(
         let at = System.now();
         let event = match &pushed {
             Ok(_) => BuildEvent::Done { id, at, cached: false },
-            Err(problem) => BuildEvent::Failed {
+            Err(error) => BuildEvent::Failed {
                 id,
                 at,
-                reason: problem.to_string(),
+                reason: error.to_string(),
                 exit_code: None,
             },
         };

@@ -58,9 +58,9 @@ pub(super) async fn open(
     let containers = target.containers;
     let handle = blocking(move || containers.handle(id))
         .await
-        .map_err(|problem| ApiError {
+        .map_err(|error| ApiError {
             reason: "has no running container".to_string(),
-            ..problem
+            ..error
         })?;
     let size = start.size;
     let is_detached = start.detached;
@@ -208,8 +208,8 @@ async fn serve(
         Ok(split) => split,
         Err(error) => {
             let reason = format!("failed to open the command's streams: {error}");
-            let problem = ApiError::new(ErrorCode::Internal, "exec", reason);
-            return drop(sender.send(Err(from_error(&problem))).await);
+            let error = ApiError::new(ErrorCode::Internal, "exec", reason);
+            return drop(sender.send(Err(from_error(&error))).await);
         }
     };
     let terminal = stdin.clone().filter(|_| outputs.len() == 1);
@@ -262,7 +262,7 @@ async fn follow(
 
 /// Builds the final message: the exit status, or the reason it is unknown.
 fn final_message(result: Result<Result<i32, HandleError>, oneshot::error::RecvError>) -> Result<ExecOutput, Status> {
-    let problem = match result {
+    let error = match result {
         Ok(Ok(code)) => {
             return Ok(ExecOutput {
                 output: Some(exec_output::Output::ExitCode(code)),
@@ -271,7 +271,7 @@ fn final_message(result: Result<Result<i32, HandleError>, oneshot::error::RecvEr
         Ok(Err(error)) => ApiError::new(ErrorCode::Unavailable, "exec", error.to_string()),
         Err(_) => ApiError::new(ErrorCode::Internal, "exec", "the exit code was lost"),
     };
-    Err(from_error(&problem))
+    Err(from_error(&error))
 }
 
 type Split = (Option<Stream>, Vec<(Output, Stream)>);

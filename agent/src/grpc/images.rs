@@ -86,9 +86,9 @@ pub(super) fn send_bytes(
             buffer: Vec::with_capacity(CHUNK_BYTES),
         };
         let written = write(&mut sink).and_then(|()| sink.flush().map_err(|error| read_error(&error)));
-        if let Err(problem) = written {
+        if let Err(error) = written {
             // The client may have disconnected.
-            drop(sink.sender.blocking_send(Err(from_error(&problem))));
+            drop(sink.sender.blocking_send(Err(from_error(&error))));
         }
     });
     ReceiverStream::new(responses)
@@ -172,9 +172,9 @@ async fn receive(
             }
             Ok(None) => return Ok(()),
             Err(status) => {
-                let problem = to_error(&status, "image import");
-                let _ = chunks.send(Err(io::Error::other(problem.to_string()))).await;
-                return Err(problem);
+                let error = to_error(&status, "image import");
+                let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
+                return Err(error);
             }
         }
     }

@@ -53,7 +53,7 @@ async fn send_retained(service: NodeService, request: LogsRequest, sender: mpsc:
                     .await
             }
             // The client may have disconnected.
-            Err(problem) => drop(sender.send(Err(from_error(&problem))).await),
+            Err(error) => drop(sender.send(Err(from_error(&error))).await),
         }
     }
 }
@@ -134,9 +134,9 @@ impl Follower {
             let batch;
             (reader, batch) = match blocking(move || read(reader)).await {
                 Ok(read) => read,
-                Err(problem) => {
+                Err(error) => {
                     // The client may have disconnected.
-                    let _ = self.sender.send(Err(from_error(&problem))).await;
+                    let _ = self.sender.send(Err(from_error(&error))).await;
                     return;
                 }
             };

@@ -132,8 +132,8 @@ impl NodeService {
             let all = template.init_containers.iter().chain(&template.containers);
             let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
             let reason = format!("has no container '{container}'");
-            let problem = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
-            return Err(problem.hint(format!("available containers: {}", names.join(", "))));
+            let error = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
+            return Err(error.hint(format!("available containers: {}", names.join(", "))));
         };
         let id = record.item.id;
         let shared = Arc::clone(&self.shared);
@@ -214,11 +214,11 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
         }
         if collect_at <= now {
             collect_at = now.after(GC_INTERVAL);
-            if let Err(problem) = engine::images::collect(service).await {
-                tracing::warn!(%problem, "failed to garbage collect images");
+            if let Err(error) = engine::images::collect(service).await {
+                tracing::warn!(%error, "failed to garbage collect images");
             }
-            if let Err(problem) = blobs::expire_uploads(service).await {
-                tracing::warn!(%problem, "failed to remove abandoned uploads");
+            if let Err(error) = blobs::expire_uploads(service).await {
+                tracing::warn!(%error, "failed to remove abandoned uploads");
             }
         }
         tokio::select! {
@@ -247,7 +247,7 @@ fn authorize<T>(request: &Request<T>, roles: &[Role]) -> Result<(), Status> {
 }
 
 fn respond<T>(outcome: Result<T, ApiError>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(|problem| from_error(&problem))
+    outcome.map(Response::new).map_err(|error| from_error(&error))
 }
 
 #[tonic::async_trait]
@@ -263,13 +263,13 @@ impl NodeAgent for NodeService {
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         authorize(&request, &[Role::Server])?;
         let stream = logs::open(self, request.into_inner()).await;
-        stream.map(Response::new).map_err(|problem| from_error(&problem))
+        stream.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         authorize(&request, &[Role::Server])?;
         let stream = exec::open(self, request.into_inner()).await;
-        stream.map(Response::new).map_err(|problem| from_error(&problem))
+        stream.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn port_forward(
@@ -288,7 +288,7 @@ impl NodeAgent for NodeService {
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {
         authorize(&request, &[Role::Agent, Role::Server])?;
         let stream = blobs::get(self, &request).await;
-        stream.map(Response::new).map_err(|problem| from_error(&problem))
+        stream.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn describe_move(
@@ -358,7 +358,7 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<ImportImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
         let reply = images::import(self, request.into_inner()).await;
-        reply.map(Response::new).map_err(|problem| from_error(&problem))
+        reply.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn export_image(
@@ -367,13 +367,13 @@ impl NodeAgent for NodeService {
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         authorize(&request, &[Role::Server])?;
         let stream = images::export(self, request.into_inner());
-        stream.map(Response::new).map_err(|problem| from_error(&problem))
+        stream.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn remove_image(&self, request: Request<RemoveImageRequest>) -> Result<Response<RemoveImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
         let reply = images::remove(self, request.into_inner()).await;
-        reply.map(Response::new).map_err(|problem| from_error(&problem))
+        reply.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {

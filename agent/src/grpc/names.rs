@@ -39,8 +39,8 @@ pub(crate) async fn sync(service: &NodeService, mut sessions: watch::Receiver<u6
         let synced = shutdown.run_until_cancelled(sync_once(service)).await;
         delay = match synced {
             Some(Ok(())) => next,
-            Some(Err(problem)) => {
-                tracing::debug!(%problem, "failed to synchronize image names");
+            Some(Err(error)) => {
+                tracing::debug!(%error, "failed to synchronize image names");
                 // Doubles with each failure, except that a new session starts over.
                 next.min(delay + delay)
             }
@@ -64,10 +64,10 @@ async fn sync_once(service: &NodeService) -> Result<(), ApiError> {
         };
         match images::remove(service, removal).await {
             Ok(_) => {}
-            Err(problem) if problem.code == ErrorCode::NotFound => {}
+            Err(error) if error.code == ErrorCode::NotFound => {}
             // The next session retries the removal.
-            Err(problem) => {
-                tracing::warn!(%problem, image, "failed to remove image name that was deleted from the cluster")
+            Err(error) => {
+                tracing::warn!(%error, image, "failed to remove image name that was deleted from the cluster")
             }
         }
     }

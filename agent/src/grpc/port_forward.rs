@@ -70,8 +70,8 @@ pub(super) async fn open(
             // The connection may be gone already, and so may the client.
             let _ = socket.set_zero_linger();
             drop(socket);
-            let problem = ApiError::new(ErrorCode::Unavailable, object, format!("connection lost: {error}"));
-            drop(sender.send(Err(from_error(&problem))).await);
+            let error = ApiError::new(ErrorCode::Unavailable, object, format!("connection lost: {error}"));
+            drop(sender.send(Err(from_error(&error))).await);
         }
     });
     Ok(ReceiverStream::new(responses))

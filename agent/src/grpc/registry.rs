@@ -155,7 +155,7 @@ impl Registries {
             let outcome = running.join_next().await;
             let last = match outcome.expect("a task was spawned") {
                 Ok(Ok(images)) => Ok(finished(&images, node)),
-                Ok(Err(problem)) => Err(from_error(&problem)),
+                Ok(Err(error)) => Err(from_error(&error)),
                 Err(panic) => std::panic::resume_unwind(panic.into_panic()),
             };
             // The client may have disconnected.

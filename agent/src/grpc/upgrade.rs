@@ -45,7 +45,7 @@ impl Upgrade for UpgradeService {
             let (staged, _) = self.upgrader.stage(&options, input).await?;
             self.upgrader.activate(&staged)
         };
-        started.await.map_err(|problem| from_error(&problem))?;
+        started.await.map_err(|error| from_error(&error))?;
         Ok(Response::new(Empty {}))
     }
 }

@@ -85,7 +85,7 @@ impl Sources {
         }
         ingress::describe_routes(&mut scrape, report, visibility);
         let records = self.shared.disk.records();
-        let mut records = records.map_err(|problem| Refusal::Unavailable(problem.to_string()))?;
+        let mut records = records.map_err(|error| Refusal::Unavailable(error.to_string()))?;
         records.retain(|record| visibility.includes(record.item.namespace.as_str()));
         containers::describe(&mut scrape, &self.shared.outbox, &self.containers, &records);
         Ok(scrape)

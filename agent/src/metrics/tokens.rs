@@ -102,8 +102,8 @@ impl TokenCache {
             };
             match cache.servers.call(Idempotency::Idempotent, call).await {
                 Ok(reply) => cache.remember(key, reply),
-                Err(problem) => {
-                    tracing::debug!(%problem, "failed to verify the token of a scrape");
+                Err(error) => {
+                    tracing::debug!(%error, "failed to verify the token of a scrape");
                     Err(unavailable("no server has verified the token"))
                 }
             }

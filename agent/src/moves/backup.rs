@@ -107,7 +107,7 @@ impl Moves {
             match &outcome {
                 Ok(reply) if reply.snapshot.is_none() => {}
                 Ok(reply) => tracing::info!(volume = turn.volume, warnings = ?reply.warnings, "backed up a volume"),
-                Err(problem) => tracing::warn!(%problem, "failed to back up a volume"),
+                Err(error) => tracing::warn!(%error, "failed to back up a volume"),
             }
             outcome
         });
@@ -190,10 +190,10 @@ impl Moves {
             let warning = "no snapshot was removed, because `keep` was changed after the cluster's backup: \
                            apply the current manifest, or change `keep`";
             reply.warnings.push(warning.to_string());
-        } else if !is_joined && let Err(problem) = apply_retention(repository, &snapshot, request).await {
+        } else if !is_joined && let Err(error) = apply_retention(repository, &snapshot, request).await {
             reply
                 .warnings
-                .push(format!("failed to remove old snapshots: {}", problem.reason));
+                .push(format!("failed to remove old snapshots: {}", error.reason));
         }
         reply.snapshot = Some(to_proto(&snapshot));
         Ok(reply)
@@ -209,13 +209,13 @@ impl Moves {
     ) -> Result<Snapshot, ApiError> {
         let saved = match self.run_hook(name, &request.services, "before", &request.before).await {
             Ok(()) => save.await,
-            Err(problem) => Err(problem),
+            Err(error) => Err(error),
         };
         let after = self.run_hook(name, &request.services, "after", &request.after).await;
-        warnings.extend(after.err().map(|problem| problem.reason));
-        saved.map_err(|mut problem| {
-            problem.reason.extend(warnings.iter().map(|other| format!("; {other}")));
-            problem
+        warnings.extend(after.err().map(|error| error.reason));
+        saved.map_err(|mut error| {
+            error.reason.extend(warnings.iter().map(|other| format!("; {other}")));
+            error
         })
     }
 
@@ -253,9 +253,9 @@ impl Moves {
         let series = name.to_string();
         let work = in_repository(name, move || writers.back_up(&repository, &series, keep_tag));
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
-        saved.map_err(|problem| match activity.is_cancelled.load(Ordering::SeqCst) {
+        saved.map_err(|error| match activity.is_cancelled.load(Ordering::SeqCst) {
             true => volume_problem(ErrorCode::Conflict, name, DISTURBED),
-            false => problem,
+            false => error,
         })
     }
 
@@ -275,7 +275,7 @@ impl Moves {
                 output => format!("exited with code {code}: {}", output.replace(char::is_control, " ")),
             },
             Ok(None) => format!("timed out after {HOOK_TIMEOUT}"),
-            Err(problem) => format!("could not run: {}", problem.reason),
+            Err(error) => format!("could not run: {}", error.reason),
         };
         let reason = format!("the '{kind}' command {program} {reason}");
         Err(volume_problem(ErrorCode::Conflict, name, reason))

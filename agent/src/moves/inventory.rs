@@ -121,8 +121,8 @@ impl Moves {
             }
             Ok(())
         };
-        if let Err(problem) = blocking(fork).await {
-            tracing::warn!(%problem, "failed to list the volumes that are in use");
+        if let Err(error) = blocking(fork).await {
+            tracing::warn!(%error, "failed to list the volumes that are in use");
         }
     }
 
@@ -157,8 +157,8 @@ impl Moves {
         if self.shared.dynamic_info.borrow().volume_moves.values().any(is_adopted) {
             return false;
         }
-        if let Err(problem) = self.volumes.purge(name.clone()).await {
-            tracing::warn!(%problem, "failed to remove a deleted volume");
+        if let Err(error) = self.volumes.purge(name.clone()).await {
+            tracing::warn!(%error, "failed to remove a deleted volume");
             return false;
         }
         tracing::info!(copy = name, is_expired, "removed a deleted volume");

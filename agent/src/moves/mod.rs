@@ -227,14 +227,14 @@ impl Moves {
                     self.report(&transfer, self.state(id), None);
                 }
                 Err(_) if cancel.is_cancelled() => std::future::pending().await,
-                Err(problem) => {
-                    tracing::warn!(%id, %transfer, ?action, %problem, "volume move failed");
+                Err(error) => {
+                    tracing::warn!(%id, %transfer, ?action, %error, "volume move failed");
                     // `Idle` would mean that the replaced source has retired its volumes.
                     let state = match action == MoveAction::Seal && transfer.is_failover() {
                         true => CopyState::Offered,
                         false => self.state(id).unwrap_or(CopyState::Idle),
                     };
-                    self.report(&transfer, Some(state), Some(describe(&problem)));
+                    self.report(&transfer, Some(state), Some(describe(&error)));
                     drop(tokio::time::timeout(RETRY_DELAY.to_std(), assignments.changed()).await);
                 }
             }
@@ -247,11 +247,11 @@ impl Moves {
     async fn remove_spare_copy(&self, transfer: &Transfer) {
         if transfer.origin == Origin::Standby
             && self.state(transfer.id) == Some(CopyState::Activated)
-            && let Err(problem) = self
+            && let Err(error) = self
                 .on_disk(transfer, "remove the work copy", MoveStore::remove_copies)
                 .await
         {
-            tracing::warn!(%problem, "failed to clean up after a promotion");
+            tracing::warn!(%error, "failed to clean up after a promotion");
         }
     }
 
@@ -386,8 +386,8 @@ fn conflict(transfer: &Transfer, reason: String) -> ApiError {
     ApiError::new(ErrorCode::Conflict, transfer.to_string(), reason)
 }
 
-fn describe(problem: &ApiError) -> String {
-    let mut text = problem.reason.clone();
+fn describe(error: &ApiError) -> String {
+    let mut text = error.reason.clone();
     while text.len() > ERROR_BYTES_MAX {
         text.pop();
     }

@@ -55,7 +55,7 @@ impl Moves {
 
     async fn read_snapshots(&self, request: VolumeRepository) -> Result<SnapshotList, ApiError> {
         let repository = match self.open_repository(&request, Repository::open).await {
-            Err(problem) if problem.code == ErrorCode::NotFound && request.id.is_empty() => {
+            Err(error) if error.code == ErrorCode::NotFound && request.id.is_empty() => {
                 return Ok(SnapshotList::default());
             }
             opened => opened?,
@@ -75,7 +75,7 @@ impl Moves {
         let is_known = !request.id.is_empty();
         let open: Open = if is_known { Repository::open } else { open };
         let repository = match self.open_repository(request, open).await {
-            Err(problem) if problem.code == ErrorCode::NotFound => return Ok(Err(BackupObstacle::MissingRepository)),
+            Err(error) if error.code == ErrorCode::NotFound => return Ok(Err(BackupObstacle::MissingRepository)),
             Ok(other) if is_known && other.id() != request.id => return Ok(Err(BackupObstacle::OtherRepository)),
             opened => opened?,
         };

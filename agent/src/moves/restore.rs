@@ -148,7 +148,7 @@ impl Moves {
         let flag = Arc::clone(&is_cancelled);
         let work = in_repository(&name, move || repository.restore(&snapshot, data.as_fd(), &flag));
         let restored = with_flag(cancel, &is_cancelled, work).await;
-        restored.map_err(|problem| conflict(transfer, format!("failed to restore {name}: {}", problem.reason)))
+        restored.map_err(|error| conflict(transfer, format!("failed to restore {name}: {}", error.reason)))
     }
 }
 

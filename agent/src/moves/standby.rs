@@ -38,12 +38,12 @@ impl Moves {
         self.report_copy(transfer, None).await?;
         while !cancel.is_cancelled() {
             let started_at = self.shared.clock.now();
-            let problem = self.update_copy(transfer, cancel).await.err();
-            let problem = problem.filter(|_| !cancel.is_cancelled());
-            if let Some(problem) = &problem {
-                tracing::debug!(id = %transfer.id, %transfer, %problem, "failed to update a standby copy");
+            let error = self.update_copy(transfer, cancel).await.err();
+            let error = error.filter(|_| !cancel.is_cancelled());
+            if let Some(error) = &error {
+                tracing::debug!(id = %transfer.id, %transfer, %error, "failed to update a standby copy");
             }
-            reported = problem.map(|new| reported.filter(|old| is_same_failure(old, &new)).unwrap_or(new));
+            reported = error.map(|new| reported.filter(|old| is_same_failure(old, &new)).unwrap_or(new));
             self.report_copy(transfer, reported.as_ref()).await?;
             cancel
                 .run_until_cancelled(self.await_turn(transfer.id, started_at))
@@ -78,11 +78,11 @@ impl Moves {
     }
 
     /// Reports the copy that is on the disk.
-    async fn report_copy(&self, transfer: &Transfer, problem: Option<&ApiError>) -> Result<(), ApiError> {
+    async fn report_copy(&self, transfer: &Transfer, error: Option<&ApiError>) -> Result<(), ApiError> {
         let taken_at = self.on_disk(transfer, "read the copy", MoveStore::taken_at).await?;
         self.refresh_copies().await;
         self.report_with(transfer, Some(CopyState::Copying), |report| {
-            (report.taken_at, report.error) = (taken_at, problem.map(describe));
+            (report.taken_at, report.error) = (taken_at, error.map(describe));
             if taken_at.is_some() {
                 (report.state, report.copied) = (CopyState::Synced, report.total);
             }

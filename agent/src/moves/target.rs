@@ -230,23 +230,23 @@ impl<'a> Round<'a> {
     async fn run(mut self, retry_time: DurationMs) -> Result<(Vec<MovedVolume>, u64), ApiError> {
         let mut failing_since = None;
         loop {
-            let problem = match self.attempt().await {
+            let error = match self.attempt().await {
                 Ok(outcome) => return Ok(outcome),
-                Err(problem) => problem,
+                Err(error) => error,
             };
             let now = self.moves.shared.clock.now();
             if std::mem::take(&mut self.has_progress) {
                 failing_since = None;
             }
             let is_transient = matches!(
-                problem.code,
+                error.code,
                 ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal
             );
             let is_overdue = now.since(*failing_since.get_or_insert(now)) > retry_time;
             if !is_transient || is_overdue || self.cancel.is_cancelled() {
-                return Err(problem);
+                return Err(error);
             }
-            tracing::debug!(%problem, "resuming a volume transfer");
+            tracing::debug!(%error, "resuming a volume transfer");
             tokio::time::sleep(RECONNECT_DELAY.to_std()).await;
         }
     }
@@ -318,9 +318,9 @@ impl<'a> Round<'a> {
             ));
         };
         response.map(Response::into_inner).map_err(|status| {
-            let mut problem = to_error(&status, "source");
-            problem.reason = format!("failed to read from the source: {}", problem.reason);
-            problem
+            let mut error = to_error(&status, "source");
+            error.reason = format!("failed to read from the source: {}", error.reason);
+            error
         })
     }
 

@@ -27,7 +27,7 @@ impl Moves {
             let own = self.clone();
             let mut scope = scope.clone();
             blocking(move || {
-                let users = own.users(&scope).map_err(|problem| FreezeError::List(problem.reason))?;
+                let users = own.users(&scope).map_err(|error| FreezeError::List(error.reason))?;
                 scope.containers = users.into_iter().map(|user| (user.id, user.bundle)).collect();
                 Ok(scope)
             })

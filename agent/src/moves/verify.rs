@@ -90,12 +90,9 @@ impl Moves {
             result
         });
         let result = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
-        let comparison = result.map_err(|mut problem| {
-            problem.reason = format!(
-                "snapshot {} was saved, but not verified: {}",
-                snapshot.id, problem.reason
-            );
-            problem
+        let comparison = result.map_err(|mut error| {
+            error.reason = format!("snapshot {} was saved, but not verified: {}", snapshot.id, error.reason);
+            error
         })?;
         Ok(SnapshotVerification {
             identical_files: comparison.identical_files,

@@ -50,7 +50,7 @@ pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout:
                 ..ExecSpec::default()
             };
             let result = target.runtime.exec(target.id, spec, timeout).await;
-            return result.unwrap_or_else(|problem| (NOT_EXECUTED, problem.reason));
+            return result.unwrap_or_else(|error| (NOT_EXECUTED, error.reason));
         }
         ProbeAction::Http(request) => target.get(request, timeout).await,
         ProbeAction::Tcp { port } => {
@@ -84,7 +84,7 @@ pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), 
 
 impl Target<'_> {
     async fn connect(self, port: u16) -> Result<TcpStream, String> {
-        let socket = self.runtime.socket(self.id).await.map_err(|problem| problem.reason)?;
+        let socket = self.runtime.socket(self.id).await.map_err(|error| error.reason)?;
         let connected = socket.connect((self.address, port).into()).await;
         connected.map_err(|error| error.to_string())
     }
@@ -118,7 +118,7 @@ impl Target<'_> {
                 "" => Err(format!("{program} exited with code {status}")),
                 output => Err(format!("{program} exited with code {status}: {output}")),
             },
-            Err(problem) => Err(format!("{program}: {}", problem.reason)),
+            Err(error) => Err(format!("{program}: {}", error.reason)),
         }
     }
 }

@@ -49,10 +49,10 @@ pub(super) fn standalone(shared: &Shared) -> Result<Arc<dyn StandaloneContainers
 }
 
 /// Converts the error of a standalone container, which may be on another node or start later.
-pub(super) fn standalone_failure(problem: ApiError) -> Failure {
+pub(super) fn standalone_failure(error: ApiError) -> Failure {
     retry(format!(
         "{}: {}; start it with `gantry run --name`, and constrain the service to its node",
-        problem.object, problem.reason
+        error.object, error.reason
     ))
 }
 

@@ -557,8 +557,8 @@ async fn attach(shared: &Shared, item: &ReplicaAssignment) -> Result<LaunchNetwo
         return Ok(LaunchNetwork::Empty);
     }
     let attached = shared.drivers.network.attach(item.id, item.address).await;
-    attached.map(LaunchNetwork::Path).map_err(|problem| Failure {
-        reason: format!("failed to set up the network: {problem}"),
+    attached.map(LaunchNetwork::Path).map_err(|error| Failure {
+        reason: format!("failed to set up the network: {error}"),
         retryable: true,
     })
 }

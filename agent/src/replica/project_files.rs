@@ -139,8 +139,8 @@ async fn install_for_slot(
     let path = data.join(PROJECT_CONTENT);
     install(shared, namespace, mount, &path, id).await?;
     let recorded = blocking(move || volumes::shipped::record_original(&data)).await;
-    recorded.map_err(|problem| Failure {
-        reason: format!("failed to copy {} on this node: {}", mount.source, problem.reason),
+    recorded.map_err(|error| Failure {
+        reason: format!("failed to copy {} on this node: {}", mount.source, error.reason),
         retryable: true,
     })?;
     Ok(path)

@@ -48,8 +48,8 @@ pub(super) async fn wait_listening(
     loop {
         let warning = match shared.drivers.network.listening(id).await {
             Ok(listening) => listen_warning(ports, &listening?),
-            Err(problem) => {
-                tracing::warn!(%problem, replica = %id, "failed to list the replica's listening ports");
+            Err(error) => {
+                tracing::warn!(%error, replica = %id, "failed to list the replica's listening ports");
                 None
             }
         };

@@ -410,8 +410,8 @@ impl Worker {
         let record = self.record.clone();
         self.current = Some(Box::pin(async move {
             let saved = blocking(move || shared.disk.save_record(&record)).await;
-            if let Err(problem) = saved {
-                tracing::error!(%problem, "failed to save replica record");
+            if let Err(error) = saved {
+                tracing::error!(%error, "failed to save replica record");
             }
             None
         }));
@@ -491,8 +491,8 @@ impl Worker {
             if reruns || runs_once {
                 let shared = Arc::clone(&shared);
                 let id = launch.id;
-                if let Err(problem) = blocking(move || shared.disk.save_boot(id, options)).await {
-                    tracing::warn!(%problem, container = %id, "failed to save the boot ID");
+                if let Err(error) = blocking(move || shared.disk.save_boot(id, options)).await {
+                    tracing::warn!(%error, container = %id, "failed to save the boot ID");
                 }
             }
             let runtime = shared.drivers.runtime.as_ref();
@@ -568,8 +568,8 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let id = self.id();
         self.spawn(async move {
-            if let Err(problem) = shared.drivers.runtime.wait_process(pid).await {
-                tracing::warn!(%problem, replica = %id, "failed to watch the container process; its exit will be noticed once it is recorded");
+            if let Err(error) = shared.drivers.runtime.wait_process(pid).await {
+                tracing::warn!(%error, replica = %id, "failed to watch the container process; its exit will be noticed once it is recorded");
                 return None;
             }
             Some(Event::Container(index, ContainerEvent::Exiting { attempt }))
@@ -634,8 +634,8 @@ impl Worker {
         let shared = Arc::clone(&self.shared);
         let item = self.record.item.clone();
         self.current = Some(Box::pin(async move {
-            if let Err(problem) = process::with_retries(|| release(&shared, &item)).await {
-                tracing::warn!(%problem, replica = %item.id, "failed to release replica");
+            if let Err(error) = process::with_retries(|| release(&shared, &item)).await {
+                tracing::warn!(%error, replica = %item.id, "failed to release replica");
             }
             Some(Event::Released)
         }));
@@ -648,8 +648,8 @@ impl Worker {
         self.current = Some(Box::pin(async move {
             Some(match remove(&shared, &item).await {
                 Ok(()) => Event::Removed,
-                Err(problem) => Event::RemoveFailed {
-                    reason: problem.to_string(),
+                Err(error) => Event::RemoveFailed {
+                    reason: error.to_string(),
                 },
             })
         }));
@@ -661,8 +661,8 @@ impl Worker {
         let unassigned = self.unassigned;
         self.current = Some(Box::pin(async move {
             let disk = Arc::clone(&shared);
-            if let Err(problem) = blocking(move || disk.disk.remove_replica(id)).await {
-                tracing::warn!(%problem, replica = %id, "failed to remove replica directory");
+            if let Err(error) = blocking(move || disk.disk.remove_replica(id)).await {
+                tracing::warn!(%error, replica = %id, "failed to remove replica directory");
             }
             shared.outbox.removed(id);
             if unassigned {

@@ -74,7 +74,7 @@ impl Recovery for RecoveryService {
             true => Ok(Vec::new()),
             false => self.adopt(request.into_inner()).await,
         };
-        let replicas = replicas.map_err(|problem| from_error(&problem))?;
+        let replicas = replicas.map_err(|error| from_error(&error))?;
         Ok(Response::new(AnnounceRecoveryReply { has_session, replicas }))
     }
 }

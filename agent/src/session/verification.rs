@@ -21,8 +21,8 @@ impl Verification {
     }
 
     /// Returns the state after the leader has responded that the identity is contested.
-    pub(super) fn contested(self, problem: &ApiError, now: Timestamp) -> Self {
-        if self == Self::AwaitingConfirmation || problem.code == ErrorCode::Conflict {
+    pub(super) fn contested(self, error: &ApiError, now: Timestamp) -> Self {
+        if self == Self::AwaitingConfirmation || error.code == ErrorCode::Conflict {
             return Self::AwaitingConfirmation;
         }
         Self::start(now)

@@ -139,9 +139,9 @@ impl Host {
         let run = crate::run(config, shutdown.clone());
         let task = tokio::spawn(async move {
             let result = run.await;
-            if let Err(problem) = &result {
+            if let Err(error) = &result {
                 // Print immediately, since the test would otherwise only report a timeout.
-                eprintln!("agent: {problem}");
+                eprintln!("agent: {error}");
             }
             result
         });

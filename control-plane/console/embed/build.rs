@@ -22,8 +22,8 @@ fn main() -> io::Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR for build scripts"));
     let mut entries = String::new();
     match problem() {
-        Some(problem) => {
-            println!("cargo::warning=building without the web console, which {problem}; run deploy/build-console");
+        Some(reason) => {
+            println!("cargo::warning=building without the web console, which {reason}; run deploy/build-console");
         }
         None => embed(Path::new(DIST), &out, &mut entries)?,
     }

@@ -48,7 +48,7 @@ pub fn authorize(state: &State, principal: &Principal, requirement: &Requirement
     let mut is_shared_only = false;
     for (principal, permission) in requirement.checks(principal) {
         let authorized = authorizer.authorize(principal, permission);
-        authorized.map_err(|problem| from_error(&problem))?;
+        authorized.map_err(|error| from_error(&error))?;
         if permission.scope == Scope::Shared {
             let mut cluster_wide = permission.clone();
             cluster_wide.scope = Scope::Cluster;

@@ -180,8 +180,8 @@ pub fn revoked(state: &State, peer: &Peer) -> Status {
 
 /// The same error for every cause, so that it does not reveal which token ids exist.
 fn invalid_token() -> Status {
-    let problem = ApiError::new(ErrorCode::Denied, "bearer token", "is invalid, expired or revoked");
-    status::unauthenticated(&problem.hint("get a new one from `gantry user token`"))
+    let error = ApiError::new(ErrorCode::Denied, "bearer token", "is invalid, expired or revoked");
+    status::unauthenticated(&error.hint("get a new one from `gantry user token`"))
 }
 
 fn invalid_account_token() -> Status {

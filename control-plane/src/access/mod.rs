@@ -389,7 +389,7 @@ async fn requirement(
         // The handler reports an invalid message more precisely.
         _ if is_master => Requirement::default(),
         Ok(_) => return Err(denied(identity, "no permission covers this request")),
-        Err(problem) => return Err(from_error(&problem)),
+        Err(error) => return Err(from_error(&error)),
     };
     Ok((requirement, Request::from_parts(parts, replayed)))
 }
@@ -451,7 +451,7 @@ impl Auditor {
         let record = self.record.clone().bounded();
         let recording = self.context.audit_now(record.clone());
         if !principal.is_in(GROUP_MASTERS) {
-            return recording.await.map_err(|problem| from_error(&problem));
+            return recording.await.map_err(|error| from_error(&error));
         }
         if !matches!(tokio::time::timeout(ADMIN_AUDIT_TIMEOUT, recording).await, Ok(Ok(()))) {
             self.context.audit_later(record);

@@ -66,7 +66,7 @@ pub fn encrypt(plain: &[u8], encryption: Encryption<'_>) -> Result<Vec<u8>, ApiE
 pub fn decrypt(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
     let mut outcome = decrypt_with(file, secret);
     for key in secret.lines().filter_map(|line| line.parse::<UnlockKey>().ok()) {
-        if outcome.as_ref().is_err_and(|problem| problem.code == ErrorCode::Denied) {
+        if outcome.as_ref().is_err_and(|error| error.code == ErrorCode::Denied) {
             outcome = decrypt_with(file, key.as_str());
         }
     }

@@ -51,8 +51,8 @@ pub(crate) async fn run_schedule(context: Arc<Context>, schedule: Option<BackupS
         loop {
             tokio::time::sleep(delay.to_std()).await;
             delay = schedule.interval;
-            if let Err(problem) = back_up(&context, &schedule).await {
-                report(&context, &problem).await;
+            if let Err(error) = back_up(&context, &schedule).await {
+                report(&context, &error).await;
                 delay = delay.min(RETRY_DELAY);
             }
         }
@@ -77,8 +77,8 @@ async fn back_up(context: &Context, schedule: &BackupSchedule) -> Result<(), Api
     record(context, taken_at).await
 }
 
-async fn report(context: &Context, problem: &ApiError) {
-    let message = format!("scheduled backup failed: {problem}");
+async fn report(context: &Context, error: &ApiError) {
+    let message = format!("scheduled backup failed: {error}");
     tracing::warn!("{message}");
     let decide = |state: &State| {
         let event = NewEvent::new(format!("server {}", context.server), EVENT_WARNING, message.as_str());
@@ -87,8 +87,8 @@ async fn report(context: &Context, problem: &ApiError) {
             changes: Vec::new(),
         })
     };
-    if let Err(problem) = context.commit(decide).await {
-        tracing::debug!(%problem, "failed to record an event");
+    if let Err(error) = context.commit(decide).await {
+        tracing::debug!(%error, "failed to record an event");
     }
 }
 

@@ -72,9 +72,9 @@ impl Context {
     async fn write_audit_batch(&self, batch: &[AuditRecord]) {
         let rejected = batch.iter().filter(|record| record.outcome != AuditOutcome::Allowed);
         rejected.for_each(audit::log);
-        while let Err(problem) = self.propose_audit(batch).await {
-            if problem.code != ErrorCode::Unavailable {
-                tracing::warn!(%problem, records = batch.len(), "failed to write audit records");
+        while let Err(error) = self.propose_audit(batch).await {
+            if error.code != ErrorCode::Unavailable {
+                tracing::warn!(%error, records = batch.len(), "failed to write audit records");
                 return;
             }
             tokio::time::sleep(BATCH_INTERVAL).await;

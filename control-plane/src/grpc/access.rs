@@ -146,7 +146,7 @@ impl AccessService {
         let denial = Authorizer::new(state.rbac()).authorize(&principal, &attributes).err();
         Ok(api::ReviewAccessResponse {
             allowed: denial.is_none(),
-            reason: denial.map(|problem| problem.reason).unwrap_or_default(),
+            reason: denial.map(|error| error.reason).unwrap_or_default(),
         })
     }
 

@@ -49,8 +49,8 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
                 require_absent(state, &application)?;
             }
             admission::require_project_files(state, &application)?;
-            let mut decision = admit(context, state, &application, request.prune).inspect_err(|problem| {
-                missing_volume = admission::lacks_volume(state, &application, problem).then(|| problem.clone());
+            let mut decision = admit(context, state, &application, request.prune).inspect_err(|error| {
+                missing_volume = admission::lacks_volume(state, &application, error).then(|| error.clone());
             })?;
             match request.no_start {
                 true => admission::suspend::stop_created(state, &mut decision),
@@ -62,7 +62,7 @@ pub async fn apply(context: &Context, request: api::ApplyRequest) -> Result<api:
         };
         let outcome = context.commit_at_cost(cost, request.dry_run, decide).await;
         match outcome {
-            Err(problem) if missing_volume.as_ref() == Some(&problem) && retries < VOLUME_RETRIES_MAX => retries += 1,
+            Err(error) if missing_volume.as_ref() == Some(&error) && retries < VOLUME_RETRIES_MAX => retries += 1,
             committed => break committed?,
         }
         tokio::time::sleep(VOLUME_RETRY_INTERVAL).await;
@@ -79,8 +79,8 @@ fn require_absent(state: &State, application: &Application) -> Result<(), ApiErr
     match names.find_map(|name| state.service_named(&application.namespace, name)) {
         // Admission explains a deletion that has not finished.
         Some(service) if !service.deleting => {
-            let problem = ApiError::new(ErrorCode::AlreadyExists, service.object(), "already exists");
-            Err(problem.hint("change it with `gantry service update`, or choose another name"))
+            let error = ApiError::new(ErrorCode::AlreadyExists, service.object(), "already exists");
+            Err(error.hint("change it with `gantry service update`, or choose another name"))
         }
         Some(_) | None => Ok(()),
     }
@@ -145,8 +145,8 @@ pub fn admit(context: &Context, state: &State, application: &Application, prune:
     let server_ports = context.server_ports();
     let admitted = admission::apply_request(state, context.env.as_ref(), application, prune, &server_ports);
     let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
-    let mut decision = admitted.map_err(|problem| {
-        admission::policy::foreign_volume_denial(state, application, has_host_access).unwrap_or(problem)
+    let mut decision = admitted.map_err(|error| {
+        admission::policy::foreign_volume_denial(state, application, has_host_access).unwrap_or(error)
     })?;
     let visibility = match has_host_access {
         true => Visibility::Cluster,

@@ -32,7 +32,7 @@ impl Backups for BackupService {
             false => Protection::Recipients(Vec::new()),
         };
         let taken = backup::take(&self.0, protection).await;
-        let taken = taken.map_err(|problem| from_error(&problem))?;
+        let taken = taken.map_err(|error| from_error(&error))?;
         let file = Bytes::from(taken.file);
         let part = |data| BackupPart {
             data: file.slice_ref(data),

@@ -53,8 +53,8 @@ pub fn watch(context: &Arc<Context>, request: EventsRequest) -> ResponseStream<E
     let (batches, response) = Outbox::<EventBatch>::new(1);
     let context = context.clone();
     task::spawn(async move {
-        if let Err(problem) = follow(&context, request, &batches).await {
-            batches.fail(&problem).await;
+        if let Err(error) = follow(&context, request, &batches).await {
+            batches.fail(&error).await;
         }
     });
     response

@@ -63,11 +63,11 @@ pub async fn logs(context: &Arc<Context>, request: LogsRequest) -> Result<Respon
         let (records, receiver) = mpsc::channel(RECORDS_MAX);
         let mut follower = LogFollower::new(context, request, selection);
         let (state, feed) = context.raft.watch_from();
-        if let Some(problem) = follower.open_new_streams(&state).await
+        if let Some(error) = follower.open_new_streams(&state).await
             && follower.opened.is_empty()
             && matches!(follower.selection, Selection::Service(_))
         {
-            return Err(problem);
+            return Err(error);
         }
         task::spawn(follower.run((state, feed), records));
         return Ok(Box::pin(ReceiverStream::new(receiver)));
@@ -127,13 +127,13 @@ impl Selection {
     }
 }
 
-fn suggest_removed(mut problem: ApiError) -> ApiError {
-    if problem.code == ErrorCode::NotFound {
-        problem
+fn suggest_removed(mut error: ApiError) -> ApiError {
+    if error.code == ErrorCode::NotFound {
+        error
             .hint
             .push_str("; `gantry logs --removed` reads the logs of removed replicas");
     }
-    problem
+    error
 }
 
 /// Merges the logs that all nodes retain of the removed replicas with the requested name.
@@ -243,7 +243,7 @@ fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
                 "are unreachable, and no other node has the logs",
             ))
         }
-        Some(problem) => Err(problem),
+        Some(error) => Err(error),
         None => {
             let warnings: Vec<Result<LogRecord, Status>> = warnings.into_values().map(Ok).collect();
             Ok(Box::pin(merge_by_time(streams).chain(stream::iter(warnings))))
@@ -320,10 +320,10 @@ async fn open(
         services: Vec::new(),
         ..request.clone()
     };
-    let node = node_of(state, replica).map_err(|problem| {
+    let node = node_of(state, replica).map_err(|error| {
         let node = replica.node.and_then(|id| state.node(id));
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
-        Box::new(OpenFailure { node, problem })
+        Box::new(OpenFailure { node, problem: error })
     })?;
     let records = open_on(connections, node, agent_request).await?;
     // The agent names a global replica after its node's id.
@@ -352,9 +352,9 @@ pub(crate) async fn open_log(
 /// Calls a node. Its errors name the node, also those in the stream.
 async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -> Opened {
     let object = format!("node {}", node.name);
-    let failure = |problem: ApiError| {
+    let failure = |error: ApiError| {
         let node = node.name.clone();
-        Box::new(OpenFailure { node, problem })
+        Box::new(OpenFailure { node, problem: error })
     };
     if node.status == NodeStatus::Down {
         return Err(failure(ApiError::new(
@@ -453,13 +453,13 @@ impl LogFollower {
                     true
                 }
                 Err(FeedError::Closed) => {
-                    let problem = ApiError::new(ErrorCode::Unavailable, "logs", "server is shutting down");
-                    let _ = records.send(Err(from_error(&problem))).await;
+                    let error = ApiError::new(ErrorCode::Unavailable, "logs", "server is shutting down");
+                    let _ = records.send(Err(from_error(&error))).await;
                     return;
                 }
             };
-            if replicas_changed && let Some(problem) = self.open_new_streams(&state).await {
-                tracing::debug!(%problem, "failed to follow replica logs, will retry");
+            if replicas_changed && let Some(error) = self.open_new_streams(&state).await {
+                tracing::debug!(%error, "failed to follow replica logs, will retry");
             }
         }
     }

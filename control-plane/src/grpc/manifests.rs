@@ -83,8 +83,8 @@ impl ManifestsService {
         check_size(&request)?;
         let call = wire::caller()?;
         let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
-            let problem = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
-            return Err(problem.hint("try again"));
+            let error = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
+            return Err(error.hint("try again"));
         };
         let trial_program = self.trial_program.clone();
         // In its own task, so that a lost connection does not end an apply halfway.

@@ -61,12 +61,12 @@ impl EngineRelay {
             .linearizable()
             .await
             .map_err(|error| from_error(&error.into()))?;
-        let call = wire::caller().map_err(|problem| from_error(&problem))?;
+        let call = wire::caller().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
             Some(replica) => node_of_replica(&state, replica, &method, call.has_host_access),
             None => select_node(&state, &requested, &method),
         };
-        let node = node.map_err(|problem| from_error(&problem))?;
+        let node = node.map_err(|error| from_error(&error))?;
         let channels = &self.context.channels;
         let agent = Remote::Agent(node.id);
         // A few stalled streams or unread replies would exhaust the flow control window of the shared connection.

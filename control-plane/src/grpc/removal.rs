@@ -58,7 +58,7 @@ pub async fn remove_image(context: &Context, request: RemoveImageRequest) -> Res
     let (holders, removal) = decided.expect("a successful commit called decide");
     let deleted = match remove_from_nodes(context, &removal, holders).await {
         Ok(deleted) => deleted,
-        Err(problem) => return Err(roll_back(context, &removal, problem).await),
+        Err(error) => return Err(roll_back(context, &removal, error).await),
     };
     if removal.removes_image {
         wait_for_inventories(context, &removal.digest, revision).await;
@@ -88,13 +88,13 @@ fn decision(transaction: Transaction) -> Decision {
     }
 }
 
-async fn roll_back(context: &Context, removal: &Removal, problem: ApiError) -> ApiError {
+async fn roll_back(context: &Context, removal: &Removal, api_error: ApiError) -> ApiError {
     let undone = context.commit(|state| Ok(decision(removal.undo(state, context.env.now()))));
     match undone.await {
-        Ok(_) => problem,
+        Ok(_) => api_error,
         Err(error) => {
             tracing::warn!(%error, image = removal.digest, "failed to restore tags after a failed image removal");
-            problem
+            api_error
         }
     }
 }
@@ -128,8 +128,8 @@ async fn remove_from_node(
         match requested.map_err(|status| to_error(&status, &object)) {
             Ok(reply) => deleted.extend(reply.into_inner().deleted),
             // Already deleted, or the node never had this tag.
-            Err(problem) if problem.code == ErrorCode::NotFound => {}
-            Err(problem) => return Err(problem),
+            Err(error) if error.code == ErrorCode::NotFound => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(deleted)

@@ -28,7 +28,7 @@ const PAGE_SIZE_MAX: usize = 5_000;
 pub async fn get(context: &Context, request: &api::GetRequest) -> Result<api::Resource, Status> {
     let view = View::at(&context.raft, 0).await?;
     let found = current(&view, request);
-    found.map_err(|problem| from_error(&problem))
+    found.map_err(|error| from_error(&error))
 }
 
 /// Returns a resource of the view's state. Services and nodes are resolved like the arguments of a command.
@@ -86,7 +86,7 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
     );
     let selection = selection
         .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
-    let selection = selection.map_err(|problem| from_error(&problem))?;
+    let selection = selection.map_err(|error| from_error(&error))?;
     let limit = match request.page_size {
         0 => PAGE_SIZE_DEFAULT,
         requested => (requested as usize).min(PAGE_SIZE_MAX),

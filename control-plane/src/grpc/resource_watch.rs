@@ -55,7 +55,7 @@ pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result
     );
     let selection = selection
         .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
-    let selection = selection.map_err(|problem| from_error(&problem))?;
+    let selection = selection.map_err(|error| from_error(&error))?;
     let retained = view.history.after(&selection.topics(), view.version, 1);
     retained.ok_or_else(|| version_too_old(view.version))?;
     let interval_ms = match request.bookmark_interval_ms {
@@ -99,8 +99,8 @@ impl Watch {
         let mut is_bookmark_due = false;
         loop {
             if changed.has_changed().is_err() {
-                let problem = ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down");
-                return Err(from_error(&problem));
+                let error = ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down");
+                return Err(from_error(&error));
             }
             changed.mark_unchanged();
             let retained = history.after(&topics, self.version, BATCH_MAX);

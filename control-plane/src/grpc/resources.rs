@@ -170,8 +170,8 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     if !is_document {
         return Ok(());
     }
-    let problem = ApiError::new(ErrorCode::Invalid, key.to_string(), "is a Kubernetes object");
-    Err(problem.hint("change it through the Kubernetes API"))
+    let error = ApiError::new(ErrorCode::Invalid, key.to_string(), "is a Kubernetes object");
+    Err(error.hint("change it through the Kubernetes API"))
 }
 
 /// The permission to write a secret does not include reading it.

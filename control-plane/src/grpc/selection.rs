@@ -80,7 +80,7 @@ impl Selection {
             kind,
             sources,
             namespace: namespace.to_string(),
-            labels: labels.map_err(|problem| invalid("label_selector", &problem.reason))?,
+            labels: labels.map_err(|error| invalid("label_selector", &error.reason))?,
             service: match fields.service.is_empty() {
                 true => service_in_name(kind, &fields.name).to_string(),
                 false => fields.service,

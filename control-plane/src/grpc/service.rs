@@ -115,8 +115,8 @@ impl ClusterService {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "signature required by map_err")]
-fn to_status(problem: ApiError) -> Status {
-    from_error(&problem)
+fn to_status(error: ApiError) -> Status {
+    from_error(&error)
 }
 
 fn current_call() -> Result<Arc<Call>, Status> {

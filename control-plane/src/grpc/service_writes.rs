@@ -153,6 +153,6 @@ fn check_version(view: &View, namespace: &Name, name: &Name, expected: u64) -> R
     if expected == 0 || (is_current && expected <= view.version) {
         return Ok(());
     }
-    let problem = ApiError::new(ErrorCode::Conflict, service.object(), "was modified since it was read");
-    Err(problem.hint("read it again and retry"))
+    let error = ApiError::new(ErrorCode::Conflict, service.object(), "was modified since it was read");
+    Err(error.hint("read it again and retry"))
 }

@@ -97,10 +97,10 @@ mod tests {
         let current = ClusterVersion(4);
         let target = ClusterVersion(5);
         let servers = [server("a", Some(5)), server("b", Some(4)), server("c", None)];
-        let problem = check_change(&state_with_node(3), &servers, current, target).unwrap_err();
+        let error = check_change(&state_with_node(3), &servers, current, target).unwrap_err();
         let expected = "cannot be raised to 5: server b (b:7600) supports up to version 4; \
                         server c (c:7600) does not respond; node alpha supports up to version 3";
-        assert_eq!(problem.reason, expected);
+        assert_eq!(error.reason, expected);
         assert_eq!(
             check_change(&state_with_node(4), &servers[..1], current, target),
             Ok(())

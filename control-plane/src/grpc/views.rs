@@ -71,10 +71,8 @@ impl View {
         let state = state.map_err(|error| from_error(&ApiError::from(error)))?;
         if version > state.revision() {
             let reason = format!("{version} is newer than the cluster's version");
-            let problem = ApiError::new(ErrorCode::Invalid, "resource_version", reason);
-            return Err(from_error(
-                &problem.hint("list again, and use the version of that list"),
-            ));
+            let error = ApiError::new(ErrorCode::Invalid, "resource_version", reason);
+            return Err(from_error(&error.hint("list again, and use the version of that list")));
         }
         let mut view = Self::of(raft, state);
         if version != 0 {

@@ -38,8 +38,8 @@ pub async fn back_up(
     volume_backups::policy(&state, record)?;
     let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
     if phase.is_some_and(|phase| !phase.has_outcome() && phase != MovePhase::Copying) {
-        let problem = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
-        return Err(problem.hint("try again when `gantry volume ls` shows it as bound"));
+        let error = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
+        return Err(error.hint("try again when `gantry volume ls` shows it as bound"));
     }
     let context = context.clone();
     let key = record.key.clone();
@@ -102,9 +102,7 @@ pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Resu
     let has_policy = record
         .as_ref()
         .is_ok_and(|record| state.backup_policy(record).is_some());
-    let is_ambiguous = record
-        .as_ref()
-        .is_err_and(|problem| problem.code != ErrorCode::NotFound);
+    let is_ambiguous = record.as_ref().is_err_and(|error| error.code != ErrorCode::NotFound);
     let former = former_series(&state, &request.namespace, &request.volume).filter(|_| !has_policy && !is_ambiguous);
     let (node, repository) = match former {
         Some(series) => (
@@ -137,9 +135,9 @@ fn reader(state: &State, record: &VolumeRecord) -> Result<(Node, VolumeRepositor
             .as_ref()
             .is_some_and(|candidate| candidate.check_eligible(state, node).is_ok())
     };
-    let any = |problem| {
+    let any = |error| {
         let mut ready = state.nodes().filter(|node| state.is_ready(node.id));
-        ready.find(is_eligible).ok_or(problem)
+        ready.find(is_eligible).ok_or(error)
     };
     let node = volume_backups::ready_node(state, record.node).or_else(any)?;
     Ok((node.clone(), repository))
@@ -151,11 +149,11 @@ pub async fn restore(
     request: &api::RestoreVolumeRequest,
 ) -> Result<api::RestoreVolumeReply, ApiError> {
     let state = context.raft.linearizable().await?;
-    let record = find_volume(&state, &request.namespace, &request.volume).map_err(|problem| {
+    let record = find_volume(&state, &request.namespace, &request.volume).map_err(|error| {
         let has_snapshots = former_series(&state, &request.namespace, &request.volume).is_some();
-        match problem.code == ErrorCode::NotFound && has_snapshots {
-            true => problem.hint("its snapshots remain: apply the manifest to create the volume, and restore it then"),
-            false => problem,
+        match error.code == ErrorCode::NotFound && has_snapshots {
+            true => error.hint("its snapshots remain: apply the manifest to create the volume, and restore it then"),
+            false => error,
         }
     })?;
     let target = (!request.node.is_empty()).then(|| find::node(&state, &request.node));
@@ -176,8 +174,8 @@ pub async fn restore(
     let oldest = oldest.ok_or_else(|| ApiError::new(ErrorCode::Internal, &object, "the node selected no snapshot"))?;
     let decide = |state: &State| {
         if !is_same(&plan, &admission::plan_restore(state, &restore)?) {
-            let problem = ApiError::new(ErrorCode::Conflict, &object, "changed while its snapshot was looked up");
-            return Err(problem.hint("try again"));
+            let error = ApiError::new(ErrorCode::Conflict, &object, "changed while its snapshot was looked up");
+            return Err(error.hint("try again"));
         }
         admission::restore(state, context.env.now(), id, &restore, oldest).map(|(_, decision)| decision)
     };

@@ -24,8 +24,8 @@ const CANDIDATES_MAX: usize = 10;
 /// Serves `Cluster.MoveVolume`.
 pub async fn start(context: &Context, request: &api::MoveVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
     if request.rate_limit_bytes == Some(0) {
-        let problem = ApiError::new(ErrorCode::Invalid, "rate limit", "must not be 0");
-        return Err(problem.hint("omit it to copy without a limit"));
+        let error = ApiError::new(ErrorCode::Invalid, "rate limit", "must not be 0");
+        return Err(error.hint("omit it to copy without a limit"));
     }
     let fresh = MoveId(context.env.random_u64());
     let mut id = fresh;

@@ -21,7 +21,7 @@ pub fn caller() -> Result<Arc<Call>, ApiError> {
 
 /// Converts the result of a handler.
 pub fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(|problem| from_error(&problem))
+    result.map(Response::new).map_err(|error| from_error(&error))
 }
 
 /// Returns the number of items on a page; 0 requests the default.

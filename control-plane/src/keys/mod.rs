@@ -110,9 +110,9 @@ impl LocalKeys {
     async fn rotate_on_change(&self, mut policies: watch::Receiver<Option<KeyPolicy>>) {
         loop {
             let policy = policies.borrow_and_update().clone();
-            if let Err(problem) = self.rotate(policy).await {
-                tracing::warn!(%problem, retry_s = RETRY_DELAY.as_secs(), "failed to rotate the data key");
-                *self.failure() = problem.to_string();
+            if let Err(error) = self.rotate(policy).await {
+                tracing::warn!(%error, retry_s = RETRY_DELAY.as_secs(), "failed to rotate the data key");
+                *self.failure() = error.to_string();
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }

@@ -31,10 +31,10 @@ const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fails if the keys are corrupt, or the socket cannot be created.
 pub async fn open(data_dir: &Path, unlock_key_file: Option<&Path>) -> Result<Keyring, ApiError> {
     match open_unattended(data_dir, unlock_key_file) {
-        Err(problem) if problem.code == ErrorCode::Denied => {
+        Err(error) if error.code == ErrorCode::Denied => {
             let command = format!("gantry cluster unlock --data-dir {}", data_dir.display());
             let status = format!("locked; run `{command}` on this machine");
-            tracing::warn!(reason = problem.reason, "this server is {status}");
+            tracing::warn!(reason = error.reason, "this server is {status}");
             systemd::supervised(&status, || async {}, wait_for_key(data_dir)).await
         }
         opened => opened,

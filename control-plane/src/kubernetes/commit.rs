@@ -105,7 +105,7 @@ impl Commit<'_> {
                 let previous = self.old.map_or(0, |old| old.version);
                 object.version = if self.is_dry_run { previous } else { committed.revision };
             }
-            (Err(problem), _) if problem != declined => return Err(self.failure(problem)),
+            (Err(error), _) if error != declined => return Err(self.failure(error)),
             _ => {}
         }
         Ok(decided)
@@ -121,17 +121,17 @@ impl Commit<'_> {
     }
 
     /// Converts an error of Pod Security, a quota or Raft.
-    fn failure(&self, problem: ApiError) -> Status {
+    fn failure(&self, error: ApiError) -> Status {
         let resource = self.request.resource();
         let name = &self.key.name;
-        match problem.code {
-            ErrorCode::Conflict => Status::conflict(resource, name, problem),
-            ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal => cluster_error(problem),
+        match error.code {
+            ErrorCode::Conflict => Status::conflict(resource, name, error),
+            ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal => cluster_error(error),
             ErrorCode::Invalid
             | ErrorCode::NotFound
             | ErrorCode::AlreadyExists
             | ErrorCode::Denied
-            | ErrorCode::Exhausted => status_of(resource, name, &problem),
+            | ErrorCode::Exhausted => status_of(resource, name, &error),
         }
     }
 }

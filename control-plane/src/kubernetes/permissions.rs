@@ -133,9 +133,9 @@ fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
 /// Returns the error for a request that was not admitted.
 pub fn refused(refusal: Refusal) -> Status {
     match refusal {
-        Refusal::Unauthenticated(problem) => Status::new(401, "Unauthorized", problem.to_string()),
+        Refusal::Unauthenticated(error) => Status::new(401, "Unauthorized", error.to_string()),
         Refusal::Forbidden(user, permission) => forbidden(&user, &permission),
-        Refusal::Other(problem) => cluster_error(problem),
+        Refusal::Other(error) => cluster_error(error),
     }
 }
 

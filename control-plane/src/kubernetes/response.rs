@@ -108,14 +108,14 @@ pub fn retryable(mut status: Status) -> Status {
 
 /// Converts a failure of the server or the cluster. After a timeout the outcome is unknown, so that is not marked as retryable.
 pub fn cluster_error(error: impl Into<ApiError>) -> Status {
-    let problem: ApiError = error.into();
-    let message = problem.to_string();
-    match problem.code {
+    let error: ApiError = error.into();
+    let message = error.to_string();
+    match error.code {
         ErrorCode::Invalid => Status::bad_request(message),
         ErrorCode::NotFound => Status::new(404, "NotFound", message),
         ErrorCode::Conflict | ErrorCode::AlreadyExists => Status::new(409, "Conflict", message),
         ErrorCode::Denied => Status::new(403, "Forbidden", message),
-        ErrorCode::Exhausted if is_overloaded(&problem) => {
+        ErrorCode::Exhausted if is_overloaded(&error) => {
             let mut status = retryable(Status::new(429, "TooManyRequests", message));
             status
                 .details

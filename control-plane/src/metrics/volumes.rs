@@ -13,7 +13,7 @@ pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility, now
     volumes.retain(|(record, _)| visibility.includes(record.user.namespace.as_str()));
     if *visibility == Visibility::Cluster {
         let rows =
-            scrape.rows(VolumeProblem::ALL.map(|problem| (vec![("problem", problem.as_str().to_string())], problem)));
+            scrape.rows(VolumeProblem::ALL.map(|finding| (vec![("problem", finding.as_str().to_string())], finding)));
         let help = "Volumes whose backups or standby copy have a problem";
         scrape.gauges("volumes_at_risk", help, &rows, |wanted| {
             let problems = volumes.iter().flat_map(|(_, volume)| VolumeProblem::of(volume, now));

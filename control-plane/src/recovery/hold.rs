@@ -54,7 +54,7 @@ pub(crate) async fn hold(context: &Context) -> Vec<NodeId> {
             match compare(context, &mut since).await {
                 Ok(Some(compared)) => return compared,
                 Ok(None) => {}
-                Err(problem) => tracing::warn!(%problem, "failed to compare the nodes with the recovered state"),
+                Err(error) => tracing::warn!(%error, "failed to compare the nodes with the recovered state"),
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -100,8 +100,8 @@ async fn compare(context: &Context, since: &mut DurationMs) -> Result<Option<Vec
     };
     let nodes = state.nodes().map(|node| node.id).collect();
     let replies = announce::to_nodes(context, &state, nodes, is_confirmed).await;
-    if let Err(problem) = liveness::publish(context, &replies).await {
-        tracing::warn!(%problem, "failed to store what the nodes have reported");
+    if let Err(error) = liveness::publish(context, &replies).await {
+        tracing::warn!(%error, "failed to store what the nodes have reported");
     }
     let findings = Findings::of(&state, &replies);
     if !findings.attached.is_empty() {

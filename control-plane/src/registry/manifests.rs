@@ -300,11 +300,11 @@ impl Registry {
             match agent(&self.context, node).put_manifest(request).await {
                 Ok(info) => return Ok((node.clone(), info.into_inner())),
                 Err(status) => {
-                    let problem = problem(&status, node);
-                    if problem.code == ErrorCode::Invalid {
-                        return Err(RegistryError::new(Code::ManifestInvalid, problem.reason));
+                    let error = problem(&status, node);
+                    if error.code == ErrorCode::Invalid {
+                        return Err(RegistryError::new(Code::ManifestInvalid, error.reason));
                     }
-                    last_error = problem.into();
+                    last_error = error.into();
                 }
             }
         }

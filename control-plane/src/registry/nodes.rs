@@ -37,11 +37,11 @@ pub(super) fn ready(state: &State, id: NodeId) -> Result<&Node, RegistryError> {
 
 /// Returns the error for a push to a cluster without ready nodes.
 pub(super) fn no_ready_node() -> RegistryError {
-    let problem = ApiError::new(
+    let error = ApiError::new(
         ErrorCode::Unavailable,
         "registry",
         "no ready node is available for storage",
     )
     .hint("start an agent with `gantry agent --join`");
-    RegistryError::from(problem)
+    RegistryError::from(error)
 }

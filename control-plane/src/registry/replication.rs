@@ -313,11 +313,11 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) {
     match tokio::time::timeout(PIN_TIMEOUT, call).await {
         Ok(Ok(())) => tracing::debug!(?action, "image replication action completed"),
         Ok(Err(status)) => {
-            let problem = problem(&status, node);
-            if matches!(action, ReplicationAction::Unpin(..)) && problem.code == ErrorCode::Conflict {
-                tracing::debug!(%problem, ?action, "image replication action deferred");
+            let error = problem(&status, node);
+            if matches!(action, ReplicationAction::Unpin(..)) && error.code == ErrorCode::Conflict {
+                tracing::debug!(%error, ?action, "image replication action deferred");
             } else {
-                tracing::info!(%problem, ?action, "image replication action failed");
+                tracing::info!(%error, ?action, "image replication action failed");
             }
         }
         Err(_) => tracing::info!(?action, "image replication action timed out"),

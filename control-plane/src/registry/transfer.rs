@@ -63,7 +63,7 @@ pub(super) async fn read(
         match transfer.next().await {
             Ok(Some(bytes)) => Some((Ok(bytes), Some(transfer))),
             Ok(None) => None,
-            Err(problem) => Some((Err(io::Error::other(problem.to_string())), None)),
+            Err(error) => Some((Err(io::Error::other(error.to_string())), None)),
         }
     });
     let first = stream::iter(first.map(Ok));
@@ -115,9 +115,9 @@ impl Transfer {
             for node in candidates {
                 match self.request_blob(&node).await {
                     Ok(chunks) => return Ok((node, chunks)),
-                    Err(problem) => {
-                        self.mark_failed(&node, &problem.to_string());
-                        last_error = problem;
+                    Err(error) => {
+                        self.mark_failed(&node, &error.to_string());
+                        last_error = error;
                     }
                 }
             }

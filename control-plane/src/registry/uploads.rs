@@ -78,7 +78,7 @@ impl Registry {
             finish: finish.map(|digest| digest.to_string()).unwrap_or_default(),
         };
         let reply = self.send(&node, start, piece.bytes).await;
-        let reply = reply.map_err(|problem| upload_error(problem, upload))?;
+        let reply = reply.map_err(|error| upload_error(error, upload))?;
         if let Some(digest) = finish {
             self.record_upload(repository, digest, ByteSize(reply.size), &[node.id])
                 .await?;
@@ -262,16 +262,16 @@ fn unknown_upload(upload: &str) -> RegistryError {
 }
 
 /// Maps an agent's upload error to a registry protocol error.
-fn upload_error(problem: ApiError, upload: &str) -> RegistryError {
-    match problem.code {
+fn upload_error(error: ApiError, upload: &str) -> RegistryError {
+    match error.code {
         ErrorCode::NotFound => unknown_upload(upload),
-        ErrorCode::Conflict => RegistryError::new(Code::RangeInvalid, problem.reason),
-        ErrorCode::Invalid => RegistryError::new(Code::DigestInvalid, problem.reason),
+        ErrorCode::Conflict => RegistryError::new(Code::RangeInvalid, error.reason),
+        ErrorCode::Invalid => RegistryError::new(Code::DigestInvalid, error.reason),
         ErrorCode::Denied
         | ErrorCode::Exhausted
         | ErrorCode::Unavailable
         | ErrorCode::AlreadyExists
         | ErrorCode::Timeout
-        | ErrorCode::Internal => problem.into(),
+        | ErrorCode::Internal => error.into(),
     }
 }

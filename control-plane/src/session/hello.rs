@@ -15,8 +15,8 @@ pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiE
     }
     if hello.address.parse::<SocketAddr>().is_err() {
         let reason = format!("invalid address '{}': expected IP:PORT", hello.address.escape_debug());
-        let problem = ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason);
-        return Err(problem.hint("correct the agent's --advertise"));
+        let error = ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason);
+        return Err(error.hint("correct the agent's --advertise"));
     }
     let facts = hello
         .decode_facts()
@@ -48,7 +48,7 @@ mod tests {
                 facts: encode_facts(&NodeFacts::default()),
                 ..Hello::default()
             };
-            parse_node_info(NodeId(1), hello).is_err_and(|problem| problem.to_string().contains("expected IP:PORT"))
+            parse_node_info(NodeId(1), hello).is_err_and(|error| error.to_string().contains("expected IP:PORT"))
         };
         for address in [
             "",

@@ -142,7 +142,7 @@ fn agent_id<T>(request: &Request<T>) -> Result<NodeId, Status> {
     let caller = request.extensions().get::<Caller>();
     let peer = caller.and_then(|caller| caller.peer.as_ref());
     let peer = peer.ok_or_else(gantry_rpc::status::no_certificate)?;
-    gantry_proto::parse_id("node", &peer.id).map_err(|problem| from_error(&problem))
+    gantry_proto::parse_id("node", &peer.id).map_err(|error| from_error(&error))
 }
 
 #[tonic::async_trait]
@@ -165,7 +165,7 @@ impl Session for SessionService {
         let node = agent_id(&request)?;
         let images = &request.get_ref().images;
         let recorded = node_images::images(&self.0.context, node, images).await;
-        recorded.map_err(|problem| from_error(&problem))?;
+        recorded.map_err(|error| from_error(&error))?;
         let names = SyncImageNamesRequest {
             known: Vec::new(),
             created: node_images::names(images),

@@ -48,7 +48,7 @@ impl SessionOpener {
     pub async fn open(&self, origin: Origin, body: Body) -> Result<Response<Body>, Status> {
         let mut incoming = Incoming::new(body);
         let first = read_hello(origin.node, &mut incoming).await;
-        let (frame, hello) = first.map_err(|problem| from_error(&problem))?;
+        let (frame, hello) = first.map_err(|error| from_error(&error))?;
         // A digest of another size, for example from another version, is treated as absent.
         let digest = AssignmentDigest::from_words(&hello.digest);
         let revocations_seen = hello.revocations_seen;
@@ -136,21 +136,21 @@ impl SessionOpener {
             return Err(from_error(&lost_identity(Role::Agent, &node.to_string())));
         }
         term.session_lag.watch(&context.env);
-        let node_info = node_info.map_err(|problem| {
-            let events = report::quarantine(&context.raft.state(), node, std::slice::from_ref(&problem));
+        let node_info = node_info.map_err(|error| {
+            let events = report::quarantine(&context.raft.state(), node, std::slice::from_ref(&error));
             // If the queue is full, the agent's next attempt records it.
             drop(term.reports.try_send(events));
-            from_error(&problem)
+            from_error(&error)
         })?;
         let peer = format!("node {}", node_info.name);
         let compatible = context
             .raft
             .versions()
             .check_peer(peer, node_info.facts.cluster_versions);
-        compatible.map_err(|problem| from_error(&problem))?;
+        compatible.map_err(|error| from_error(&error))?;
         origin::check_unique(context, term, &node_info, source).await?;
         let registered = registration::register(context, term, &node_info, source).await;
-        let revision = registered.map_err(|problem| from_error(&problem))?;
+        let revision = registered.map_err(|error| from_error(&error))?;
         match term.wait_for_revision(revision).await {
             true => Ok(node_info),
             false => Err(not_leader()),

@@ -64,8 +64,8 @@ pub(super) async fn check_unique(
             }
             Decision::Wait => {
                 let reason = format!("waiting for the lease of the machine at {} to expire", known.address);
-                let problem = ApiError::new(ErrorCode::Unavailable, format!("node {}", known.name), reason);
-                return Err(Rejection::Contested.status(&problem));
+                let error = ApiError::new(ErrorCode::Unavailable, format!("node {}", known.name), reason);
+                return Err(Rejection::Contested.status(&error));
             }
             Decision::InUse => String::new(),
             Decision::OtherMachine => format!(
@@ -119,8 +119,8 @@ async fn record_duplicate(context: &Context, object: &str, message: &str) {
             changes: Vec::new(),
         })
     };
-    if let Err(problem) = context.commit(decide).await {
-        tracing::warn!(%problem, "failed to record an event");
+    if let Err(error) = context.commit(decide).await {
+        tracing::warn!(%error, "failed to record an event");
     }
 }
 

@@ -132,8 +132,8 @@ pub fn inventory(state: &State, node: NodeId, before: Option<&ReportedImages>, i
     for image in &inventory.images {
         let record = match record_of(image, node) {
             Ok(record) => record,
-            Err(problem) => {
-                rejected.push(problem);
+            Err(error) => {
+                rejected.push(error);
                 continue;
             }
         };
@@ -151,7 +151,7 @@ pub fn inventory(state: &State, node: NodeId, before: Option<&ReportedImages>, i
                 image: Box::new(record),
                 node,
             }),
-            Err(problem) if rejected.last() != Some(&problem) => rejected.push(problem),
+            Err(error) if rejected.last() != Some(&error) => rejected.push(error),
             Err(_) => {}
         }
     }
@@ -169,8 +169,8 @@ pub fn quarantine(state: &State, node: NodeId, rejected: &[ApiError]) -> Vec<Op>
         .node(node)
         .map_or_else(|| node.to_string(), |node| node.name.clone());
     let recorded = quarantined(state, &name);
-    let messages = rejected.iter().take(QUARANTINE_EVENTS_MAX).map(|problem| {
-        let message = format!("report ignored: {problem}");
+    let messages = rejected.iter().take(QUARANTINE_EVENTS_MAX).map(|error| {
+        let message = format!("report ignored: {error}");
         truncate(&message, MESSAGE_BYTES_MAX).to_string()
     });
     let new = messages.filter(|message| !recorded.contains(message));

@@ -170,7 +170,7 @@ impl SessionTask {
         tracing::info!(node = %name, session = %self.id, relayed = self.origin.is_relayed, "session opened");
         let reason = match self.serve(&mut incoming, &mut servers).await {
             Ok(()) => "closed by the agent".to_string(),
-            Err(problem) => problem.to_string(),
+            Err(error) => error.to_string(),
         };
         if let Some(udp_heartbeat) = self.udp_heartbeat.take() {
             self.udp_heartbeats.unregister(&udp_heartbeat);
@@ -215,7 +215,7 @@ impl SessionTask {
                 .await
             {
                 Wake::Agent(Ok(None)) => return Ok(()),
-                Wake::Agent(Err(problem)) => return Err(problem),
+                Wake::Agent(Err(error)) => return Err(error),
                 Wake::Agent(Ok(Some(message))) => waiter.run_without_permit(self.handle_message(message)).await?,
                 Wake::Pending(new_priority) => {
                     (self.due, priority) = (self.due.max(PendingUpdate::Delta), priority.max(new_priority))
@@ -433,7 +433,7 @@ impl SessionTask {
                 let node_info = match parse_node_info(self.node, hello) {
                     Ok(node_info) => node_info,
                     // The node keeps its replicas and its earlier facts.
-                    Err(problem) => return self.report(report::quarantine(&state, self.node, &[problem])).await,
+                    Err(error) => return self.report(report::quarantine(&state, self.node, &[error])).await,
                 };
                 // Boxed because this future is large and rarely needed, and there is one session per node.
                 Box::pin(registration::register(
@@ -454,8 +454,8 @@ impl SessionTask {
                 Ok(())
             }
             Some(agent_message::Message::Inventory(inventory)) => {
-                if let Err(problem) = node_images::check_count(&inventory.images) {
-                    return self.report(report::quarantine(&state, self.node, &[problem])).await;
+                if let Err(error) = node_images::check_count(&inventory.images) {
+                    return self.report(report::quarantine(&state, self.node, &[error])).await;
                 }
                 let ops = report::inventory(&state, self.node, self.inventory.as_ref(), &inventory);
                 self.inventory = Some(report::next_baseline(

@@ -86,15 +86,15 @@ impl AcmeOrder<'_> {
                 tracing::info!(host, "certificate issued");
                 return;
             }
-            Err(problem) => {
-                tracing::warn!(host, %problem, "failed to obtain a certificate");
+            Err(error) => {
+                tracing::warn!(host, %error, "failed to obtain a certificate");
                 let env = self.context.env.as_ref();
-                let store_failure = |state: &_| certificate::record_failure(state, env, self.due, &problem.reason);
+                let store_failure = |state: &_| certificate::record_failure(state, env, self.due, &error.reason);
                 self.context.commit_unchecked(store_failure).await
             }
         };
-        if let Err(problem) = written {
-            tracing::warn!(host, %problem, "failed to record a failed certificate order");
+        if let Err(error) = written {
+            tracing::warn!(host, %error, "failed to record a failed certificate order");
         }
     }
 

@@ -37,8 +37,8 @@ pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
                         changes: Vec::new(),
                     })
                 };
-                if let Err(problem) = context.commit_unchecked(decide).await {
-                    tracing::warn!(%problem, "failed to delete objects without owners; retrying");
+                if let Err(error) = context.commit_unchecked(decide).await {
+                    tracing::warn!(%error, "failed to delete objects without owners; retrying");
                     tokio::time::sleep(retry.next_delay(env)).await;
                     break;
                 }

@@ -194,8 +194,8 @@ impl Driver {
                 self.controller.too_large();
                 return true;
             }
-            Err(problem) => {
-                tracing::warn!(%problem, "failed to commit controller transaction");
+            Err(error) => {
+                tracing::warn!(%error, "failed to commit controller transaction");
                 Err(OutcomeUnknown)
             }
         };

@@ -34,7 +34,7 @@ pub async fn complete_deletions(context: Arc<Context>, term: Arc<TermHandle>) {
             match step(&context).await {
                 Ok(true) => continue,
                 Ok(false) => {}
-                Err(problem) => tracing::warn!(%problem, "failed to complete deletions; retrying"),
+                Err(error) => tracing::warn!(%error, "failed to complete deletions; retrying"),
             }
             let elapsed_us = context.env.monotonic_us().saturating_sub(started_us);
             let pause = Duration::from_micros(elapsed_us.saturating_mul(PAUSE_FACTOR));

@@ -42,8 +42,8 @@ pub async fn expire_previous_lease(context: Arc<Context>, term: Arc<TermHandle>)
                     changes: Vec::new(),
                 })
             };
-            if let Err(problem) = context.commit(decide).await {
-                tracing::warn!(%problem, "failed to record that the previous lease has expired; retrying");
+            if let Err(error) = context.commit(decide).await {
+                tracing::warn!(%error, "failed to record that the previous lease has expired; retrying");
             }
         }
     };

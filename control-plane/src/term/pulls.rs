@@ -202,11 +202,11 @@ async fn attempt(context: &Context, running: Running, resolutions: &Semaphore) -
             Some(Err(error)) => Err(error),
         }
     };
-    if let Err(problem) = result {
-        tracing::warn!(image = %pull.reference, %problem, "failed to pull an image");
-        let store = |state: &State| Ok(pull.failed(state, env, &problem));
-        if let Err(problem) = context.commit_unchecked(store).await {
-            tracing::warn!(image = %pull.reference, %problem, "failed to record a failed pull");
+    if let Err(error) = result {
+        tracing::warn!(image = %pull.reference, %error, "failed to pull an image");
+        let store = |state: &State| Ok(pull.failed(state, env, &error));
+        if let Err(error) = context.commit_unchecked(store).await {
+            tracing::warn!(image = %pull.reference, %error, "failed to record a failed pull");
             tokio::time::sleep(STORE_BACKOFF).await;
         }
     }

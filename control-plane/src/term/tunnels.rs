@@ -33,8 +33,8 @@ pub async fn rotate_tunnel_keys(context: Arc<Context>, term: Arc<TermHandle>) {
                     changes: Vec::new(),
                 })
             };
-            if let Err(problem) = context.commit(decide).await {
-                tracing::warn!(%problem, "failed to rotate tunnel keys; retrying");
+            if let Err(error) = context.commit(decide).await {
+                tracing::warn!(%error, "failed to rotate tunnel keys; retrying");
             }
         }
     };

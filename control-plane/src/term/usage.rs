@@ -21,8 +21,8 @@ pub async fn record_usage(context: Arc<Context>, measured: Vec<(ServiceId, Optio
         })
     };
     while decide(&context.raft.state()).is_ok_and(|decision| !decision.transaction.ops.is_empty()) {
-        if let Err(problem) = context.commit_unchecked(decide).await {
-            tracing::debug!(%problem, "failed to store the usage of autoscalers");
+        if let Err(error) = context.commit_unchecked(decide).await {
+            tracing::debug!(%error, "failed to store the usage of autoscalers");
             return;
         }
     }

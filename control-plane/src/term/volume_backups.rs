@@ -92,8 +92,8 @@ async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> Strin
         ),
         None => ("check the snapshots of", volume_backups::check(context, &key).await),
     };
-    if let Err(problem) = result {
-        tracing::warn!(%problem, volume = key, "failed to {action} a volume");
+    if let Err(error) = result {
+        tracing::warn!(%error, volume = key, "failed to {action} a volume");
     }
     key
 }

@@ -117,8 +117,8 @@ async fn purge_copies(context: &Context) {
             current.retain(|copy| batch.contains(copy));
             drop(state);
             for copy in &current {
-                if let Err(problem) = purge(context, copy).await {
-                    tracing::warn!(%problem, copy = copy.name, "failed to remove the copy of a volume; retrying");
+                if let Err(error) = purge(context, copy).await {
+                    tracing::warn!(%error, copy = copy.name, "failed to remove the copy of a volume; retrying");
                     retries.postpone(copy_key(copy), context.env.as_ref());
                 }
             }

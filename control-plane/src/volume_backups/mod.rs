@@ -97,18 +97,18 @@ fn series(state: &State, record: &VolumeRecord) -> Result<BackupSeries, ApiError
 pub fn repository_of(state: &State, series: &BackupSeries) -> Result<VolumeRepository, ApiError> {
     let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
     check_repository(state, &series.namespace, &series.location, has_host_access)?;
-    let problem = |code, reason: String| {
+    let secret_error = |code, reason: String| {
         ApiError::new(code, format!("secret {}/{}", series.namespace, series.secret), reason).hint(
             "backups need RESTIC_PASSWORD and, for S3, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, as its keys or as KEY='value' lines",
         )
     };
     let secret = state.data_named(DataKind::Secret, &series.namespace, &series.secret);
-    let secret = secret.ok_or_else(|| problem(ErrorCode::NotFound, "not found".to_string()))?;
+    let secret = secret.ok_or_else(|| secret_error(ErrorCode::NotFound, "not found".to_string()))?;
     let credentials = credentials::read(&secret.data, !series.location.starts_with('/'));
     Ok(VolumeRepository {
         volume: series.volume.clone(),
         location: series.location.clone(),
-        credentials: Some(credentials.map_err(|error| problem(ErrorCode::Invalid, error.to_string()))?),
+        credentials: Some(credentials.map_err(|error| secret_error(ErrorCode::Invalid, error.to_string()))?),
         id: series.repository.clone(),
         namespace: series.namespace.to_string(),
     })
@@ -124,7 +124,7 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
     drop(state);
     let result = match call {
         Ok((node, request)) => until_saved(context, &node, request).await,
-        Err(problem) => Err(problem),
+        Err(error) => Err(error),
     };
     let recorded = store_result(context, &series, &result, Operation::Backup(options)).await;
     let mut reply = result?;
@@ -136,11 +136,11 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
         let reason = "the backup was cancelled";
         return Err(ApiError::new(ErrorCode::Conflict, format!("volume {key}"), reason));
     }
-    if let Err(problem) = recorded {
-        tracing::warn!(%problem, volume = key, "failed to record the outcome of a backup");
+    if let Err(error) = recorded {
+        tracing::warn!(%error, volume = key, "failed to record the outcome of a backup");
         reply
             .warnings
-            .push(format!("the time of the backup was not recorded: {problem}"));
+            .push(format!("the time of the backup was not recorded: {error}"));
     }
     Ok(reply)
 }
@@ -163,7 +163,7 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
             let failed = |status| to_error(&status, &format!("node {}", node.name));
             reply.map(Response::into_inner).map_err(failed)
         }
-        Err(problem) => Err(problem),
+        Err(error) => Err(error),
     };
     store_result(context, &series, &result, Operation::Check { failed_at }).await
 }
@@ -270,10 +270,10 @@ async fn store_result(
 fn outcome(result: &Result<BackUpVolumeReply, ApiError>, backup: Option<BackupOptions>) -> Outcome {
     let reply = match result {
         Ok(reply) => reply,
-        Err(problem) if backup.is_some_and(|options| options.verify) => {
-            return Outcome::Unverified(problem.to_string());
+        Err(error) if backup.is_some_and(|options| options.verify) => {
+            return Outcome::Unverified(error.to_string());
         }
-        Err(problem) => return Outcome::Failed(problem.to_string()),
+        Err(error) => return Outcome::Failed(error.to_string()),
     };
     match (BackupObstacle::from_proto(reply.obstacle), backup, &reply.snapshot) {
         (Ok(obstacle), ..) => Outcome::Blocked(obstacle),
@@ -335,11 +335,11 @@ async fn snapshots(
 
 /// Returns a node, unless it is down or was removed.
 pub fn ready_node(state: &State, id: NodeId) -> Result<&Node, ApiError> {
-    let problem = |name: &str, reason| ApiError::new(ErrorCode::Conflict, format!("node {name}"), reason);
+    let conflict = |name: &str, reason| ApiError::new(ErrorCode::Conflict, format!("node {name}"), reason);
     match state.node(id) {
         Some(node) if state.is_ready(id) => Ok(node),
-        Some(node) => Err(problem(&node.name, "is down")),
-        None => Err(problem(&id.to_string(), "was removed")),
+        Some(node) => Err(conflict(&node.name, "is down")),
+        None => Err(conflict(&id.to_string(), "was removed")),
     }
 }
 

@@ -62,8 +62,8 @@ async fn removed_server_leaves_the_cluster() {
     );
     let status = cluster.until(|status| status.servers.len() == 2).await;
     assert!(status.servers.iter().all(|server| server.address != gone));
-    let problem = cluster.servers[2].failure().await;
-    assert!(problem.reason.contains("was removed"), "{problem}");
+    let error = cluster.servers[2].failure().await;
+    assert!(error.reason.contains("was removed"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

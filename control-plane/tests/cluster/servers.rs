@@ -115,7 +115,7 @@ impl Server {
         shutdown.cancel();
         match tokio::time::timeout(DEADLINE, task).await {
             Ok(Ok(Ok(()))) => Ok(()),
-            Ok(Ok(Err(problem))) => Err(format!("server {} stopped with {problem}", self.address)),
+            Ok(Ok(Err(error))) => Err(format!("server {} stopped with {error}", self.address)),
             Ok(Err(error)) => Err(format!("server {} panicked: {error}", self.address)),
             Err(_) => Err(format!("server {} did not stop within {DEADLINE:?}", self.address)),
         }

@@ -489,7 +489,7 @@ async fn only_one_of_several_concurrent_creations_succeeds() {
             let request = request.clone();
             async move { ClusterClient::new(channel).with_limits().apply(request).await }
         });
-        reply.await.err().map(|problem| problem.code)
+        reply.await.err().map(|error| error.code)
     };
     let (first, second, third) = tokio::join!(create(1), create(2), create(3));
     let refusals: Vec<ErrorCode> = [first, second, third].into_iter().flatten().collect();

@@ -58,7 +58,7 @@ async fn join_token_is_valid_once() {
     for result in futures::future::join_all((0..4).map(|_| cluster.join(&token))).await {
         match result {
             Ok(client) => joined.push(client),
-            Err(problem) => assert_eq!(problem.code, ErrorCode::Denied, "{problem}"),
+            Err(error) => assert_eq!(error.code, ErrorCode::Denied, "{error}"),
         }
     }
     assert_eq!(joined.len(), 1, "one of the concurrent enrolments succeeds");

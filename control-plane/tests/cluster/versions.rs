@@ -27,9 +27,9 @@ async fn a_server_that_is_too_old_cannot_join() {
         token: cluster.report.server_token.clone(),
     }));
     cluster.servers.push(old);
-    let problem = cluster.servers[1].failure().await;
+    let error = cluster.servers[1].failure().await;
     let reason = format!("is at cluster version {}", ClusterVersion::LATEST);
-    assert!(problem.reason.contains(&reason), "{problem}");
+    assert!(error.reason.contains(&reason), "{error}");
     assert_eq!(cluster.status().await.expect("a status").servers.len(), 1);
 }
 
@@ -50,10 +50,10 @@ async fn a_client_two_versions_ahead_is_told_what_to_run() {
         })
     };
     call(1).await.expect("adjacent versions work together");
-    let problem = call(2).await.expect_err("no common version");
+    let error = call(2).await.expect_err("no common version");
     assert!(
-        problem.object == "this client" && problem.hint.contains("use a release"),
-        "{problem}"
+        error.object == "this client" && error.hint.contains("use a release"),
+        "{error}"
     );
 }
 
@@ -87,7 +87,7 @@ async fn a_request_with_an_unknown_field_is_rejected() {
         }
     };
     let result = cluster.pool.call(Idempotency::Idempotent, call).await;
-    let problem = result.expect_err("the field is unknown");
-    assert_eq!(problem.reason, "unknown field number 1000");
-    assert!(problem.hint.contains("upgrade"), "{problem}");
+    let error = result.expect_err("the field is unknown");
+    assert_eq!(error.reason, "unknown field number 1000");
+    assert!(error.hint.contains("upgrade"), "{error}");
 }

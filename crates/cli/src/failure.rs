@@ -33,7 +33,7 @@ impl Failure {
     /// Replaces the error of a broken stream with its cause, if the cluster knows one.
     pub async fn diagnose(self, global: &Global) -> Self {
         match self {
-            Self::Problem(problem) => Self::Problem(gantry_client::diagnose(global, problem).await),
+            Self::Problem(error) => Self::Problem(gantry_client::diagnose(global, error).await),
             Self::Exit(code) => Self::Exit(code),
         }
     }
@@ -41,8 +41,8 @@ impl Failure {
     /// Prints the error to stderr and returns the exit code.
     pub fn report(&self) -> u8 {
         match self {
-            Self::Problem(problem) => {
-                output::note_lines(&render(problem, style::on_stderr()));
+            Self::Problem(error) => {
+                output::note_lines(&render(error, style::on_stderr()));
                 EXIT_FAILED
             }
             Self::Exit(code) => *code,
@@ -51,10 +51,10 @@ impl Failure {
 }
 
 /// Formats an error as `error: OBJECT: reason` and `help: hint`.
-pub fn render(problem: &ApiError, colored: bool) -> String {
+pub fn render(error: &ApiError, colored: bool) -> String {
     let ApiError {
         object, reason, hint, ..
-    } = problem;
+    } = error;
     let mut text = style::error("error:", colored);
     if !object.is_empty() {
         text.push_str(&format!(" {object}:"));
@@ -67,8 +67,8 @@ pub fn render(problem: &ApiError, colored: bool) -> String {
 }
 
 impl From<ApiError> for Failure {
-    fn from(problem: ApiError) -> Self {
-        Self::Problem(problem)
+    fn from(error: ApiError) -> Self {
+        Self::Problem(error)
     }
 }
 
@@ -94,16 +94,16 @@ mod tests {
 
     #[test]
     fn error_is_rendered_with_its_hint() {
-        let problem =
+        let error =
             ApiError::new(ErrorCode::NotFound, "service web", "does not exist").hint("list services with `gantry ps`");
         assert_eq!(
-            render(&problem, false),
+            render(&error, false),
             "error: service web: does not exist\nhelp: list services with `gantry ps`\n"
         );
         assert_eq!(
             render(&ApiError::new(ErrorCode::Internal, "", "broke"), false),
             "error: broke\n"
         );
-        assert!(output::escape::for_terminal(&render(&problem, true)).contains("\x1b["));
+        assert!(output::escape::for_terminal(&render(&error, true)).contains("\x1b["));
     }
 }

@@ -47,14 +47,14 @@ fn main() -> ExitCode {
         exit_fast(code);
     }
     if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
-        exit_fast(outcome.map_or_else(|problem| Failure::from(problem).report(), |()| 0));
+        exit_fast(outcome.map_or_else(|error| Failure::from(error).report(), |()| 0));
     }
     if let Some(code) = commands::oci::run_if_invoked(std::env::args_os()) {
         exit_fast(code);
     }
     clap_complete::CompleteEnv::with_factory(Cli::command).complete();
     let words = config_file::expand(std::env::args_os().collect())
-        .unwrap_or_else(|problem| exit_fast(Failure::from(problem).report()));
+        .unwrap_or_else(|error| exit_fast(Failure::from(error).report()));
     let cli = match docker_aliases::parse(words) {
         Ok(cli) if cli.global.namespace.is_some() && !cli.command.takes_namespace() => {
             let message = "-n/--namespace cannot be used with this command: its resources are not namespaced\n";

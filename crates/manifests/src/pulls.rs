@@ -144,7 +144,7 @@ pub async fn name_secrets(
     }
     let stored = match cluster.secret_names(application.namespace.as_str()).await {
         // The leader keeps the references that a service already has.
-        Err(problem) if matches!(problem.code, ErrorCode::Denied | ErrorCode::NotFound) => BTreeSet::new(),
+        Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => BTreeSet::new(),
         stored => stored?,
     };
     for spec in application.services.values_mut() {

@@ -42,7 +42,7 @@ pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Resul
             }
             let name = spec.shared_name.clone().unwrap_or_else(|| key.clone());
             let own = match cluster.resource(kind.into(), namespace, name.as_str()).await {
-                Err(problem) if problem.code == ErrorCode::Denied => continue,
+                Err(error) if error.code == ErrorCode::Denied => continue,
                 own => own?,
             };
             let copied = own.as_ref().and_then(Resource::data);
@@ -56,8 +56,8 @@ pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Resul
                 copied_bytes += spec.content.as_ref().map_or(0, |content| content.0.len());
                 if copied_bytes > COPIED_BYTES_MAX {
                     let reason = format!("the shared configs and secrets exceed {} MiB", COPIED_BYTES_MAX >> 20);
-                    let problem = ApiError::new(ErrorCode::Invalid, format!("{word} {namespace}/{key}"), reason);
-                    return Err(problem.hint("create them in this namespace"));
+                    let error = ApiError::new(ErrorCode::Invalid, format!("{word} {namespace}/{key}"), reason);
+                    return Err(error.hint("create them in this namespace"));
                 }
                 spec.labels
                     .insert(LABEL_COPIED.to_string(), DEFAULT_NAMESPACE.to_string());
@@ -77,7 +77,7 @@ fn is_copy(resource: &Resource) -> bool {
 /// Returns the shared object with this name, if the caller may read it.
 async fn shared(cluster: &dyn Cluster, kind: DataKind, name: &Name) -> Result<Option<Resource>, ApiError> {
     let found = match cluster.resource(kind.into(), DEFAULT_NAMESPACE, name.as_str()).await {
-        Err(problem) if problem.code == ErrorCode::Denied => None,
+        Err(error) if error.code == ErrorCode::Denied => None,
         found => found?,
     };
     Ok(found.filter(|resource| resource.metadata.annotations.contains_key(ANNOTATION_SHARED)))

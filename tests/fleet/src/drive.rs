@@ -102,9 +102,8 @@ impl Driver {
             let number = *replica_counts;
             let from = micros();
             let result = apply(&self.pool, namespace, &[number]).await;
-            let problem = result.err().map(|problem| problem.to_string());
-            requests
-                .push(json!({ "replica": format!("s0.{number}"), "from": from, "to": micros(), "problem": problem }));
+            let error = result.err().map(|error| error.to_string());
+            requests.push(json!({ "replica": format!("s0.{number}"), "from": from, "to": micros(), "problem": error }));
             tokio::time::sleep(pause).await;
         }
         Ok(json!(requests))
@@ -151,10 +150,10 @@ async fn apply_many(pool: &ServerPool, prefix: &str, count: usize, sizes: &[u32]
     });
     let results: Vec<Result<u64, ApiError>> = applies.buffer_unordered(workers).collect().await;
     let to = micros();
-    let problem = results.iter().find_map(|result| result.as_ref().err());
-    let problem = problem.map(ToString::to_string);
+    let error = results.iter().find_map(|result| result.as_ref().err());
+    let error = error.map(ToString::to_string);
     let latencies = results.into_iter().flatten().collect();
-    json!({ "from": from, "to": to, "took": distribution(latencies), "problem": problem })
+    json!({ "from": from, "to": to, "took": distribution(latencies), "problem": error })
 }
 
 /// Repeatedly applies a single service, alternating between one and two replicas and pausing after each response.
@@ -167,9 +166,9 @@ async fn probe(pool: ServerPool, pause: Duration, stopped: watch::Receiver<bool>
         let from = micros();
         match apply(&pool, "probe", &[replicas]).await {
             Ok(_) => latencies.push(micros() - from),
-            Err(problem) => {
+            Err(error) => {
                 problems += 1;
-                eprintln!("probe failed: {problem}");
+                eprintln!("probe failed: {error}");
             }
         }
         tokio::time::sleep(pause).await;
@@ -203,7 +202,7 @@ async fn status(pool: &ServerPool) -> Value {
                 "reachable": status.servers.iter().filter(|server| server.reachable).count(),
             })
         }
-        Err(problem) => json!({ "at": micros(), "problem": problem.to_string() }),
+        Err(error) => json!({ "at": micros(), "problem": error.to_string() }),
     }
 }
 

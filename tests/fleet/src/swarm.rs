@@ -140,6 +140,6 @@ async fn join(options: &Options, number: usize, metrics: Arc<Metrics>) -> Result
 fn retry_policy() -> RetryPolicy {
     RetryPolicy {
         timeout: gantry_model::DurationMs(u64::try_from(Duration::from_secs(120).as_millis()).unwrap_or(u64::MAX)),
-        on_retry: |problem: &ApiError| eprintln!("retrying: {problem}"),
+        on_retry: |error: &ApiError| eprintln!("retrying: {error}"),
     }
 }

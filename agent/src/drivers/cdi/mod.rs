@@ -281,8 +281,8 @@ devices:
         let edits = resolve_in(&["vendor.com/net=all".into()], &dirs).expect("known");
         assert_eq!(edits.env, ["WHICH=run"]);
 
-        let problem = resolve_in(&["vendor.com/net=9".into()], &dirs).expect_err("unknown");
-        let text = problem.to_string();
+        let error = resolve_in(&["vendor.com/net=9".into()], &dirs).expect_err("unknown");
+        let text = error.to_string();
         assert!(text.contains("vendor.com/net=0") && text.contains("bad.json"), "{text}");
     }
 }

@@ -51,7 +51,7 @@ impl NodeImages {
     /// Fetches an image. For an index, fetches the manifest for this platform.
     pub(super) async fn fetch(&self, digest: Digest, reference: &str) -> Result<(), Failure> {
         let fetched = self.fetch_named(digest, reference).await;
-        fetched.map_err(|problem| failure(reference, problem))
+        fetched.map_err(|error| failure(reference, error))
     }
 
     /// Like `fetch`, but returns the original error for callers that need its code.
@@ -255,10 +255,10 @@ impl NodeImages {
                 match self.fetch_from(&mut blobs, source, &origin.grant).await {
                     Ok(()) if blobs.is_empty() => return Ok(()),
                     Ok(()) => {}
-                    Err(FetchError::Local(problem)) => return Err(problem),
-                    Err(FetchError::Source(problem)) => {
-                        tracing::debug!(%problem, %wanted, from = source.address, "failed to fetch content from a node");
-                        last = problem;
+                    Err(FetchError::Local(error)) => return Err(error),
+                    Err(FetchError::Source(error)) => {
+                        tracing::debug!(%error, %wanted, from = source.address, "failed to fetch content from a node");
+                        last = error;
                     }
                 }
             }
@@ -327,9 +327,9 @@ impl NodeImages {
                 .iter()
                 .map(|blob| self.fetch_blob(blob.clone(), channel.clone(), peer.clone(), grant));
             for (blob, fetched) in batch.iter().zip(futures::future::join_all(fetches).await) {
-                if let Err(problem) = fetched {
+                if let Err(error) = fetched {
                     left.push(blob.clone());
-                    outcome = Err(problem);
+                    outcome = Err(error);
                 }
             }
         }
@@ -363,9 +363,9 @@ impl NodeImages {
         let written = blocking(move || store.resume_blob(&blob, offset, ChunkReader::new(source)));
         let receive = async move {
             let received = receive(&mut stream, &chunks, &peer).await;
-            if let Err(problem) = &received {
+            if let Err(error) = &received {
                 // The partial data is kept, but the reader must know that it is incomplete.
-                let _ = chunks.send(Err(io::Error::other(problem.to_string()))).await;
+                let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
             }
             received
         };
@@ -373,8 +373,8 @@ impl NodeImages {
         received?;
         written.map_err(|error| match ApiError::from(error) {
             // Trying another node would not help.
-            problem if problem.code == ErrorCode::Exhausted => FetchError::Local(problem),
-            problem => FetchError::Source(problem),
+            error if error.code == ErrorCode::Exhausted => FetchError::Local(error),
+            error => FetchError::Source(error),
         })
     }
 }
@@ -388,8 +388,8 @@ enum FetchError {
 }
 
 impl From<ApiError> for FetchError {
-    fn from(problem: ApiError) -> Self {
-        Self::Source(problem)
+    fn from(error: ApiError) -> Self {
+        Self::Source(error)
     }
 }
 

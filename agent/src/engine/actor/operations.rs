@@ -47,8 +47,8 @@ impl Actor {
         self.tasks.spawn_boxed(async move {
             let _guard = dir_lock.lock().await;
             let saved = blocking(move || store.save(&record)).await;
-            if let Err(problem) = &saved {
-                tracing::error!(%problem, "failed to save container record");
+            if let Err(error) = &saved {
+                tracing::error!(%error, "failed to save container record");
             }
             Outcome::Saved(saved)
         });
@@ -161,7 +161,7 @@ impl Actor {
     pub(super) fn on_connect(&mut self, joined: NetworkMembership, reply: Reply) {
         let mut networks = match self.networks() {
             Ok(networks) => networks,
-            Err(problem) => return respond(reply, Err(problem)),
+            Err(error) => return respond(reply, Err(error)),
         };
         if networks.iter().any(|known| known.network == joined.network) {
             let reason = format!("is already connected to network {}", joined.network);
@@ -174,12 +174,12 @@ impl Actor {
     pub(super) fn on_disconnect(&mut self, network: &str, reply: Reply) {
         let mut networks = match self.networks() {
             Ok(networks) => networks,
-            Err(problem) => return respond(reply, Err(problem)),
+            Err(error) => return respond(reply, Err(error)),
         };
         let Some(index) = networks.iter().position(|known| known.network == network) else {
             let reason = format!("is not connected to network {network}");
-            let problem = ApiError::new(ErrorCode::NotFound, self.record.object(), reason);
-            return respond(reply, Err(problem.hint("list its networks with `gantry inspect`")));
+            let error = ApiError::new(ErrorCode::NotFound, self.record.object(), reason);
+            return respond(reply, Err(error.hint("list its networks with `gantry inspect`")));
         };
         let left = networks.remove(index);
         self.change_networks(networks, NetworkChange::Leave(left), reply);
@@ -233,8 +233,8 @@ impl Actor {
     pub(super) fn on_update(&mut self, changes: ContainerUpdate, reply: Reply) {
         let ContainerUpdate { resources, restart } = changes;
         let resources = resources.map(|changes| self.record.spec.resources.clone().merge(changes));
-        if let Err(problem) = self.check_update(resources.as_ref(), restart.as_ref().map(|(policy, _)| policy)) {
-            return respond(reply, Err(problem));
+        if let Err(error) = self.check_update(resources.as_ref(), restart.as_ref().map(|(policy, _)| policy)) {
+            return respond(reply, Err(error));
         }
         let (Some(resources), true) = (resources.clone(), self.record.lifecycle.has_process()) else {
             self.apply_update(ContainerUpdate { resources, restart });
@@ -246,9 +246,9 @@ impl Actor {
         self.tasks.spawn_boxed(async move {
             let result = context.runtime.update_resources(id, resources.clone()).await;
             if result.is_err()
-                && let Err(problem) = context.runtime.update_resources(id, before).await
+                && let Err(error) = context.runtime.update_resources(id, before).await
             {
-                tracing::warn!(%problem, container = %id, "failed to roll back resource limits");
+                tracing::warn!(%error, container = %id, "failed to roll back resource limits");
             }
             let changes = Box::new(ContainerUpdate {
                 resources: Some(resources),

@@ -176,9 +176,9 @@ impl Networks for LocalNetworks {
             let avoid = context.cluster_pools();
             let attached = context.bridge.attach(id, avoid.clone()).await?;
             if ResolvConf::of_node().needs_forwarder()
-                && let Err(problem) = context.bridge.serve_dns(avoid).await
+                && let Err(error) = context.bridge.serve_dns(avoid).await
             {
-                tracing::warn!(%problem, "failed to start the DNS forwarder for builds");
+                tracing::warn!(%error, "failed to start the DNS forwarder for builds");
             }
             Ok::<_, ApiError>(attached)
         })?;
@@ -209,8 +209,8 @@ impl NetworkAttachment for Namespace {
 impl Drop for Namespace {
     fn drop(&mut self) {
         let detached = self.runtime.block_on(self.engine.context().bridge.detach(self.id));
-        if let Err(problem) = detached {
-            tracing::warn!(%problem, "failed to release the network of a build step; it remains until the agent restarts");
+        if let Err(error) = detached {
+            tracing::warn!(%error, "failed to release the network of a build step; it remains until the agent restarts");
         }
     }
 }

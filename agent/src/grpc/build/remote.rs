@@ -95,8 +95,8 @@ impl RemoteClient {
         let handler = Arc::clone(&self);
         let handling = task::spawn(blocking(move || {
             while let Some(message) = receiver.blocking_recv() {
-                if let Err(problem) = handler.handle_input(message) {
-                    handler.close(problem);
+                if let Err(error) = handler.handle_input(message) {
+                    handler.close(error);
                     return;
                 }
             }

@@ -47,9 +47,9 @@ pub(super) async fn open(
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let service = service.clone();
     task::spawn(async move {
-        if let Err(problem) = serve(&service, start, input, &sender).await {
+        if let Err(error) = serve(&service, start, input, &sender).await {
             // The client may have disconnected.
-            drop(sender.send(Err(from_error(&problem))).await);
+            drop(sender.send(Err(from_error(&error))).await);
         }
     });
     Ok(ReceiverStream::new(responses))
@@ -247,7 +247,7 @@ async fn start_attached(
     let failed = starting.await.unwrap_or(Ok(()));
     let code = entry.view.borrow().record.lifecycle.state.exit_code;
     match failed {
-        Err(problem) if !code.is_some_and(|code| CANNOT_RUN.contains(&code)) => Err(problem),
+        Err(error) if !code.is_some_and(|code| CANNOT_RUN.contains(&code)) => Err(error),
         Ok(()) | Err(_) => Ok((session, None)),
     }
 }
@@ -454,9 +454,9 @@ async fn forward_input(
             )
             | None => Ok(()),
         };
-        if let Err(problem) = done {
+        if let Err(error) = done {
             // The container has exited, which is reported separately.
-            tracing::debug!(%problem, container = %id, "failed to forward an attach message");
+            tracing::debug!(%error, container = %id, "failed to forward an attach message");
         }
     };
     // If the client that owns stdin disconnects, no writer is left.

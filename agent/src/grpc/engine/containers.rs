@@ -189,7 +189,7 @@ pub(super) async fn disconnect(
     request: DisconnectNetworkRequest,
 ) -> Result<StandaloneContainer, ApiError> {
     match service.engine.disconnect(&request.container, request.network).await {
-        Err(problem) if request.force && problem.code == ErrorCode::NotFound => inspect(service, &request.container),
+        Err(error) if request.force && error.code == ErrorCode::NotFound => inspect(service, &request.container),
         disconnected => Ok(disconnected?.to_proto()),
     }
 }

@@ -40,8 +40,8 @@ pub(super) fn watch(
                 Err(RecvError::Closed) => return,
                 Err(RecvError::Lagged(missed)) => {
                     let reason = format!("the client is too slow: {missed} events were dropped");
-                    let problem = ApiError::new(ErrorCode::Unavailable, "events", reason);
-                    Err(from_error(&problem.hint("retry, and narrow the events with --filter")))
+                    let error = ApiError::new(ErrorCode::Unavailable, "events", reason);
+                    Err(from_error(&error.hint("retry, and narrow the events with --filter")))
                 }
             };
             let is_last = step.is_err();

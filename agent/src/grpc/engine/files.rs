@@ -43,11 +43,11 @@ fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiEr
 async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, ApiError> {
     let containers = target.containers.clone();
     let id = target.id;
-    let problem = match blocking(move || containers.handle(id)).await {
-        Err(problem) if problem.code == ErrorCode::NotFound => problem,
+    let error = match blocking(move || containers.handle(id)).await {
+        Err(error) if error.code == ErrorCode::NotFound => error,
         opened => return opened,
     };
-    let launch = service.engine.rootfs_spec(target.id).await?.ok_or(problem)?;
+    let launch = service.engine.rootfs_spec(target.id).await?.ok_or(error)?;
     let containers = target.containers.clone();
     blocking(move || {
         containers.create_rootfs(&launch)?;
@@ -171,9 +171,9 @@ async fn receive(
             }
             Ok(None) => return Ok(()),
             Err(status) => {
-                let problem = to_error(&status, "copy");
-                let _ = chunks.send(Err(std::io::Error::other(problem.to_string()))).await;
-                return Err(problem);
+                let error = to_error(&status, "copy");
+                let _ = chunks.send(Err(std::io::Error::other(error.to_string()))).await;
+                return Err(error);
             }
         }
     }

@@ -321,7 +321,7 @@ pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<api::V
 
 fn encode_finding(finding: &Finding) -> api::ImageFinding {
     use api::image_finding::Problem;
-    let (problem, object) = match finding {
+    let (kind, object) = match finding {
         Finding::DamagedBlob { digest, .. } => (Problem::DamagedBlob, digest.to_string()),
         Finding::IncompleteImage { digest, .. } => (Problem::IncompleteImage, digest.to_string()),
         Finding::InconsistentImage { digest, .. } => (Problem::InconsistentImage, digest.to_string()),
@@ -329,7 +329,7 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
         Finding::DanglingName { reference } => (Problem::DanglingName, reference.to_string()),
     };
     api::ImageFinding {
-        problem: problem.into(),
+        problem: kind.into(),
         object,
         message: finding.to_string(),
         hint: finding.hint().into(),

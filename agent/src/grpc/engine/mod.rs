@@ -38,7 +38,7 @@ fn authorized<T>(request: Request<T>) -> Result<T, Status> {
 }
 
 fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(|problem| from_error(&problem))
+    result.map(Response::new).map_err(|error| from_error(&error))
 }
 
 fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {

@@ -40,7 +40,7 @@ pub(super) async fn open(
     task::spawn(async move {
         loop {
             let round = sample(&service, &request).await;
-            let round = round.map_err(|problem| from_error(&problem));
+            let round = round.map_err(|error| from_error(&error));
             if sender.send(round).await.is_err() || !request.stream {
                 return;
             }

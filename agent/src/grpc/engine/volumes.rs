@@ -176,7 +176,7 @@ pub(super) async fn inspect(service: &NodeService, name: &str) -> Result<LocalVo
 
 pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest) -> Result<Empty, ApiError> {
     let volume = match find(service, &request.name, false).await {
-        Err(problem) if request.force && problem.code == ErrorCode::NotFound => return Ok(Empty {}),
+        Err(error) if request.force && error.code == ErrorCode::NotFound => return Ok(Empty {}),
         found => found?,
     };
     if let Some(copy) = RetiredName::parse(&volume.name) {
@@ -185,8 +185,8 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
                 "is the {} of volume {}, which is kept for recovery",
                 copy.kind, copy.volume
             );
-            let problem = ApiError::new(ErrorCode::Conflict, volume.name.clone(), reason);
-            return Err(problem.hint("to remove its data for good, add --now"));
+            let error = ApiError::new(ErrorCode::Conflict, volume.name.clone(), reason);
+            return Err(error.hint("to remove its data for good, add --now"));
         }
         service.engine.context().volumes.purge(volume.name).await?;
         return Ok(Empty {});
@@ -207,9 +207,9 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
     // Only now, because deleting must work on a full disk. The leader tracks named volumes itself.
     if is_anonymous_volume(&volume.name)
         && !volume.users.is_empty()
-        && let Err(problem) = service.shared.disk.mark_deleted(&volume.name)
+        && let Err(error) = service.shared.disk.mark_deleted(&volume.name)
     {
-        tracing::warn!(%problem, volume = volume.name, "the slot's next replica will not report the deletion");
+        tracing::warn!(%error, volume = volume.name, "the slot's next replica will not report the deletion");
     }
     Ok(Empty {})
 }
@@ -327,8 +327,8 @@ fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
             Some(("dangling", "true" | "1")) => dangling = Some(true),
             Some(("dangling", "false" | "0")) => dangling = Some(false),
             _ => {
-                let problem = ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), "unknown filter");
-                return Err(problem.hint("use name=TEXT, label=KEY[=VALUE] or dangling=true|false"));
+                let error = ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), "unknown filter");
+                return Err(error.hint("use name=TEXT, label=KEY[=VALUE] or dangling=true|false"));
             }
         }
     }

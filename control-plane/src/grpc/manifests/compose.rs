@@ -58,8 +58,8 @@ impl Project {
             Pulls::of(application, &images).store(application);
             let message: gantry_proto::api::Application = application.to_proto();
             if message.encoded_len() > REQUEST_BYTES_MAX {
-                let problem = too_large(format!("expands to more than {} MiB", REQUEST_BYTES_MAX >> 20));
-                return Err(problem.hint("split it into several projects"));
+                let error = too_large(format!("expands to more than {} MiB", REQUEST_BYTES_MAX >> 20));
+                return Err(error.hint("split it into several projects"));
             }
             reply.namespaces.insert(application.namespace.to_string());
         }
@@ -76,16 +76,16 @@ impl Project {
             && let Some(application) = self.application.take()
         {
             let namespace = application.namespace.to_string();
-            if let Err(problem) = with_deadline(self.submit(api, goal, application)).await {
+            if let Err(error) = with_deadline(self.submit(api, goal, application)).await {
                 if matches!(
-                    problem.code,
+                    error.code,
                     ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Internal
                 ) {
-                    return Err(problem);
+                    return Err(error);
                 }
                 self.reply
                     .diagnostics
-                    .push(self.declarations.diagnostic(&namespace, &problem));
+                    .push(self.declarations.diagnostic(&namespace, &error));
             }
         }
         Ok(self.reply.finish())
@@ -94,7 +94,7 @@ impl Project {
     async fn submit(&mut self, api: &Loopback, goal: Goal, mut application: Application) -> Result<(), ApiError> {
         let images = match api.images().await {
             // Every image then counts as one that may be pulled.
-            Err(problem) if problem.code == ErrorCode::Denied => ClusterImages::default(),
+            Err(error) if error.code == ErrorCode::Denied => ClusterImages::default(),
             images => images?,
         };
         name_secrets(api, &mut application, &images).await?;

@@ -77,12 +77,12 @@ impl Objects {
         let mut changes = Vec::new();
         if goal == Goal::Plan {
             changes = with_deadline(session.plan(&self.objects)).await?;
-        } else if let Err(problem) = with_deadline(session.apply(&self.objects, &mut changes)).await {
+        } else if let Err(error) = with_deadline(session.apply(&self.objects, &mut changes)).await {
             // A failed call could not list what was written.
             if changes.is_empty() {
-                return Err(problem);
+                return Err(error);
             }
-            let message = format!("the apply was interrupted: {}", problem.reason);
+            let message = format!("the apply was interrupted: {}", error.reason);
             self.reply.note(Severity::Error, &message, "apply the manifest again");
         }
         self.reply.changes = changes.into_iter().map(change).collect();

@@ -82,9 +82,9 @@ pub fn summarizer<'a>(state: &'a State, now: Timestamp) -> impl FnMut(Rule<'a>) 
 }
 
 fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now: Timestamp) -> RouteSummary {
-    let (ready, problem) = endpoints.map_or((0, None), |status| (status.ready, status.problem.as_deref()));
-    let serving = match problem {
-        Some(problem) => Status::new(Failed, "broken", problem),
+    let (ready, reason) = endpoints.map_or((0, None), |status| (status.ready, status.problem.as_deref()));
+    let serving = match reason {
+        Some(reason) => Status::new(Failed, "broken", reason),
         None if row.ingress.port.is_none() => Status::new(Healthy, "redirecting", ""),
         None if ready == 0 => Status::new(Degraded, "no endpoints", "no replica is ready"),
         None => Status::new(Healthy, "serving", ""),
@@ -103,7 +103,7 @@ fn summary(state: &State, row: Rule<'_>, endpoints: Option<&EndpointStatus>, now
         rule: Some(row.ingress.to_proto()),
         endpoints: Some(api::EndpointStatus {
             ready: count(ready),
-            problem: problem.unwrap_or_default().to_string(),
+            problem: reason.unwrap_or_default().to_string(),
         }),
         status: Some(worse.unwrap_or_else(|| serving.message())),
         certificate,

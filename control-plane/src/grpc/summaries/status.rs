@@ -182,8 +182,8 @@ fn impairment(
     let is_blocked = status.replicas.active == 0 && !converged.message.is_empty();
     let active = state.replicas_of(service.id).filter(|replica| replica.is_active());
     let mut statuses = active.map(|replica| Status::of_replica(state, replica));
-    let problem = statuses.find(|status| is_problem(status.condition));
-    problem.map(|status| status.label).or(is_blocked.then_some("blocked"))
+    let unhealthy = statuses.find(|status| is_problem(status.condition));
+    unhealthy.map(|status| status.label).or(is_blocked.then_some("blocked"))
 }
 
 /// Returns whether an object in this condition needs attention.

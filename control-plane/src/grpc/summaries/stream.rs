@@ -112,7 +112,7 @@ impl Streams {
         request: R,
         query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
     ) -> Result<Response<ResponseStream<T>>, Status> {
-        let call = wire::caller().map_err(|problem| from_error(&problem))?;
+        let call = wire::caller().map_err(|error| from_error(&error))?;
         let mut stream = Stream {
             shared: self.clone(),
             call,
@@ -126,15 +126,15 @@ impl Streams {
         };
         // This also waits until the server has applied the caller's earlier writes.
         stream.check_quorum().await;
-        let first = stream.compute().await.map_err(|problem| from_error(&problem))?;
+        let first = stream.compute().await.map_err(|error| from_error(&error))?;
         let (sender, messages) = Outbox::<T>::new(1);
         task::spawn(async move {
             let ended = tokio::select! {
                 () = sender.closed() => Ok(()),
                 ended = stream.run(first, &sender) => ended,
             };
-            if let Err(problem) = ended {
-                sender.fail(&problem).await;
+            if let Err(error) = ended {
+                sender.fail(&error).await;
             }
         });
         Ok(Response::new(messages))

@@ -182,10 +182,10 @@ struct Log {
 
 impl Log {
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, ApiError> {
-        if let Some(problem) = self.failure.take() {
+        if let Some(error) = self.failure.take() {
             // The connection discards what it has not yet sent.
             tokio::time::sleep(IDLE_INTERVAL).await;
-            return Err(problem);
+            return Err(error);
         }
         if self.room == 0 {
             return Ok(None);
@@ -195,9 +195,9 @@ impl Log {
         while let Some(record) = next.take() {
             match record {
                 Ok(record) => self.append(&record, &mut text),
-                Err(problem) => {
-                    text.extend_from_slice(format!("error: {problem}\n").as_bytes());
-                    self.failure = Some(problem);
+                Err(error) => {
+                    text.extend_from_slice(format!("error: {error}\n").as_bytes());
+                    self.failure = Some(error);
                 }
             }
             if text.len() < CHUNK_BYTES && self.failure.is_none() {

@@ -149,8 +149,8 @@ impl<'a> Pod<'a> {
 }
 
 /// Converts the failure to reach a container. A node stays unreachable for longer than clients retry, so they are not asked to.
-fn agent_failure(problem: ApiError) -> Status {
-    let mut status = cluster_error(problem);
+fn agent_failure(error: ApiError) -> Status {
+    let mut status = cluster_error(error);
     *status.details = Value::Null;
     status
 }

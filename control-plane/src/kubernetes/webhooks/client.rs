@@ -160,11 +160,11 @@ async fn connect_to_service(context: &Context, service: &Value, port: u16) -> Re
         };
         match timeout(limit, forward(context, node, replica, port)).await {
             Ok(Ok(connection)) => return Ok(connection),
-            Ok(Err(problem)) if problem.code == ErrorCode::Exhausted => {
+            Ok(Err(error)) if error.code == ErrorCode::Exhausted => {
                 endpoints.insert(0, (replica, port));
                 sleep(RETRY_INTERVAL).await;
             }
-            Ok(Err(problem)) => why = problem.to_string(),
+            Ok(Err(error)) => why = error.to_string(),
             Err(_) => why = format!("node {} does not respond", node.name),
         }
     }

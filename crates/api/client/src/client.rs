@@ -185,8 +185,8 @@ async fn refresh_servers(config: &Config, pool: &ServerPool) -> Result<(), ApiEr
 }
 
 /// Returns whether an error concerns the server rather than the request.
-fn is_transient(problem: &ApiError) -> bool {
-    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) || status::is_overloaded(problem)
+fn is_transient(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) || status::is_overloaded(error)
 }
 
 /// Returns the next message of a watch, or `None` if it can be resumed on another connection.
@@ -205,13 +205,13 @@ pub fn stream_problem(status: &Status) -> ApiError {
 
 /// Replaces a broken-stream error with the cluster's authorization error, if the cluster now rejects this identity.
 /// Revocation closes connections without a status, so only a new request reveals the reason.
-pub async fn diagnose(config: impl Into<Config>, problem: ApiError) -> ApiError {
-    if problem.code != ErrorCode::Unavailable || problem.object != STREAM_PEER {
-        return problem;
+pub async fn diagnose(config: impl Into<Config>, error: ApiError) -> ApiError {
+    if error.code != ErrorCode::Unavailable || error.object != STREAM_PEER {
+        return error;
     }
     match tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe(config.into())).await {
         Ok(Err(denied)) if denied.code == ErrorCode::Denied => denied,
-        _ => problem,
+        _ => error,
     }
 }
 

@@ -269,8 +269,8 @@ mod tests {
             context: Some(dir.path().join("context")),
             ..Config::default()
         };
-        let problem = Context::load(&config).expect_err("no context exists");
-        assert!(problem.hint.contains("cluster init"), "{problem}");
+        let error = Context::load(&config).expect_err("no context exists");
+        assert!(error.hint.contains("cluster init"), "{error}");
         let ca = CertificateAuthority::generate("test", &System).expect("CA is generated");
         let subject = Subject {
             role: Role::Admin,
@@ -290,8 +290,8 @@ mod tests {
             "the same cluster again"
         );
         assert!(config.check_not_admin().is_err());
-        let problem = config.check_overwrite(None).expect_err("another cluster");
-        assert!(problem.hint.contains("--context"), "{problem}");
+        let error = config.check_overwrite(None).expect_err("another cluster");
+        assert!(error.hint.contains("--context"), "{error}");
         let (loaded, servers) = Context::load(&config).expect("loaded");
         assert_eq!((loaded.id, servers), (identity.id, context.servers));
         let updated = Context {

@@ -64,9 +64,9 @@ impl Engine {
             name.parse()
                 .map_err(|_| ApiError::new(ErrorCode::Invalid, format!("node {name}"), "invalid node name"))
         });
-        let client = Client::open(config).await.map_err(|problem| match node {
-            Some(_) => problem,
-            None => no_agent(&problem),
+        let client = Client::open(config).await.map_err(|error| match node {
+            Some(_) => error,
+            None => no_agent(&error),
         })?;
         Ok(Self {
             channel: client.channel().await?,
@@ -199,10 +199,10 @@ async fn connect(socket: &Path) -> Result<BearerChannel, ApiError> {
     })
 }
 
-fn no_agent(problem: &ApiError) -> ApiError {
+fn no_agent(error: &ApiError) -> ApiError {
     let reason = format!(
         "no agent is running on this machine, and no cluster is configured: {}",
-        problem.reason
+        error.reason
     );
     ApiError::new(ErrorCode::Unavailable, "node", reason)
         .hint("start one with `gantry dev`, or join a cluster with `gantry cluster join`")

@@ -22,9 +22,9 @@ pub fn file_error(action: &str, path: &Path, error: &io::Error) -> ApiError {
     };
     let text = error.to_string();
     let plain = text.split(" (os error").next().unwrap_or_default().to_lowercase();
-    let problem = ApiError::new(code, path.display().to_string(), format!("cannot {action}: {plain}"));
+    let error = ApiError::new(code, path.display().to_string(), format!("cannot {action}: {plain}"));
     match hint {
-        "" => problem,
-        hint => problem.hint(hint),
+        "" => error,
+        hint => error.hint(hint),
     }
 }

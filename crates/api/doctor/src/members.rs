@@ -69,11 +69,11 @@ pub fn servers(survey: &Survey) -> Check {
     };
     let mut check = Check::new("servers", Some(format!("responding: {responding} of {total}")));
     if survey.best().is_none() {
-        for (address, problem) in &survey.failures {
+        for (address, error) in &survey.failures {
             check.add(
                 Status::Error,
                 &server_object(address),
-                problem.reason.as_str(),
+                error.reason.as_str(),
                 START_SERVER,
             );
         }
@@ -111,9 +111,9 @@ pub fn nodes(survey: &Survey) -> Check {
         summary.push_str(&format!(", a sample of the {total} nodes; `gantry doctor` checks all"));
     }
     let mut check = Check::new("nodes", is_measured.then_some(summary));
-    if let Some(problem) = &survey.nodes_failure {
-        let reason = format!("failed to probe the nodes: {}", problem.reason);
-        check.add(Status::Error, &problem.object, reason, "run `gantry doctor` again");
+    if let Some(error) = &survey.nodes_failure {
+        let reason = format!("failed to probe the nodes: {}", error.reason);
+        check.add(Status::Error, &error.object, reason, "run `gantry doctor` again");
     }
     if let Some(best) = survey.best().filter(|best| best.reply.nodes_skipped > 0) {
         let reason = format!("nodes not probed for lack of time: {}", best.reply.nodes_skipped);

@@ -44,11 +44,11 @@ pub fn ports(survey: &Survey) -> Check {
         let mut members = survey.servers().iter();
         members.any(|server| pod_address(&server.address).as_deref() == Some(address))
     };
-    for (address, problem) in &survey.failures {
-        if !is_running(address) || !matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) {
+    for (address, error) in &survey.failures {
+        if !is_running(address) || !matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) {
             continue;
         }
-        let reason = format!("cannot connect to server {address}: {}", problem.reason);
+        let reason = format!("cannot connect to server {address}: {}", error.reason);
         check.add(Status::Warning, "this machine", reason, OPEN_TCP);
     }
     for view in &survey.views {
@@ -129,12 +129,12 @@ pub fn mtu(survey: &Survey) -> Check {
 pub fn firewall(survey: &Survey) -> Check {
     let mut check = Check::new("firewall", nodes_checked(survey));
     for (name, report) in survey.node_reports() {
-        for problem in &report.firewall_problems {
+        for finding in &report.firewall_problems {
             check.add(
                 Status::Warning,
                 &name,
                 "its host firewall may block cluster traffic",
-                problem.as_str(),
+                finding.as_str(),
             );
         }
     }

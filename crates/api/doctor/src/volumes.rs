@@ -45,7 +45,7 @@ impl VolumeProblem {
     pub fn of(volume: &VolumeProtection, now: Timestamp) -> impl Iterator<Item = Self> {
         let intervals_ms = volume.standby_every_ms.saturating_mul(STANDBY_INTERVALS_MAX);
         let is_stale = move |at| now.since(Timestamp(at)).0.saturating_sub(STANDBY_GRACE.0) > intervals_ms;
-        Self::ALL.into_iter().filter(move |problem| match problem {
+        Self::ALL.into_iter().filter(move |finding| match finding {
             Self::BackupBlocked => volume.backup_obstacle() != BackupObstacle::Unspecified,
             Self::CheckFailed => volume.has_check_failed,
             Self::BackupFailed => volume.backup_failed_at_ms.is_some(),
@@ -103,8 +103,8 @@ fn add_findings(check: &mut Check, volume: &VolumeDiagnosis, now: Timestamp) {
     let retry = || format!("`gantry events` has the reason; after fixing it, run `gantry volume backup {name}`");
     let standby = |reason: String| (reason, STANDBY_REMEDY.to_string());
     let is_blocked = protection.backup_obstacle() != BackupObstacle::Unspecified;
-    for problem in VolumeProblem::of(protection, now) {
-        let (reason, remedy) = match problem {
+    for finding in VolumeProblem::of(protection, now) {
+        let (reason, remedy) = match finding {
             VolumeProblem::BackupBlocked => describe_obstacle(protection.backup_obstacle(), name),
             VolumeProblem::BackupFailed | VolumeProblem::BackupOverdue | VolumeProblem::CheckFailed if is_blocked => {
                 continue;

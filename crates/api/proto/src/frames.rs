@@ -122,11 +122,11 @@ mod tests {
             (&[0, 0, 0, 0, 1, 0xff], "decode"),
         ];
         for (bytes, word) in cases {
-            let problem = FrameDecoder::default()
+            let error = FrameDecoder::default()
                 .read(&mut Bytes::from_static(bytes), 400)
                 .and_then(|frame| frame.as_ref().map(decode_frame).transpose())
                 .expect_err(word);
-            assert!(problem.to_string().contains(word), "{problem}");
+            assert!(error.to_string().contains(word), "{error}");
         }
     }
 }

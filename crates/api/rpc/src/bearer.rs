@@ -38,7 +38,7 @@ impl Bearer {
 
 impl Interceptor for Bearer {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let versions = supported_versions().map_err(|problem| from_error(&problem))?;
+        let versions = supported_versions().map_err(|error| from_error(&error))?;
         let versions: MetadataValue<Ascii> = versions.to_string().parse().expect("a range is printable ASCII");
         request.metadata_mut().insert(VERSIONS_HEADER, versions);
         if let Some(value) = &self.0 {

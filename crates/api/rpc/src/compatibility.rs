@@ -36,8 +36,8 @@ fn is_checked(path: &str) -> bool {
 }
 
 async fn intercept(State(versions): State<VersionRange>, request: Request, next: Next) -> Response {
-    if let Err(problem) = check_client(versions, &request) {
-        return from_error(&problem).into_http();
+    if let Err(error) = check_client(versions, &request) {
+        return from_error(&error).into_http();
     }
     let path = request.uri().path();
     let Some(method) = is_checked(path).then(|| MethodType::of(path)).flatten() else {
@@ -54,7 +54,7 @@ async fn intercept(State(versions): State<VersionRange>, request: Request, next:
     let response = next.run(request).await;
     // A handler that relays the body reports its failure as a broken connection.
     match rejection.get() {
-        Some(problem) => from_error(problem).into_http(),
+        Some(error) => from_error(error).into_http(),
         None => response,
     }
 }
@@ -142,9 +142,9 @@ impl hyper::body::Body for CheckedBody {
         let frame = ready!(hyper::body::Body::poll_frame(Pin::new(&mut this.body), context));
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
-            && let Err(problem) = this.messages.push(data)
+            && let Err(error) = this.messages.push(data)
         {
-            let status = from_error(this.rejection.get_or_init(|| problem));
+            let status = from_error(this.rejection.get_or_init(|| error));
             return Poll::Ready(Some(Err(axum::Error::new(status))));
         }
         Poll::Ready(frame)

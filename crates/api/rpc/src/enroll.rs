@@ -119,11 +119,11 @@ async fn enroll_once(servers: &[String], token: &Token, request: &EnrollRequest)
     let mut not_ready = None;
     for address in servers {
         match enroll_at(address, token, request).await {
-            Err(EnrollFailure::NotReady(problem)) => not_ready = Some(problem),
-            Err(EnrollFailure::Transient(problem)) => last = problem,
-            Err(EnrollFailure::OtherCluster(problem)) if last.code != ErrorCode::Unavailable => last = problem,
+            Err(EnrollFailure::NotReady(error)) => not_ready = Some(error),
+            Err(EnrollFailure::Transient(error)) => last = error,
+            Err(EnrollFailure::OtherCluster(error)) if last.code != ErrorCode::Unavailable => last = error,
             Err(EnrollFailure::OtherCluster(_)) => {}
-            Err(EnrollFailure::Permanent(problem)) => return Err(problem),
+            Err(EnrollFailure::Permanent(error)) => return Err(error),
             Ok(reply) => return Ok(reply),
         }
     }
@@ -143,12 +143,12 @@ enum EnrollFailure {
 }
 
 impl From<ApiError> for EnrollFailure {
-    fn from(problem: ApiError) -> Self {
-        match problem.code {
+    fn from(error: ApiError) -> Self {
+        match error.code {
             // The outcome of a write that has timed out is unknown, and repeating the request is safe.
             ErrorCode::Unavailable | ErrorCode::Timeout => Self::Transient(ApiError {
                 code: ErrorCode::Unavailable,
-                ..problem
+                ..error
             }),
             ErrorCode::Invalid
             | ErrorCode::NotFound
@@ -156,24 +156,24 @@ impl From<ApiError> for EnrollFailure {
             | ErrorCode::AlreadyExists
             | ErrorCode::Denied
             | ErrorCode::Exhausted
-            | ErrorCode::Internal => Self::Permanent(problem),
+            | ErrorCode::Internal => Self::Permanent(error),
         }
     }
 }
 
 fn classify_failure(status: &Status, object: &str) -> EnrollFailure {
-    let problem = status::to_error(status, object);
-    if problem.code == ErrorCode::Unavailable && status::is_from_peer(status) {
-        return EnrollFailure::NotReady(problem);
+    let error = status::to_error(status, object);
+    if error.code == ErrorCode::Unavailable && status::is_from_peer(status) {
+        return EnrollFailure::NotReady(error);
     }
     if !status::is_foreign_ca(status) {
-        return EnrollFailure::from(problem);
+        return EnrollFailure::from(error);
     }
-    let problem = ApiError::new(ErrorCode::Denied, problem.object, problem.reason).hint(
+    let error = ApiError::new(ErrorCode::Denied, error.object, error.reason).hint(
         "check the address; if it is correct, the token belongs to another cluster or predates a CA rotation: \
          create one for this cluster with `gantry cluster token create`",
     );
-    EnrollFailure::OtherCluster(problem)
+    EnrollFailure::OtherCluster(error)
 }
 
 async fn enroll_at(address: &str, token: &Token, request: &EnrollRequest) -> Result<EnrollReply, EnrollFailure> {

@@ -33,7 +33,7 @@ where
     loop {
         let due = match due(&credentials, env) {
             Ok(due) => due,
-            Err(problem) => return tracing::error!(%problem, "failed to schedule certificate renewal"),
+            Err(error) => return tracing::error!(%error, "failed to schedule certificate renewal"),
         };
         if shutdown
             .run_until_cancelled(wait_until(due, &credentials, env))
@@ -56,8 +56,8 @@ where
                     continue;
                 }
             }
-            Err(problem) => {
-                tracing::warn!(%problem, retry_s = RETRY_DELAY.as_secs(), "failed to renew the certificate")
+            Err(error) => {
+                tracing::warn!(%error, retry_s = RETRY_DELAY.as_secs(), "failed to renew the certificate")
             }
         }
         if shutdown
@@ -114,8 +114,8 @@ async fn accept(
     let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem)?;
     if !identity.peer()?.is_valid_at(System.now()) {
         let reason = "is not valid by this machine's clock, so the previous one stays in use";
-        let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "new certificate", reason);
-        return Err(problem.hint("correct the clock of this machine or of the servers; see `gantry doctor`"));
+        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "new certificate", reason);
+        return Err(error.hint("correct the clock of this machine or of the servers; see `gantry doctor`"));
     }
     activate(credentials, dir, identity).await
 }

@@ -34,7 +34,7 @@ impl RetryPolicy {
     /// The policy of servers and agents: long enough for a whole rack to boot after a power cut. Logs the errors.
     pub const DAEMON: Self = Self {
         timeout: DurationMs::secs(600),
-        on_retry: |problem| tracing::warn!(%problem, "the cluster is not ready yet; retrying"),
+        on_retry: |error| tracing::warn!(%error, "the cluster is not ready yet; retrying"),
     };
 
     /// Returns the policy for interactive commands.
@@ -62,21 +62,21 @@ impl RetryPolicy {
         let mut last_reported: Option<(ApiError, DurationMs)> = None;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            let problem = match operation().await {
-                Err(problem) if is_transient(&problem) => problem,
+            let error = match operation().await {
+                Err(error) if is_transient(&error) => error,
                 result => return result,
             };
             let now = System.monotonic();
             let delay = backoff.next_delay(&System);
             if (now - started).to_std() + delay > self.timeout.to_std() {
-                return Err(problem);
+                return Err(error);
             }
             let already_reported = last_reported
                 .as_ref()
-                .is_some_and(|(last, at)| *last == problem && now.0 - at.0 < REPORT_INTERVAL.0);
+                .is_some_and(|(last, at)| *last == error && now.0 - at.0 < REPORT_INTERVAL.0);
             if !already_reported {
-                (self.on_retry)(&problem);
-                last_reported = Some((problem, now));
+                (self.on_retry)(&error);
+                last_reported = Some((error, now));
             }
             tokio::time::sleep(delay).await;
         }

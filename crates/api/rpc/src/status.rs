@@ -66,8 +66,8 @@ impl Rejection {
 
     /// Returns the status for `problem`, marked with this rejection.
     #[must_use]
-    pub fn status(self, problem: &ApiError) -> Status {
-        let mut status = from_error(problem);
+    pub fn status(self, error: &ApiError) -> Status {
+        let mut status = from_error(error);
         let value = MetadataValue::from_static(self.as_str());
         status.metadata_mut().insert(REJECTION_TRAILER, value);
         status
@@ -124,28 +124,28 @@ pub const fn error_code(grpc_code: Code) -> ErrorCode {
 
 /// Returns the status that carries an error.
 #[must_use]
-pub fn from_error(problem: &ApiError) -> Status {
-    with_code(grpc_code(problem.code), problem)
+pub fn from_error(error: &ApiError) -> Status {
+    with_code(grpc_code(error.code), error)
 }
 
 /// Like [`from_error`], for an unauthenticated caller.
 #[must_use]
-pub fn unauthenticated(problem: &ApiError) -> Status {
-    with_code(Code::Unauthenticated, problem)
+pub fn unauthenticated(error: &ApiError) -> Status {
+    with_code(Code::Unauthenticated, error)
 }
 
 /// Returns the status for a resource version that the server's history no longer reaches.
 #[must_use]
 pub fn version_too_old(version: u64) -> Status {
-    let problem = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), TOO_OLD);
-    let problem = problem.hint("list again from the first page, and watch from the version of that list");
-    with_reason(Code::OutOfRange, "VERSION_TOO_OLD", &problem)
+    let error = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), TOO_OLD);
+    let error = error.hint("list again from the first page, and watch from the version of that list");
+    with_reason(Code::OutOfRange, "VERSION_TOO_OLD", &error)
 }
 
 /// Returns whether an error was made by [`version_too_old`].
 #[must_use]
-pub fn is_version_too_old(problem: &ApiError) -> bool {
-    problem.code == ErrorCode::Invalid && problem.reason == TOO_OLD
+pub fn is_version_too_old(error: &ApiError) -> bool {
+    error.code == ErrorCode::Invalid && error.reason == TOO_OLD
 }
 
 /// Returns the error for a request that had no effect and should be repeated later. Its status has a `RetryInfo`.
@@ -169,8 +169,8 @@ pub fn retry_delay(status: &Status) -> Option<Duration> {
 /// Returns the status for a caller without credentials.
 #[must_use]
 pub fn no_certificate() -> Status {
-    let problem = ApiError::new(ErrorCode::Denied, "this client", "presented no cluster certificate");
-    unauthenticated(&problem.hint(
+    let error = ApiError::new(ErrorCode::Denied, "this client", "presented no cluster certificate");
+    unauthenticated(&error.hint(
         "join first: `gantry cluster join --token-file FILE ADDRESS`, with a token from `gantry cluster token create`",
     ))
 }
@@ -237,32 +237,32 @@ pub fn token_command(role: Role) -> String {
 /// Returns the status of a server that is not the leader: `FAILED_PRECONDITION`.
 #[must_use]
 pub fn not_leader() -> Status {
-    let problem = ApiError::new(ErrorCode::Unavailable, "this server", "is not the leader");
-    with_code(Code::FailedPrecondition, &problem)
+    let error = ApiError::new(ErrorCode::Unavailable, "this server", "is not the leader");
+    with_code(Code::FailedPrecondition, &error)
 }
 
-fn with_code(grpc_code: Code, problem: &ApiError) -> Status {
-    let known = REASONS.into_iter().find(|(code, _)| *code == problem.code);
-    with_reason(grpc_code, known.map_or("INTERNAL", |(_, reason)| reason), problem)
+fn with_code(grpc_code: Code, error: &ApiError) -> Status {
+    let known = REASONS.into_iter().find(|(code, _)| *code == error.code);
+    with_reason(grpc_code, known.map_or("INTERNAL", |(_, reason)| reason), error)
 }
 
-fn with_reason(grpc_code: Code, reason: &str, problem: &ApiError) -> Status {
-    let object = truncate_text(&problem.object, OBJECT_BYTES_MAX);
-    let description = truncate_text(&problem.reason, TEXT_BYTES_MAX);
-    let hint = truncate_text(&problem.hint, TEXT_BYTES_MAX);
+fn with_reason(grpc_code: Code, reason: &str, error: &ApiError) -> Status {
+    let object = truncate_text(&error.object, OBJECT_BYTES_MAX);
+    let description = truncate_text(&error.reason, TEXT_BYTES_MAX);
+    let hint = truncate_text(&error.hint, TEXT_BYTES_MAX);
     let mut metadata = HashMap::from([("object".to_string(), object.clone()), ("hint".to_string(), hint)]);
     metadata.retain(|_, text| !text.is_empty());
     let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
-    if is_overloaded(problem) {
+    if is_overloaded(error) {
         details.set_retry_info(Some(RETRY_DELAY));
     }
-    for (path, reason) in &problem.fields {
+    for (path, reason) in &error.fields {
         details.add_bad_request_violation(
             truncate_text(path, OBJECT_BYTES_MAX),
             truncate_text(reason, OBJECT_BYTES_MAX),
         );
     }
-    if grpc_code == Code::InvalidArgument && problem.fields.is_empty() && is_field_path(&object) {
+    if grpc_code == Code::InvalidArgument && error.fields.is_empty() && is_field_path(&object) {
         details.add_bad_request_violation(object.as_str(), description.as_str());
     }
     let message = if object.is_empty() {
@@ -292,8 +292,8 @@ fn truncate_text(text: &str, bytes_max: usize) -> String {
 /// Converts a status into an error; `object` names the callee, such as `server 10.0.0.1:7600`.
 #[must_use]
 pub fn to_error(status: &Status, object: &str) -> ApiError {
-    if let Some(problem) = from_details(status) {
-        return problem;
+    if let Some(error) = from_details(status) {
+        return error;
     }
     if let Some(failure) = connect_failure(status) {
         return failure.to_error(object);
@@ -323,11 +323,11 @@ pub fn to_error(status: &Status, object: &str) -> ApiError {
         (_, "") => status.code().description().to_string(),
         (_, message) => describe_transport_error(message),
     };
-    let problem = ApiError::new(code, object, reason);
+    let error = ApiError::new(code, object, reason);
     match (status.code(), code) {
-        (Code::Unimplemented, _) => problem.hint("both sides must run compatible versions of gantry"),
-        (_, ErrorCode::Unavailable) => problem.hint("check that the server is running and reachable over the network"),
-        _ => problem,
+        (Code::Unimplemented, _) => error.hint("both sides must run compatible versions of gantry"),
+        (_, ErrorCode::Unavailable) => error.hint("check that the server is running and reachable over the network"),
+        _ => error,
     }
 }
 
@@ -415,20 +415,20 @@ mod tests {
     #[test]
     fn every_error_round_trips() {
         for (error_code, _) in REASONS {
-            let problem = ApiError::new(error_code, "service shop/wéb", "reason\nin two lines").hint("do: 100 %");
-            let status = from_error(&problem);
-            assert_eq!(to_error(&status, "server x"), problem);
+            let error = ApiError::new(error_code, "service shop/wéb", "reason\nin two lines").hint("do: 100 %");
+            let status = from_error(&error);
+            assert_eq!(to_error(&status, "server x"), error);
             assert_eq!(super::error_code(status.code()), error_code, "{error_code:?}");
         }
     }
 
     #[test]
     fn details_survive_the_headers() {
-        let problem = ApiError::new(ErrorCode::Invalid, "metadata.name", "'%41 ä' is invalid\n").hint("rename it");
+        let error = ApiError::new(ErrorCode::Invalid, "metadata.name", "'%41 ä' is invalid\n").hint("rename it");
         let mut headers = tonic::codegen::http::HeaderMap::new();
-        from_error(&problem).add_header(&mut headers).expect("valid headers");
+        from_error(&error).add_header(&mut headers).expect("valid headers");
         let status = Status::from_header_map(&headers).expect("a status");
-        assert_eq!(to_error(&status, "server x"), problem);
+        assert_eq!(to_error(&status, "server x"), error);
         assert_eq!(status.get_details_error_info().expect("error info").reason, "INVALID");
         let violations = status
             .get_details_bad_request()
@@ -443,8 +443,8 @@ mod tests {
 
     #[test]
     fn oversized_error_is_truncated() {
-        let problem = ApiError::new(ErrorCode::Invalid, "x", "ä".repeat(100_000));
-        let received = to_error(&from_error(&problem), "server x");
+        let error = ApiError::new(ErrorCode::Invalid, "x", "ä".repeat(100_000));
+        let received = to_error(&from_error(&error), "server x");
         assert!(received.reason.ends_with('…') && received.reason.len() < TEXT_BYTES_MAX + 8);
     }
 
@@ -454,18 +454,15 @@ mod tests {
             Code::OutOfRange,
             "Error, decoded message length too large: found 20971520 bytes, the limit is: 16777216 bytes",
         );
-        let problem = to_error(&status, "server a:1");
+        let error = to_error(&status, "server a:1");
+        assert_eq!(error.reason, "the message of 20 MiB is larger than the limit of 16 MiB");
+        assert_eq!(error.code, ErrorCode::Exhausted);
+        let error = to_error(&Status::new(Code::Unavailable, "transport error"), "server a:1");
         assert_eq!(
-            problem.reason,
-            "the message of 20 MiB is larger than the limit of 16 MiB"
-        );
-        assert_eq!(problem.code, ErrorCode::Exhausted);
-        let problem = to_error(&Status::new(Code::Unavailable, "transport error"), "server a:1");
-        assert_eq!(
-            (problem.code, problem.object.as_str()),
+            (error.code, error.object.as_str()),
             (ErrorCode::Unavailable, "server a:1")
         );
-        assert!(!problem.hint.is_empty());
+        assert!(!error.hint.is_empty());
     }
 
     #[test]

@@ -92,8 +92,8 @@ mod tests {
     #[test]
     fn endpoint_must_be_an_http_url() {
         for endpoint in ["collector:4317", "https://collector:4317", ""] {
-            let problem = TraceExporter::start(endpoint, "test", String::new()).unwrap_err();
-            assert_eq!(problem.reason, "expected http://HOST:PORT");
+            let error = TraceExporter::start(endpoint, "test", String::new()).unwrap_err();
+            assert_eq!(error.reason, "expected http://HOST:PORT");
         }
     }
 }

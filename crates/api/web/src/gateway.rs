@@ -181,7 +181,7 @@ fn check_origin(head: &Parts) -> Result<(), Status> {
     if session::is_same_origin(head) {
         return Ok(());
     }
-    let problem = ApiError::new(ErrorCode::Denied, "request", "does not come from the console's origin");
+    let error = ApiError::new(ErrorCode::Denied, "request", "does not come from the console's origin");
     let hint = "a reverse proxy must keep the Host header; other clients must send a bearer token with each call";
-    Err(from_error(&problem.hint(hint)))
+    Err(from_error(&error.hint(hint)))
 }

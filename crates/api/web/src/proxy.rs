@@ -185,7 +185,7 @@ async fn forward_file(State(upstream): State<Arc<Upstream>>, uri: Uri, headers: 
     }
     match upstream.anonymous.forward(Idempotency::Idempotent, &request).await {
         Ok(response) => response.map(Body::new),
-        Err(problem) => Refusal(from_error(&problem)).into_response(),
+        Err(error) => Refusal(from_error(&error)).into_response(),
     }
 }
 
@@ -248,7 +248,7 @@ impl Upstream {
             let repeat = idempotency(head.uri.path());
             client.forward(repeat, &Request::from_parts(head, body)).await
         };
-        let response = response.map_err(|problem| from_error(&problem))?;
+        let response = response.map_err(|error| from_error(&error))?;
         let messages = Messages::of(response.map(Body::new));
         Ok(Response::new(messages.into_body()))
     }
@@ -273,12 +273,12 @@ impl Backend for Upstream {
         }
         let uid = || extensions.get::<Connection>()?.client_uid();
         self.links().redeem(&System, &presented, uid).ok_or_else(|| {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::Denied,
                 "link or token",
                 "is invalid, expired or already used",
             );
-            unauthenticated(&problem.hint("for a new link, run `gantry console` again or press Enter in its terminal"))
+            unauthenticated(&error.hint("for a new link, run `gantry console` again or press Enter in its terminal"))
         })
     }
 

@@ -10,8 +10,8 @@ use tonic::{Code, Status};
 
 /// Returns the status for a request without a valid session.
 pub(crate) fn not_logged_in() -> Status {
-    let problem = ApiError::new(ErrorCode::Denied, "this browser", "is not logged in");
-    unauthenticated(&problem.hint("run `gantry console`, or log in with a token from `gantry user token`"))
+    let error = ApiError::new(ErrorCode::Denied, "this browser", "is not logged in");
+    unauthenticated(&error.hint("run `gantry console`, or log in with a token from `gantry user token`"))
 }
 
 /// Returns a status as JSON.

@@ -95,8 +95,8 @@ impl Terminals {
         let own = open.iter().filter_map(Weak::upgrade).filter(|name| &**name == user);
         if own.count() >= TERMINALS_PER_USER_MAX || open.len() >= TERMINALS_MAX {
             let reason = format!("the limits are {TERMINALS_PER_USER_MAX} per user and {TERMINALS_MAX} per server");
-            let problem = ApiError::new(ErrorCode::Exhausted, "terminals", reason);
-            return Err(from_error(&problem.hint("close a terminal")));
+            let error = ApiError::new(ErrorCode::Exhausted, "terminals", reason);
+            return Err(from_error(&error.hint("close a terminal")));
         }
         let slot = Arc::<str>::from(user);
         open.push(Arc::downgrade(&slot));

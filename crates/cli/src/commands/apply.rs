@@ -263,8 +263,8 @@ fn delete_targets(
         services.push(name);
     }
     if namespace.is_empty() {
-        let problem = ApiError::new(ErrorCode::Invalid, services.join(", "), "no namespace specified");
-        return Err(problem.hint("use -n NAMESPACE or NAMESPACE/SERVICE").into());
+        let error = ApiError::new(ErrorCode::Invalid, services.join(", "), "no namespace specified");
+        return Err(error.hint("use -n NAMESPACE or NAMESPACE/SERVICE").into());
     }
     Ok((namespace, services))
 }

@@ -98,9 +98,9 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
         taken_at_ms: summary.taken_at_ms,
     };
     if let Err(status) = backups.confirm(confirmation).await {
-        let problem = stream_problem(&status);
+        let error = stream_problem(&status);
         output::note(&format!(
-            "warning: the backup is complete, but its time was not recorded: {problem}"
+            "warning: the backup is complete, but its time was not recorded: {error}"
         ));
     }
     let protection = match (is_encrypted(&file), encryption) {
@@ -243,8 +243,8 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
         servers: vec![advertise.clone()],
     };
     let saved = context.save(&config, &admin);
-    let dir = saved
-        .map_err(|problem| problem.hint("empty the data directory, and restore again with a writable --context"))?;
+    let dir =
+        saved.map_err(|error| error.hint("empty the data directory, and restore again with a writable --context"))?;
     (json["advertise"], json["context"]) = (json!(advertise), json!(dir));
     output::object(global.output, &name, &json, || {
         format!(

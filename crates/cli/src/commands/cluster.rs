@@ -386,7 +386,7 @@ async fn join(global: &Global, args: &JoinArgs) -> Outcome {
         .iter()
         .map(|server| daemon::with_port(server, SERVER_PORT))
         .collect();
-    let retry = RetryPolicy::interactive(|problem| output::note(&format!("{problem}; retrying")));
+    let retry = RetryPolicy::interactive(|error| output::note(&format!("{error}; retrying")));
     let name = args.name.clone().unwrap_or_else(daemon::host_name);
     let enrolled = enroll(&servers, &secret, &name, retry).await?;
     let context = Context {

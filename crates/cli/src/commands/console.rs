@@ -40,8 +40,8 @@ pub struct ConsoleArgs {
 /// Serves the console until it is interrupted.
 pub async fn run(global: &Global, args: ConsoleArgs) -> Outcome {
     if let Some(dir) = args.assets.as_ref().filter(|dir| !dir.join("index.html").is_file()) {
-        let problem = ApiError::new(ErrorCode::NotFound, dir.display().to_string(), "contains no index.html");
-        return Err(problem.hint("run `npm run build` in control-plane/console").into());
+        let error = ApiError::new(ErrorCode::NotFound, dir.display().to_string(), "contains no index.html");
+        return Err(error.hint("run `npm run build` in control-plane/console").into());
     }
     let listener = listen(args.address, args.port).await?;
     let proxy = Proxy::open(&Config::from(global), listener.local_addr()?, args.assets).await?;

@@ -48,8 +48,8 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         }
         Command::Renew => {
             if !Client::sync_trust(global).await? {
-                let problem = ApiError::new(ErrorCode::Invalid, "bearer token", "has no certificate to renew");
-                return Err(problem.hint("unset GANTRY_ACCESS_TOKEN to use the context").into());
+                let error = ApiError::new(ErrorCode::Invalid, "bearer token", "has no certificate to renew");
+                return Err(error.hint("unset GANTRY_ACCESS_TOKEN to use the context").into());
             }
             output::note("the context is up to date");
         }

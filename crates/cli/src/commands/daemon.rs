@@ -52,7 +52,7 @@ impl JoinArgs {
         let servers = self.join.iter().map(|server| with_port(server, port)).collect();
         let has_joined = Identity::exists(&data_dir.join("identity"));
         let token = match read_token(self.token_file.as_deref()) {
-            Err(problem) if has_joined && problem.code == ErrorCode::NotFound => String::new(),
+            Err(error) if has_joined && error.code == ErrorCode::NotFound => String::new(),
             token => token?,
         };
         Ok(Some((servers, token)))
@@ -311,8 +311,8 @@ mod tests {
 
     #[test]
     fn token_in_place_of_its_file_is_not_printed() {
-        let problem = read_token(Some(Path::new("GNTRY-1-agent-hunter2"))).expect_err("no such file");
-        assert!(!problem.to_string().contains("hunter2"), "{problem}");
+        let error = read_token(Some(Path::new("GNTRY-1-agent-hunter2"))).expect_err("no such file");
+        assert!(!error.to_string().contains("hunter2"), "{error}");
     }
 
     #[test]

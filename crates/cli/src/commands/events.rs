@@ -55,8 +55,8 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     let mut node = watch_node(global, args).await?;
     let cluster = match cluster_events(global, args).await {
         // Standalone containers do not need a server.
-        Err(problem) if node.is_some() => {
-            output::note(&format!("showing only this node's events: {problem}"));
+        Err(error) if node.is_some() => {
+            output::note(&format!("showing only this node's events: {error}"));
             None
         }
         cluster => cluster?,
@@ -157,13 +157,13 @@ async fn subjects(global: &Global, client: &Client, filters: &[String]) -> Resul
         let (namespace, name) = names::resolve(global, client, text).await?;
         match client.service(&namespace, &name).await {
             Ok(service) => subjects.push(format!("{}/{}", service.namespace, service.name)),
-            Err(problem) if problem.code != ErrorCode::NotFound => return Err(problem),
+            Err(error) if error.code != ErrorCode::NotFound => return Err(error),
             Err(_) => match client.replicas(&namespace, &name).await.map(|mut found| found.pop()) {
                 Ok(Some(replica)) => {
                     let slots = [replica.name(), ps::short_name(&replica, &client.node_names().await?)];
                     subjects.extend(slots.map(|slot| format!("{}/{slot}", replica.namespace)));
                 }
-                Err(problem) if problem.code != ErrorCode::NotFound => return Err(problem),
+                Err(error) if error.code != ErrorCode::NotFound => return Err(error),
                 // Events outlive their objects.
                 Ok(None) | Err(_) => subjects.push(format!("{namespace}/{name}")),
             },

@@ -73,8 +73,8 @@ pub struct ExecArgs {
 /// Runs the command and propagates its exit code.
 pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
     if args.tty && args.interactive && !args.detach && !terminal::stdin_is_tty() {
-        let problem = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
-        return Err(problem.hint("remove -t").into());
+        let error = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
+        return Err(error.hint("remove -t").into());
     }
     let keys = DetachKeys::parse(&args.detach_keys)?;
     let environment = variables(&args.env_file, &args.env)?;

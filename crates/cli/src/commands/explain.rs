@@ -47,9 +47,7 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
         })
         .await;
     let reply = match reply {
-        Err(problem) if problem.code == ErrorCode::NotFound => {
-            explain_endpoints(&client, &request).await.ok_or(problem)?
-        }
+        Err(error) if error.code == ErrorCode::NotFound => explain_endpoints(&client, &request).await.ok_or(error)?,
         reply => reply?,
     };
     let replicas = Vec::<Replica>::from_proto(reply.replicas.clone()).map_err(ApiError::from)?;

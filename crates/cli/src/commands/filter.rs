@@ -17,8 +17,8 @@ impl<'a> Filters<'a> {
         let parse = |text: &'a String| {
             let pair = text.split_once('=').filter(|(key, _)| keys.contains(key));
             pair.ok_or_else(|| {
-                let problem = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
-                problem.hint(format!("use KEY=VALUE with one of these keys: {}", keys.join(", ")))
+                let error = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
+                error.hint(format!("use KEY=VALUE with one of these keys: {}", keys.join(", ")))
             })
         };
         texts.iter().map(parse).collect::<Result<_, _>>().map(Self)

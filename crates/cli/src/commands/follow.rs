@@ -184,8 +184,8 @@ impl Follower {
         loop {
             match watch.next().await {
                 // Servers may be unavailable for as long as `--timeout` allows.
-                Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
-                    self.watch_error = Some(problem);
+                Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+                    self.watch_error = Some(error);
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 update => is_synced = self.apply(update?),
@@ -247,15 +247,15 @@ impl Follower {
         if self.goal == Goal::Deleted {
             return existing.is_empty().then_some(Ok(()));
         }
-        let problem = |followed: &Followed| Some(failure(&followed.service, self.failure_reason(followed)?));
+        let to_error = |followed: &Followed| Some(failure(&followed.service, self.failure_reason(followed)?));
         let failed: Vec<ApiError> = self
             .services
             .values()
-            .filter_map(problem)
+            .filter_map(to_error)
             .chain(self.missing())
             .collect();
-        for problem in &failed {
-            output::note(render(problem, style::on_stderr()).trim_end());
+        for error in &failed {
+            output::note(render(error, style::on_stderr()).trim_end());
         }
         if !failed.is_empty() {
             return Some(Err(Failure::REPORTED));
@@ -331,8 +331,8 @@ impl Follower {
                 followed.summary(),
                 &explained,
             );
-            let problem = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
-            output::note(render(&problem, style::on_stderr()).trim_end());
+            let error = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
+            output::note(render(&error, style::on_stderr()).trim_end());
         }
         Err(Failure::REPORTED)
     }
@@ -498,10 +498,10 @@ mod tests {
     fn timeout_before_the_first_state_reports_the_watch_error() {
         let mut follower = Follower::new(Goal::Converged, "shop", &[]);
         follower.watch_error = Some(ApiError::new(ErrorCode::Unavailable, "cluster", "no leader"));
-        let Err(problem) = follower.unfinished(DurationMs::secs(5)) else {
+        let Err(error) = follower.unfinished(DurationMs::secs(5)) else {
             panic!("no state has arrived");
         };
-        assert_eq!(problem.code, ErrorCode::Timeout);
-        assert!(problem.reason.ends_with("within 5s: no leader"), "{problem:?}");
+        assert_eq!(error.code, ErrorCode::Timeout);
+        assert!(error.reason.ends_with("within 5s: no leader"), "{error:?}");
     }
 }

@@ -201,13 +201,13 @@ pub(super) fn problems<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatu
     let all = endpoints
         .into_iter()
         .map(|endpoint_status| endpoint_status.problem.as_str());
-    all.filter(|problem| !problem.is_empty()).collect()
+    all.filter(|warning| !warning.is_empty()).collect()
 }
 
 /// Prints each of [`problems`] as a warning.
 pub(super) fn warn<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatus>) {
-    for problem in problems(endpoints) {
-        output::note(&format!("warning: {problem}"));
+    for warning in problems(endpoints) {
+        output::note(&format!("warning: {warning}"));
     }
 }
 
@@ -243,8 +243,8 @@ pub(super) fn to_json(resource: &Resource, endpoints: &[EndpointStatus]) -> Valu
 pub(super) fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name), ApiError> {
     let (namespace, name) = global.qualified(text);
     if namespace.is_empty() {
-        let problem = ApiError::new(ErrorCode::Invalid, format!("{kind} {name}"), "needs a namespace");
-        return Err(problem.hint("use -n NAMESPACE or NAMESPACE/NAME"));
+        let error = ApiError::new(ErrorCode::Invalid, format!("{kind} {name}"), "needs a namespace");
+        return Err(error.hint("use -n NAMESPACE or NAMESPACE/NAME"));
     }
     Ok((
         parse_name("namespace", &namespace)?,

@@ -78,7 +78,7 @@ async fn list(global: &Global) -> Outcome {
         }
     }
     let routes = match client.list_resources(Kind::Route, &global.namespace()).await {
-        Err(problem) if problem.code == ErrorCode::Denied => {
+        Err(error) if error.code == ErrorCode::Denied => {
             output::note("warning: only the rules of services are shown, because you may not list routes");
             Vec::new()
         }
@@ -159,8 +159,8 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
     ]);
     for name in names {
         let report = report(global, &name).await?;
-        for problem in &report.problems {
-            output::note(&format!("node {name}: {problem}"));
+        for warning in &report.problems {
+            output::note(&format!("node {name}: {warning}"));
         }
         for route in &report.routes {
             let ms = |us: u64| format!("{}.{:03} ms", us / 1000, us % 1000);

@@ -99,23 +99,23 @@ async fn check(args: &LoginArgs, auth: &RegistryAuth) -> Result<(), ApiError> {
     let client = Client::new(options, Dialer::unrestricted(), Arc::new(System));
     let checked = client.check_login(&args.registry, &keychain).await;
     checked.map_err(|error| {
-        let problem = ApiError::from(error);
-        match problem.code {
-            ErrorCode::Denied => problem.hint("check the username and password; nothing was stored"),
-            _ if problem.hint.is_empty() => problem.hint("if only nodes can reach the registry, add --no-check"),
-            _ => problem,
+        let error = ApiError::from(error);
+        match error.code {
+            ErrorCode::Denied => error.hint("check the username and password; nothing was stored"),
+            _ if error.hint.is_empty() => error.hint("if only nodes can reach the registry, add --no-check"),
+            _ => error,
         }
     })
 }
 
 fn read_username() -> Result<String, ApiError> {
     if !terminal::stdin_is_tty() {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             "login",
             "cannot prompt for a username without a terminal",
         );
-        return Err(problem.hint("add --username NAME"));
+        return Err(error.hint("add --username NAME"));
     }
     output::note("username:");
     let mut text = String::new();

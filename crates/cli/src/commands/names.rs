@@ -166,8 +166,8 @@ pub async fn replica(global: &Global, client: &Client, text: &str) -> Result<Rep
     let mut replicas = client.replicas(&namespace, &name).await?;
     replicas.retain(|replica| replica.node.is_some());
     current(replicas).ok_or_else(|| {
-        let problem = ApiError::new(ErrorCode::NotFound, text, "has no replica on a node");
-        problem.hint(format!("run `gantry explain {text}` to see why"))
+        let error = ApiError::new(ErrorCode::NotFound, text, "has no replica on a node");
+        error.hint(format!("run `gantry explain {text}` to see why"))
     })
 }
 
@@ -178,7 +178,7 @@ pub async fn replica(global: &Global, client: &Client, text: &str) -> Result<Rep
 pub async fn target(client: &Client, namespace: &str, name: &str) -> Result<Option<Target>, ApiError> {
     // A service is tried first, because it may have very many replicas.
     let found = match client.service(namespace, name).await {
-        Err(problem) if problem.code == ErrorCode::NotFound && !name.is_empty() => {
+        Err(error) if error.code == ErrorCode::NotFound && !name.is_empty() => {
             let replica = client.replicas(namespace, name).await.map(current);
             replica.map(|replica| replica.map(Target::of_replica))
         }
@@ -235,7 +235,7 @@ struct Unreadable;
 fn current_project() -> Result<Option<(Name, BTreeSet<Name>)>, Unreadable> {
     let found = match manifest::discover(&Global::default(), &ManifestArgs::default()) {
         Ok(found) => found,
-        Err(problem) if problem.code == ErrorCode::NotFound => return Ok(None),
+        Err(error) if error.code == ErrorCode::NotFound => return Ok(None),
         Err(_) => return Err(Unreadable),
     };
     let outline = gantry_compose::outline(&found.sources, &found.options, &DiskFiles);
@@ -279,7 +279,7 @@ async fn aliased(client: &Client, namespace: &str, alias: &str) -> Result<Vec<(S
 /// Turns a refusal into `None`. An unreachable cluster remains an error, so that a command waits for it only once.
 fn visible<T>(result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
     match result {
-        Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => Err(problem),
+        Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => Err(error),
         result => Ok(result.ok()),
     }
 }

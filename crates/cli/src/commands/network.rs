@@ -208,8 +208,8 @@ impl Network {
     async fn named(client: &Client, name: &str) -> Result<Self, ApiError> {
         let found = client.get_resource(Kind::Network, "", name).await?;
         found.and_then(|(resource, _)| Self::of(resource)).ok_or_else(|| {
-            let problem = ApiError::new(ErrorCode::NotFound, format!("network {name}"), "not found");
-            problem.hint("run `gantry network ls` to list networks")
+            let error = ApiError::new(ErrorCode::NotFound, format!("network {name}"), "not found");
+            error.hint("run `gantry network ls` to list networks")
         })
     }
 }
@@ -344,8 +344,8 @@ impl<'a> Filter<'a> {
             Some(("dangling", "true")) => Ok(Self::Dangling(true)),
             Some(("dangling", "false")) => Ok(Self::Dangling(false)),
             _ => {
-                let problem = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
-                Err(problem.hint("use name=PART, label=KEY[=VALUE], or dangling=true|false"))
+                let error = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
+                Err(error.hint("use name=PART, label=KEY[=VALUE], or dangling=true|false"))
             }
         }
     }
@@ -446,8 +446,8 @@ async fn remove(global: &Global, args: &NamesArgs) -> Outcome {
     for name in &args.networks {
         match client.delete_resource(Kind::Network, "", name).await {
             Ok(()) => output::emit(&format!("{name}\n"))?,
-            Err(problem) => {
-                let _ = Failure::Problem(problem).report();
+            Err(error) => {
+                let _ = Failure::Problem(error).report();
                 failed = true;
             }
         }

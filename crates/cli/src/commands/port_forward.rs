@@ -97,8 +97,8 @@ pub async fn run(global: &Global, args: &PortForwardArgs) -> Outcome {
             Some(result) = open.next() => result,
         };
         match result {
-            Err(Failure::Problem(problem)) if problem.code == ErrorCode::Denied => return Err(problem.into()),
-            Err(Failure::Problem(problem)) => output::note(render(&problem, style::on_stderr()).trim_end()),
+            Err(Failure::Problem(error)) if error.code == ErrorCode::Denied => return Err(error.into()),
+            Err(Failure::Problem(error)) => output::note(render(&error, style::on_stderr()).trim_end()),
             Ok(()) | Err(Failure::Exit(_)) => {}
         }
     }
@@ -129,8 +129,8 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>,
                 Err(error) if is_localhost && ip.is_ipv6() && error.kind() != std::io::ErrorKind::AddrInUse => {}
                 Err(error) => {
                     let reason = format!("failed to listen: {}", error.kind());
-                    let problem = ApiError::new(ErrorCode::Conflict, address.to_string(), reason);
-                    return Err(problem.hint("use another local port, or :PORT for a free one"));
+                    let error = ApiError::new(ErrorCode::Conflict, address.to_string(), reason);
+                    return Err(error.hint("use another local port, or :PORT for a free one"));
                 }
             }
         }

@@ -73,7 +73,7 @@ pub async fn run(global: &Global, args: &PsArgs) -> Outcome {
     };
     let replicas = match Client::open(global).await {
         Ok(client) => replicas(global, &client, &args.selection).await,
-        Err(problem) => Err(problem),
+        Err(error) => Err(error),
     };
     if let Format::Template(requested) = global.output {
         let tables: Vec<&Table> = replicas.iter().chain([&standalone]).collect();

@@ -67,12 +67,12 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     // Validate up front, so that a filter is not rejected by one step after others have run.
     let is_supported = |filter: &&String| filter.starts_with("label=") || filter.starts_with("until=");
     if let Some(filter) = args.filter.iter().find(|filter| !is_supported(filter)) {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             format!("--filter {filter}"),
             "not supported by all of the pruned object types",
         );
-        return Err(problem.hint("use label=KEY[=VALUE] or until=24h").into());
+        return Err(error.hint("use label=KEY[=VALUE] or until=24h").into());
     }
     if !confirm(&prompt(args), args.force)? {
         return Ok(());
@@ -102,7 +102,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     // If no server is reachable, prune only the node's own data.
     match network::remove_unused(global).await {
         Ok(networks) => print_removed("network", &networks)?,
-        Err(problem) => output::note(&format!("skipped networks: {problem}")),
+        Err(error) => output::note(&format!("skipped networks: {error}")),
     }
     let mut request = PruneImagesRequest {
         all: args.all,

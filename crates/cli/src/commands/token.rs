@@ -59,8 +59,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
                 Err(_) => revoke(&client, None, &token).await?,
             };
             if revoked == 0 {
-                let problem = ApiError::new(ErrorCode::NotFound, format!("token {token}"), "does not exist");
-                return Err(problem.hint("list tokens with `gantry cluster token ls`").into());
+                let error = ApiError::new(ErrorCode::NotFound, format!("token {token}"), "does not exist");
+                return Err(error.hint("list tokens with `gantry cluster token ls`").into());
             }
             output::emit(&format!("{revoked} revoked\n"))?;
             Ok(())

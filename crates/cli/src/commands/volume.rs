@@ -253,8 +253,8 @@ pub async fn follow_removal(client: &Client, volumes: &[DeletedVolume], timeout:
                 let removed = tokio::time::timeout(timeout.to_std(), until_removed(client, volume)).await;
                 removed.map_err(|_| {
                     let reason = format!("still exists on node {node} after {timeout}");
-                    let problem = ApiError::new(ErrorCode::Timeout, format!("volume {name}"), reason);
-                    problem.hint("the cluster keeps trying to remove it; see the server log")
+                    let error = ApiError::new(ErrorCode::Timeout, format!("volume {name}"), reason);
+                    error.hint("the cluster keeps trying to remove it; see the server log")
                 })??;
                 output::emit(&format!("- volume {name} on node {node}\n"))?;
             }

@@ -215,7 +215,7 @@ impl From<OpenError> for ApiError {
                 (ErrorCode::Internal, "check its owner, its mode and the free disk space")
             }
             OpenError::UnsupportedFormat { .. } => (ErrorCode::Invalid, "run the version of gantry that wrote it"),
-            OpenError::UnsupportedVersion(problem) => return problem.clone(),
+            OpenError::UnsupportedVersion(error) => return error.clone(),
             OpenError::NewerRocksDb { .. } => (
                 ErrorCode::Invalid,
                 "run the build of gantry that wrote it, or a newer one; to downgrade, remove this server from the cluster and join \

@@ -472,7 +472,7 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
     let former = state.revision_of(builder.service.id, from).filter(|_| should_roll_back);
     match former.map(|former| rollback_to(state, builder.service, former, now)) {
         Some(Ok(back)) => return roll_back(builder, back, format!("{message}, rolling back to revision {from}")),
-        Some(Err(problem)) => message = format!("{message}; cannot roll back to revision {from}: {}", problem.reason),
+        Some(Err(error)) => message = format!("{message}; cannot roll back to revision {from}: {}", error.reason),
         None => {}
     }
     builder.record("rollout_paused", message.clone());

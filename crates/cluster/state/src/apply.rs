@@ -290,9 +290,9 @@ impl State {
     }
 
     fn add_image_location(&mut self, image: &ImageRecord, node: NodeId, at: Timestamp, changes: &mut Vec<Change>) {
-        if let Err(problem) = self.image_quota(node).hold(image) {
-            let message = format!("image {} is not recorded: {}", image.digest, problem.reason);
-            return self.record(NewEvent::new(problem.object, crate::EVENT_WARNING, message), at);
+        if let Err(error) = self.image_quota(node).hold(image) {
+            let message = format!("image {} is not recorded: {}", image.digest, error.reason);
+            return self.record(NewEvent::new(error.object, crate::EVENT_WARNING, message), at);
         }
         let known = self.image(&image.digest);
         let mut record = known.cloned().unwrap_or_else(|| ImageRecord {

@@ -216,6 +216,6 @@ mod tests {
         state.indexes_mut().image_usage.0.insert(NODE, usage);
         hold(&mut state, NODE, image(1, 1));
         let refused = state.image_quota(NODE).hold(&image(1, 4000));
-        assert_eq!(refused.map_err(|problem| problem.code), Err(ErrorCode::Exhausted));
+        assert_eq!(refused.map_err(|error| error.code), Err(ErrorCode::Exhausted));
     }
 }

@@ -143,10 +143,10 @@ impl World {
                     None => self.propose(server, Origin::Task(id), write),
                 };
             }
-            Err(problem) => {
+            Err(error) => {
                 self.trace
-                    .log(self.now, || format!("rejected: {:?}: {problem}", task.summary()));
-                if problem.code == ErrorCode::Unavailable {
+                    .log(self.now, || format!("rejected: {:?}: {error}", task.summary()));
+                if error.code == ErrorCode::Unavailable {
                     return self.retry_task(id, task);
                 }
                 self.fail_task(task);

@@ -385,8 +385,8 @@ impl World {
     }
 
     fn on_agent_message(&mut self, id: ConnectionId, message: AgentMessage) {
-        if let Err(problem) = self.handle_agent_message(id, message) {
-            self.trace.log(self.now, || format!("session {id} closed: {problem}"));
+        if let Err(error) = self.handle_agent_message(id, message) {
+            self.trace.log(self.now, || format!("session {id} closed: {error}"));
             self.end_session(id);
             let delay = self.delay();
             return self.schedule(delay, Event::CloseDetected(id, false));

@@ -112,17 +112,15 @@ impl Declarations {
     /// Converts an error of the cluster about the project `namespace`. It is located at the object that it names, and there at the
     /// first field that its reason mentions.
     #[must_use]
-    pub fn diagnostic(&self, namespace: &str, problem: &ApiError) -> Diagnostic {
-        let at = self.find(namespace, &problem.object).map(|declaration| {
-            let words = problem.reason.split([' ', ',', ':', '(', ')', '.']);
+    pub fn diagnostic(&self, namespace: &str, error: &ApiError) -> Diagnostic {
+        let at = self.find(namespace, &error.object).map(|declaration| {
+            let words = error.reason.split([' ', ',', ':', '(', ')', '.']);
             let mut keys = words.flat_map(|word| [word.to_string(), format!("{word}s")]);
             let field = keys.find_map(|key| declaration.fields.get(&key));
             field.unwrap_or(&declaration.own).clone()
         });
-        let message = format!("{}: {}", problem.object, problem.reason);
-        let mut diagnostic = at
-            .unwrap_or_default()
-            .diagnostic(Severity::Error, message, &problem.hint);
+        let message = format!("{}: {}", error.object, error.reason);
+        let mut diagnostic = at.unwrap_or_default().diagnostic(Severity::Error, message, &error.hint);
         diagnostic.help.take_if(|help| help.is_empty());
         diagnostic
     }

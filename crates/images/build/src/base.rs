@@ -95,12 +95,12 @@ impl BuildJob<'_> {
     }
 
     /// Adds a hint if a missing image's name resembles a stage name.
-    fn with_hint(&self, reference: &ImageReference, problem: ApiError) -> ApiError {
+    fn with_hint(&self, reference: &ImageReference, error: ApiError) -> ApiError {
         match self.graph.similar_stage(reference) {
-            Some(stage) if problem.code == ErrorCode::NotFound => {
-                problem.hint(format!("did you mean the stage {stage:?}?"))
+            Some(stage) if error.code == ErrorCode::NotFound => {
+                error.hint(format!("did you mean the stage {stage:?}?"))
             }
-            _ => problem,
+            _ => error,
         }
     }
 }

@@ -177,7 +177,7 @@ impl BuildError {
     #[must_use]
     pub fn into_api_error(self, object: &str) -> ApiError {
         match self {
-            Self::Provider(problem) => problem,
+            Self::Provider(error) => error,
             Self::Dockerfile(diagnostic) => diagnostic.problem(object.split(':').next().unwrap_or(object)),
             Self::Image(error) => {
                 let inner = ApiError::from(error);

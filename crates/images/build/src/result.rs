@@ -208,7 +208,7 @@ impl<'a> Sink<'a> {
             Some(dir) => self.client.cache(dir, full),
             None => self.client.output(full),
         };
-        sent.map_err(|problem| io::Error::new(io::ErrorKind::BrokenPipe, problem.to_string()))
+        sent.map_err(|error| io::Error::new(io::ErrorKind::BrokenPipe, error.to_string()))
     }
 }
 

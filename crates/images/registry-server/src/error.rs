@@ -115,13 +115,13 @@ impl RegistryError {
 
 impl From<ApiError> for RegistryError {
     /// Converts failures that are unrelated to the request's content. Other failures are mapped where they occur.
-    fn from(problem: ApiError) -> Self {
-        let code = match problem.code {
+    fn from(error: ApiError) -> Self {
+        let code = match error.code {
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Conflict => Code::Unavailable,
             ErrorCode::Exhausted => Code::TooManyRequests,
             ErrorCode::Denied => Code::Denied,
             ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::AlreadyExists | ErrorCode::Internal => Code::Internal,
         };
-        Self::new(code, problem.to_string())
+        Self::new(code, error.to_string())
     }
 }

@@ -62,8 +62,8 @@ impl Handler for Events {
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
         let view = recorded(state, key).and_then(|(event, _)| entry(&event));
         let replica = problem_of(key).and_then(|id| state.replica(id));
-        let problem = replica.and_then(|replica| problem_entries(state, replica).find(|entry| entry.key == *key));
-        view.or(problem).or_else(|| document::find(state, resource, key))
+        let warning = replica.and_then(|replica| problem_entries(state, replica).find(|entry| entry.key == *key));
+        view.or(warning).or_else(|| document::find(state, resource, key))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
@@ -198,8 +198,8 @@ fn problem_of(key: &ObjectKey) -> Option<ReplicaId> {
 }
 
 fn problem_entries<'a>(state: &State, replica: &'a Replica) -> impl Iterator<Item = Entry> + use<'a> {
-    problems::of(state, replica).into_iter().map(move |problem| Entry {
-        key: ObjectKey::new(replica.namespace.as_str(), problem_name(problem.reason, replica.id)),
+    problems::of(state, replica).into_iter().map(move |warning| Entry {
+        key: ObjectKey::new(replica.namespace.as_str(), problem_name(warning.reason, replica.id)),
         source: Key::Replica(replica.id),
     })
 }
@@ -237,14 +237,14 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
 
 fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
     let mut all = problems::of(state, replica).into_iter();
-    let problem = all.find(|problem| problem_name(problem.reason, replica.id) == key.name)?;
+    let warning = all.find(|problem| problem_name(problem.reason, replica.id) == key.name)?;
     Some(View {
-        uid: uid::of_view(replica.id.0, problem.reason),
+        uid: uid::of_view(replica.id.0, warning.reason),
         involved: subject::pod(state, replica),
-        reason: problem.reason.to_string(),
-        message: problem.message,
-        is_warning: problem.reason != problems::WAITING,
-        at: problem.at,
+        reason: warning.reason.to_string(),
+        message: warning.message,
+        is_warning: warning.reason != problems::WAITING,
+        at: warning.at,
     })
 }
 

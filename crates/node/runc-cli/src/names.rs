@@ -46,7 +46,7 @@ pub fn seccomp(profile: &Value) -> Result<SeccompPlan, OciError> {
     remove_nulls(&mut profile);
     // Only Docker's own format has capability-dependent rules.
     gantry_runtime::seccomp_plan(&profile.to_string(), 0)
-        .map_err(|problem| OciError::invalid("linux.seccomp", problem.reason))
+        .map_err(|error| OciError::invalid("linux.seccomp", error.reason))
 }
 
 /// Go writes an empty list as `null`.

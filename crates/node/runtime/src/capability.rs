@@ -123,6 +123,6 @@ mod tests {
         assert_eq!(set(&["NET_ADMIN"], &["CAP_CHOWN"]), Ok(0xa804_25fb & !1 | 1 << 12));
         assert_eq!(set(&["net_bind_service"], &["ALL"]), Ok(1 << 10));
         assert_eq!(set(&["ALL"], &["SYS_ADMIN"]), Ok(ALL & !(1 << 21)));
-        assert!(set(&["FLY"], &[]).is_err_and(|problem| problem.reason.contains("'FLY'")));
+        assert!(set(&["FLY"], &[]).is_err_and(|error| error.reason.contains("'FLY'")));
     }
 }

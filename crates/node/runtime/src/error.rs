@@ -64,9 +64,9 @@ impl LaunchError {
     #[must_use]
     pub fn into_api_error(self, object: &str) -> ApiError {
         match self {
-            Self::Invalid(problem) => ApiError {
+            Self::Invalid(error) => ApiError {
                 object: object.to_string(),
-                ..problem
+                ..error
             },
             Self::Step(failure) => {
                 // The message of a non-executable program already explains the cause.

@@ -126,13 +126,13 @@ fn check_target(target: &Path) -> Result<(), LaunchError> {
     if target.is_absolute() && target.parent().is_some() {
         return Ok(());
     }
-    let problem = ApiError::new(
+    let error = ApiError::new(
         ErrorCode::Invalid,
         "",
         format!("invalid mount target '{}'", target.display()),
     )
     .hint("use an absolute path other than /");
-    Err(LaunchError::Invalid(problem))
+    Err(LaunchError::Invalid(error))
 }
 
 fn require_source(source: &Path, create: bool) -> Result<(), LaunchError> {
@@ -146,13 +146,13 @@ fn require_source(source: &Path, create: bool) -> Result<(), LaunchError> {
             source: error,
         });
     }
-    let problem = ApiError::new(
+    let error = ApiError::new(
         ErrorCode::Invalid,
         "",
         format!("{} does not exist on this node", source.display()),
     )
     .hint("create it on the node, or constrain the service to nodes that have it");
-    Err(LaunchError::Invalid(problem))
+    Err(LaunchError::Invalid(error))
 }
 
 /// Writes the files into `dir` and bind-mounts them. Their paths are stable across restarts, and each start rewrites

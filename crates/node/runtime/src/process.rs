@@ -66,8 +66,8 @@ fn command(container: &ContainerSpec, image: &ImageDefaults) -> Result<Vec<Strin
     let rest = container.command.as_deref().unwrap_or(default);
     let args: Vec<String> = entrypoint.iter().chain(rest).cloned().collect();
     if args.is_empty() {
-        let problem = ApiError::new(ErrorCode::Invalid, "", "no command specified in the image or the spec");
-        return Err(problem.hint("set `command` or `entrypoint`"));
+        let error = ApiError::new(ErrorCode::Invalid, "", "no command specified in the image or the spec");
+        return Err(error.hint("set `command` or `entrypoint`"));
     }
     Ok(args)
 }
@@ -111,12 +111,12 @@ fn working_dir(container: &ContainerSpec, image: &ImageDefaults) -> Result<PathB
         "" => Ok(PathBuf::from("/")),
         dir if dir.starts_with('/') => Ok(PathBuf::from(dir)),
         dir => {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::Invalid,
                 "",
                 format!("invalid working directory '{dir}': expected an absolute path"),
             );
-            Err(problem.hint("start the path with /"))
+            Err(error.hint("start the path with /"))
         }
     }
 }
@@ -151,12 +151,12 @@ fn rlimit(name: &str, limit: Ulimit) -> Result<(u32, u64, u64), ApiError> {
     let soft = value(limit.soft);
     let hard = value(limit.hard);
     if soft > hard {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             "",
             format!("ulimit {name} has a soft limit above its hard limit"),
         );
-        return Err(problem.hint("lower `soft` or raise `hard`"));
+        return Err(error.hint("lower `soft` or raise `hard`"));
     }
     Ok((*number, soft, hard))
 }
@@ -189,7 +189,7 @@ mod tests {
         check(Some(&["/n"]), None, &["/n"]);
         check(Some(&[]), Some(&["x"]), &["x"]);
         let nothing = command(&ContainerSpec::default(), &ImageDefaults::default());
-        assert!(nothing.is_err_and(|problem| problem.reason.contains("command")));
+        assert!(nothing.is_err_and(|error| error.reason.contains("command")));
     }
 
     #[test]

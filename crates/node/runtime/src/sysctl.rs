@@ -42,12 +42,12 @@ pub(crate) fn plan(container: &ContainerSpec, network: &Network) -> Result<BTree
         let is_ipc = IPC.contains(&name.as_str()) || name.starts_with("fs.mqueue.");
         let is_safe = !name.contains("..") && !name.contains('/');
         if !is_safe || !(is_ipc && has_own_ipc || is_network && has_own_network) {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::Invalid,
                 "",
                 format!("sysctl '{name}' is not allowed: it would affect the whole node"),
             );
-            return Err(problem.hint(
+            return Err(error.hint(
                 "only net.*, fs.mqueue.* and the System V sysctls kernel.shm*, kernel.msg* and kernel.sem can be set",
             ));
         }

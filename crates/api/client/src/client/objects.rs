@@ -113,7 +113,7 @@ impl Client {
                 client.list(request).await
             });
             let page = match reply.await {
-                Err(problem) if status::is_version_too_old(&problem) => return self.initial_state(query).await,
+                Err(error) if status::is_version_too_old(&error) => return self.initial_state(query).await,
                 page => page?,
             };
             for resource in page.resources {

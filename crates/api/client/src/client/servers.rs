@@ -87,15 +87,12 @@ impl Client {
             match result {
                 Ok(reply) if !reply.leader.is_empty() => return Ok(reply),
                 Ok(reply) => replies.push(reply),
-                Err(problem) => failures.push((address, problem)),
+                Err(error) => failures.push((address, error)),
             }
         }
         let Some(mut newest) = replies.iter().max_by_key(|reply| reply.applied).cloned() else {
             // A refusal explains more than a connection failure.
-            let first = failures
-                .into_iter()
-                .map(|(_, problem)| problem)
-                .min_by_key(is_transient);
+            let first = failures.into_iter().map(|(_, error)| error).min_by_key(is_transient);
             return Err(first.unwrap_or_else(|| self.pool.no_address()));
         };
         for server in &mut newest.servers {
@@ -104,7 +101,7 @@ impl Client {
                 server.clone_from(own);
             } else if failures
                 .iter()
-                .any(|(address, problem)| *address == server.address && is_transient(problem))
+                .any(|(address, error)| *address == server.address && is_transient(error))
             {
                 server.unknown = false;
             }

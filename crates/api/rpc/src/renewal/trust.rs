@@ -58,8 +58,8 @@ pub async fn follow_ca(credentials: &Credentials, dir: &Path, authority: &dyn Au
     while announced.changed().await.is_ok() {
         let was_rotated = *announced.borrow_and_update() > 0;
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        while was_rotated && let Err(problem) = sync_trust(credentials, dir, authority).await {
-            tracing::warn!(%problem, "failed to follow the CA rotation; retrying");
+        while was_rotated && let Err(error) = sync_trust(credentials, dir, authority).await {
+            tracing::warn!(%error, "failed to follow the CA rotation; retrying");
             tokio::time::sleep(backoff.next_delay(env)).await;
         }
     }

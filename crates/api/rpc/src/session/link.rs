@@ -51,10 +51,10 @@ pub struct SessionLoss {
 
 /// An invalid message closes the session.
 impl From<ApiError> for SessionLoss {
-    fn from(problem: ApiError) -> Self {
+    fn from(error: ApiError) -> Self {
         Self {
             reason: LossReason::Closed,
-            problem,
+            problem: error,
         }
     }
 }

@@ -25,7 +25,7 @@ async fn enrolment_retries_while_the_cluster_initialises() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let running = server_on(listener, &authority, identity(&authority, Role::Server), 3);
     let retry = RetryPolicy {
-        on_retry: |problem| RETRIES.lock().expect("no panic").push(problem.reason.clone()),
+        on_retry: |error| RETRIES.lock().expect("no panic").push(error.reason.clone()),
         ..RETRY_POLICY
     };
     let servers = ["127.0.0.1:1".to_string(), running.address.clone()];
@@ -64,8 +64,8 @@ async fn retries_stop_at_the_deadline() {
         ..RETRY_POLICY
     };
     let servers = ["127.0.0.1:1".to_string()];
-    let problem = enroll(&servers, &token(&ca()), "alpha", retry).await;
-    assert_eq!(problem.expect_err("no listener").code, ErrorCode::Unavailable);
+    let error = enroll(&servers, &token(&ca()), "alpha", retry).await;
+    assert_eq!(error.expect_err("no listener").code, ErrorCode::Unavailable);
 }
 
 #[tokio::test]
@@ -81,12 +81,12 @@ async fn foreign_server_fails_enrolment_unless_another_may_start() {
         },
     };
     let only_foreign = [running.address.clone()];
-    let problem = enroll(&only_foreign, &token(&ours), "alpha", retry).await;
-    assert_eq!(problem.expect_err("another cluster").code, ErrorCode::Denied);
+    let error = enroll(&only_foreign, &token(&ours), "alpha", retry).await;
+    assert_eq!(error.expect_err("another cluster").code, ErrorCode::Denied);
     assert_eq!(RETRIES.load(Ordering::Relaxed), 0, "no retries");
 
     let with_another = [running.address.clone(), "127.0.0.1:1".to_string()];
-    let problem = enroll(&with_another, &token(&ours), "alpha", retry).await;
-    assert_eq!(problem.expect_err("no listener").code, ErrorCode::Unavailable);
+    let error = enroll(&with_another, &token(&ours), "alpha", retry).await;
+    assert_eq!(error.expect_err("no listener").code, ErrorCode::Unavailable);
     assert!(RETRIES.load(Ordering::Relaxed) > 0, "retried for the other server");
 }

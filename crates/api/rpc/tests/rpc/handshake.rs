@@ -36,9 +36,9 @@ async fn wrong_role_is_denied_with_the_required_role() {
         .await
         .expect_err("admins do not renew here");
     assert_eq!(status.code(), Code::PermissionDenied);
-    let problem = status::to_error(&status, "server");
-    assert!(problem.reason.contains("role agent"), "{problem}");
-    assert_eq!(problem.object, format!("admin {ID}"));
+    let error = status::to_error(&status, "server");
+    assert!(error.reason.contains("role agent"), "{error}");
+    assert_eq!(error.object, format!("admin {ID}"));
 }
 
 #[tokio::test]
@@ -52,9 +52,9 @@ async fn without_a_certificate_only_enrolment_is_open() {
         .await
         .expect_err("an anonymous caller is not an agent");
     assert_eq!(status.code(), Code::Unauthenticated);
-    let problem = status::to_error(&status, "server");
-    assert_eq!(problem.code, ErrorCode::Denied);
-    assert!(problem.hint.contains("gantry cluster join"), "{problem}");
+    let error = status::to_error(&status, "server");
+    assert_eq!(error.code, ErrorCode::Denied);
+    assert!(error.hint.contains("gantry cluster join"), "{error}");
 }
 
 #[tokio::test]
@@ -63,23 +63,20 @@ async fn certificate_from_another_cluster_fails_the_handshake() {
     let theirs = ca();
     let server = server(&ours).await;
     let foreign = credentials(&theirs, Role::Agent);
-    let problem = whoami(&mut client(&server.address, &foreign))
+    let error = whoami(&mut client(&server.address, &foreign))
         .await
         .expect_err("another cluster");
-    assert_eq!(problem.code, ErrorCode::Unavailable);
-    assert!(problem.reason.contains("not from the expected cluster"), "{problem}");
+    assert_eq!(error.code, ErrorCode::Unavailable);
+    assert!(error.reason.contains("not from the expected cluster"), "{error}");
     // A client that trusts our CA but presents a certificate from another is also rejected.
     let mut mixed = identity(&theirs, Role::Agent);
     mixed.ca_pem = ours.certificate_pem().to_string();
     let mixed = Credentials::new(mixed).expect("usable credentials");
-    let problem = whoami(&mut client(&server.address, &mixed))
+    let error = whoami(&mut client(&server.address, &mixed))
         .await
         .expect_err("a foreign certificate");
-    assert_eq!(problem.code, ErrorCode::Denied, "{problem}");
-    assert!(
-        problem.reason.contains("rejected this client's certificate"),
-        "{problem}"
-    );
+    assert_eq!(error.code, ErrorCode::Denied, "{error}");
+    assert!(error.reason.contains("rejected this client's certificate"), "{error}");
 }
 
 #[tokio::test]
@@ -87,16 +84,16 @@ async fn an_expired_certificate_fails_the_handshake_on_either_side() {
     let authority = ca();
     let running = server(&authority).await;
     let late = Credentials::new(expired(&authority, Role::Agent)).expect("usable credentials");
-    let problem = whoami(&mut client(&running.address, &late))
+    let error = whoami(&mut client(&running.address, &late))
         .await
         .expect_err("expired client");
-    assert_eq!(problem.code, ErrorCode::Denied, "{problem}");
+    assert_eq!(error.code, ErrorCode::Denied, "{error}");
     let late = server_with(&authority, expired(&authority, Role::Server)).await;
     let agent = credentials(&authority, Role::Agent);
-    let problem = whoami(&mut client(&late.address, &agent))
+    let error = whoami(&mut client(&late.address, &agent))
         .await
         .expect_err("expired server");
-    assert!(problem.reason.contains("has expired"), "{problem}");
+    assert!(error.reason.contains("has expired"), "{error}");
 }
 
 #[tokio::test]
@@ -104,10 +101,10 @@ async fn an_agent_cannot_pose_as_a_server_nor_as_another_agent() {
     let authority = ca();
     let posing = server_with(&authority, identity(&authority, Role::Agent)).await;
     let agent = credentials(&authority, Role::Agent);
-    let problem = whoami(&mut client(&posing.address, &agent))
+    let error = whoami(&mut client(&posing.address, &agent))
         .await
         .expect_err("not a server");
-    assert!(problem.reason.contains("not the expected member"), "{problem}");
+    assert!(error.reason.contains("not the expected member"), "{error}");
     let channels = Channels::new(agent);
     let own: NodeId = ID.parse().expect("an id");
     channels
@@ -134,14 +131,14 @@ async fn enrolment_succeeds_with_a_token_and_rejects_another_ca() {
     assert_eq!(whoami(&mut client(&running.address, &joined)).await.as_deref(), Ok(ID));
 
     let other = crate::support::ca();
-    let problem = enroll(&servers[1..], &token(&other, Role::Agent), "alpha", RETRY_POLICY)
+    let error = enroll(&servers[1..], &token(&other, Role::Agent), "alpha", RETRY_POLICY)
         .await
         .expect_err("another CA");
-    assert!(problem.reason.contains("not from the expected cluster"), "{problem}");
-    let problem = enroll(&servers, "GNTRY-1-agent-x", "alpha", RETRY_POLICY)
+    assert!(error.reason.contains("not from the expected cluster"), "{error}");
+    let error = enroll(&servers, "GNTRY-1-agent-x", "alpha", RETRY_POLICY)
         .await
         .expect_err("a typo");
-    assert!(problem.reason.contains("not copied completely"), "{problem}");
+    assert!(error.reason.contains("not copied completely"), "{error}");
 }
 
 /// An impostor relays the real CA certificate, which is public, but its own certificate is signed by another CA.
@@ -152,7 +149,7 @@ async fn presenting_the_pinned_ca_certificate_is_not_enough() {
     let mut impostor = identity(&theirs, Role::Server);
     impostor.ca_pem = ours.certificate_pem().to_string();
     let running = server_with(&theirs, impostor).await;
-    let problem = enroll(
+    let error = enroll(
         std::slice::from_ref(&running.address),
         &token(&ours, Role::Agent),
         "alpha",
@@ -160,7 +157,7 @@ async fn presenting_the_pinned_ca_certificate_is_not_enough() {
     )
     .await;
     assert!(
-        problem
+        error
             .expect_err("an impostor")
             .reason
             .contains("not from the expected cluster")
@@ -178,9 +175,9 @@ async fn oversized_message_error_has_both_sizes() {
             ..EnrollRequest::default()
         };
         let status = client.enroll(request).await.expect_err("too large");
-        let problem = status::to_error(&status, "server");
-        assert_eq!(problem.code, ErrorCode::Exhausted, "{problem}");
-        assert!(problem.reason.contains("larger than the limit of 16 KiB"), "{problem}");
+        let error = status::to_error(&status, "server");
+        assert_eq!(error.code, ErrorCode::Exhausted, "{error}");
+        assert!(error.reason.contains("larger than the limit of 16 KiB"), "{error}");
     }
 }
 
@@ -205,16 +202,16 @@ async fn pool_fails_over_and_reports_when_all_servers_are_down() {
 
     let pool = ServerPool::new(vec!["127.0.0.1:1".to_string()], agent);
     let before = System.monotonic();
-    let problem = pool
+    let error = pool
         .call(Idempotency::Idempotent, renew)
         .await
         .expect_err("no server is up");
     assert_eq!(
-        (problem.code, problem.object.as_str()),
+        (error.code, error.object.as_str()),
         (ErrorCode::Unavailable, "server 127.0.0.1:1")
     );
-    assert_eq!(problem.reason, "connection refused");
-    assert!(!problem.hint.is_empty() && System.monotonic().0 - before.0 < 5_000);
+    assert_eq!(error.reason, "connection refused");
+    assert!(!error.hint.is_empty() && System.monotonic().0 - before.0 < 5_000);
     assert_eq!(
         pool.connect_any().await.expect_err("no server is up").reason,
         "connection refused"

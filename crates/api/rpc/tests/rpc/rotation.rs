@@ -31,10 +31,10 @@ async fn live_connections_outlast_a_replacement_and_new_ones_use_the_new_identit
         Ok(ID),
         "the open connection keeps working"
     );
-    let problem = whoami(&mut client(&server.address, &agent))
+    let error = whoami(&mut client(&server.address, &agent))
         .await
         .expect_err("the old CA");
-    assert!(problem.reason.contains("not from the expected cluster"), "{problem}");
+    assert!(error.reason.contains("not from the expected cluster"), "{error}");
 
     agent.replace(identity(&new, Role::Agent)).expect("replaced");
     assert_eq!(whoami(&mut client(&server.address, &agent)).await.as_deref(), Ok(ID));

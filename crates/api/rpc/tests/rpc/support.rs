@@ -69,8 +69,8 @@ impl Enrollment for TestEnrollment {
             .unavailable_count
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if decremented.is_ok() {
-            let problem = ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialised");
-            return Err(status::from_error(&problem));
+            let error = ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialised");
+            return Err(status::from_error(&error));
         }
         let request = request.into_inner();
         let token: Token = request

@@ -80,7 +80,7 @@ pub async fn resolve(
     if application.services.values().any(ServiceSpec::mounts_docker_socket) {
         let is_missing = match client.nodes().await {
             // For a user who may not list the nodes, admission and placement decide.
-            Err(problem) if problem.code == ErrorCode::Denied => false,
+            Err(error) if error.code == ErrorCode::Denied => false,
             nodes => nodes?.iter().all(|node| node.lacks_device(DOCKER_SOCKET)),
         };
         if is_missing {

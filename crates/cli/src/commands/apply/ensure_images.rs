@@ -537,7 +537,7 @@ services:
   a: {build: {context: ., additional_contexts: {x: 'service:b'}}}
   b: {build: {context: ., additional_contexts: {x: 'service:a'}}}
 ";
-        let problem = planned(manifest, &[], ImageArgs::default()).expect_err("a cycle");
-        assert!(problem.object.contains("a, b"), "{problem:?}");
+        let error = planned(manifest, &[], ImageArgs::default()).expect_err("a cycle");
+        assert!(error.object.contains("a, b"), "{error:?}");
     }
 }

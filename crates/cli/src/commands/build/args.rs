@@ -177,8 +177,8 @@ impl BuildArgs {
         self.push |= named.push;
         self.tag.extend(named.names);
         if self.push && self.tag.is_empty() {
-            let problem = ApiError::new(ErrorCode::Invalid, "--push", "the image has no name");
-            return Err(problem.hint("add --tag REGISTRY/NAME:TAG"));
+            let error = ApiError::new(ErrorCode::Invalid, "--push", "the image has no name");
+            return Err(error.hint("add --tag REGISTRY/NAME:TAG"));
         }
         let target = if self.load {
             Target::Image
@@ -262,8 +262,8 @@ fn provenance(given: Option<Provenance>, attest: &[String], sbom: Option<&str>) 
         .filter(|requested| *requested != "false")
         .map(|requested| format!("--sbom {requested}"));
     if let Some(object) = listed.or(requested) {
-        let problem = ApiError::new(ErrorCode::Invalid, object, "SBOM generation is not supported");
-        return Err(problem.hint("remove the option, and scan the built image with a tool such as syft"));
+        let error = ApiError::new(ErrorCode::Invalid, object, "SBOM generation is not supported");
+        return Err(error.hint("remove the option, and scan the built image with a tool such as syft"));
     }
     let attested = attest.iter().map(|text| {
         text.parse::<Provenance>()
@@ -414,9 +414,9 @@ mod tests {
             ("--attest type=sbom .", "--attest type=sbom"),
             ("--attest type=poem .", "--attest type=poem"),
         ] {
-            let problem = job(line).expect_err(line);
-            assert_eq!(problem.object, object, "{problem}");
-            assert!(!problem.hint.is_empty(), "{problem}");
+            let error = job(line).expect_err(line);
+            assert_eq!(error.object, object, "{error}");
+            assert!(!error.hint.is_empty(), "{error}");
         }
     }
 }

@@ -28,12 +28,12 @@ pub fn check(spec: &BuildSpec) -> Result<(), ApiError> {
         if let BuildCache::Local { dir, .. } = location
             && !may_replace(Path::new(&dir))
         {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::Conflict,
                 format!("directory {dir}"),
                 "contains images that are not a build cache",
             );
-            return Err(problem.hint("pass an empty or nonexistent directory to --cache-to"));
+            return Err(error.hint("pass an empty or nonexistent directory to --cache-to"));
         }
     }
     Ok(())
@@ -164,8 +164,8 @@ mod tests {
         assert!(!dir.join("blobs/sha256/old").exists() && !dir.join(STAGING_DIR).exists());
         assert!(PARTS.iter().all(|part| dir.join(part).exists()));
         export(&dir, &layout("org.example.image"));
-        let problem = check(&spec).expect_err("the directory contains an unrelated image");
-        assert!(problem.hint.contains("--cache-to"), "{problem}");
+        let error = check(&spec).expect_err("the directory contains an unrelated image");
+        assert!(error.hint.contains("--cache-to"), "{error}");
         fs::remove_file(dir.join("index.json")).expect("removed");
         assert!(check(&spec).is_err(), "blobs without an index must not be replaced");
     }

@@ -64,12 +64,12 @@ impl Contexts {
         let dockerfile_is_piped = spec.dockerfile.as_deref() == Some("-");
         if spec.context == "-" {
             if dockerfile_is_piped {
-                let problem = ApiError::new(
+                let error = ApiError::new(
                     ErrorCode::Invalid,
                     "standard input",
                     "cannot be both the context and the Dockerfile",
                 );
-                return Err(problem.hint("specify a path for one of them"));
+                return Err(error.hint("specify a path for one of them"));
             }
             contexts.load_piped(&read_stdin()?, "standard input")?;
         } else if let Some(bytes) = download_url(&spec.context)? {
@@ -130,17 +130,18 @@ impl Contexts {
             if repository::is_archive(&bytes) {
                 return self.unpacked(&bytes, value);
             }
-            let problem = ApiError::new(ErrorCode::Invalid, format!("{what} {value}"), "is not an archive");
-            return Err(problem.hint("use a tar archive, optionally gzip-compressed"));
+            let error = ApiError::new(ErrorCode::Invalid, format!("{what} {value}"), "is not an archive");
+            return Err(error.hint("use a tar archive, optionally gzip-compressed"));
         }
         if value.contains("://") {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::Invalid,
                 format!("{what} {value}"),
                 "is not a directory, repository or archive",
             );
-            return Err(problem
-                .hint("use a path, https://…/archive.tar.gz, a Git URL, docker-image://NAME or oci-layout://DIR"));
+            return Err(
+                error.hint("use a path, https://…/archive.tar.gz, a Git URL, docker-image://NAME or oci-layout://DIR")
+            );
         }
         existing_dir(what, value)
     }

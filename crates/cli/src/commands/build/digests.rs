@@ -218,11 +218,11 @@ fn read_all(paths: &[&Path]) -> Result<Vec<Digest>, ApiError> {
 }
 
 fn read(path: &Path, buffer: &mut [u8]) -> Result<Digest, ApiError> {
-    let problem = |error: io::Error| file_error("be read", path, &error);
-    let mut file = File::open(path).map_err(problem)?;
+    let read_error = |error: io::Error| file_error("be read", path, &error);
+    let mut file = File::open(path).map_err(read_error)?;
     let mut hasher = Sha256::new();
     loop {
-        match file.read(buffer).map_err(problem)? {
+        match file.read(buffer).map_err(read_error)? {
             0 => return Ok(Digest::from_bytes(hasher.finalize().into())),
             count => hasher.update(&buffer[..count]),
         }

@@ -104,10 +104,10 @@ impl Walker<'_> {
     /// The paths of a directory's entries, sorted.
     fn children(&self, path: &str) -> Result<std::vec::IntoIter<String>, ApiError> {
         let location = self.root.join(path);
-        let problem = |error: std::io::Error| file_error("be read", &location, &error);
+        let read_error = |error: std::io::Error| file_error("be read", &location, &error);
         let mut names = Vec::new();
-        for entry in fs::read_dir(&location).map_err(problem)? {
-            match entry.map_err(problem)?.file_name().into_string() {
+        for entry in fs::read_dir(&location).map_err(read_error)? {
+            match entry.map_err(read_error)?.file_name().into_string() {
                 Ok(name) => names.push(name),
                 Err(name) if self.is_wholly_ignored(&Path::new(path).join(&name)) => {}
                 Err(name) => {

@@ -198,10 +198,10 @@ pub fn finish(text: &DockerfileSource, outcome: BuildOutcome) -> Result<Option<B
     let (message, line, hint) = match outcome {
         BuildOutcome::Built(result) => return Ok(result),
         BuildOutcome::Failed(failed) => (format!("{}: {}", failed.title, failed.reason), failed.line, failed.hint),
-        BuildOutcome::Aborted(problem) => match line_of(text, &problem) {
+        BuildOutcome::Aborted(error) => match line_of(text, &error) {
             // Detected after resolving the base image, before any step ran.
-            Some(line) => (problem.reason, Some(line), problem.hint),
-            None => return Err(problem.into()),
+            Some(line) => (error.reason, Some(line), error.hint),
+            None => return Err(error.into()),
         },
     };
     let span = line.map(|line| whole_line(&text.content, line));
@@ -212,8 +212,8 @@ pub fn finish(text: &DockerfileSource, outcome: BuildOutcome) -> Result<Option<B
 }
 
 /// Returns the line number of an error whose object has the form `Dockerfile:2`.
-fn line_of(text: &DockerfileSource, problem: &ApiError) -> Option<u32> {
-    let suffix = problem.object.strip_prefix(&text.name)?;
+fn line_of(text: &DockerfileSource, error: &ApiError) -> Option<u32> {
+    let suffix = error.object.strip_prefix(&text.name)?;
     suffix.strip_prefix(':')?.parse().ok()
 }
 

@@ -27,12 +27,12 @@ pub fn clone(source: &GitSource, into: &TempDir) -> Result<PathBuf, ApiError> {
     let path = dir.display().to_string();
     let reference = source.reference.as_deref().unwrap_or("HEAD");
     if reference.starts_with('-') || source.remote.starts_with('-') {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             format!("repository {}", source.remote),
             "begins with '-'",
         );
-        return Err(problem.hint("specify a branch, tag or commit after '#'"));
+        return Err(error.hint("specify a branch, tag or commit after '#'"));
     }
     git(&source.remote, &["init", "--quiet", &path])?;
     git(
@@ -151,7 +151,7 @@ pub fn is_archive(bytes: &[u8]) -> bool {
 /// Fails if the archive is corrupt or cannot be written.
 pub fn unpack(bytes: &[u8], into: &TempDir, origin_name: &str) -> Result<PathBuf, ApiError> {
     let dir = into.path().join("archive");
-    let problem = |error: std::io::Error| {
+    let invalid = |error: std::io::Error| {
         ApiError::new(ErrorCode::Invalid, origin_name, format!("failed to unpack: {error}"))
             .hint("provide a tar archive, optionally gzip-compressed, for example: tar -c . | gantry build -")
     };
@@ -165,7 +165,7 @@ pub fn unpack(bytes: &[u8], into: &TempDir, origin_name: &str) -> Result<PathBuf
         set_owners: false,
         ..ExtractOptions::default()
     };
-    extract(reader, &dir, options, |_| Ok(())).map_err(problem)?;
+    extract(reader, &dir, options, |_| Ok(())).map_err(invalid)?;
     Ok(dir)
 }
 

@@ -73,9 +73,9 @@ pub async fn run(
     let sender = inputs.clone();
     let (failed, failures) = mpsc::channel(1);
     let sending = tokio::task::spawn_blocking(move || {
-        if let Err(problem) = send_all(&sender, &request, walk, requests) {
+        if let Err(error) = send_all(&sender, &request, walk, requests) {
             // A closed channel means that the call has ended with its own error.
-            let _ = failed.blocking_send(problem);
+            let _ = failed.blocking_send(error);
         }
     });
     let mut session = Session {
@@ -172,14 +172,14 @@ impl Session {
                 Event::Output(None) => {}
                 Event::Redraw => self.progress.redraw(System.monotonic()),
                 Event::Closed => {
-                    let problem = ApiError::new(
+                    let error = ApiError::new(
                         ErrorCode::Internal,
                         "build",
                         "the node closed the stream without a result",
                     );
-                    return Ok(self.end(Some(problem.hint("check the agent's log and retry the build"))));
+                    return Ok(self.end(Some(error.hint("check the agent's log and retry the build"))));
                 }
-                Event::Broken(problem) => return Ok(self.end(Some(problem))),
+                Event::Broken(error) => return Ok(self.end(Some(error))),
                 // The node cancels the build when the connection closes.
                 Event::Interrupted => {
                     return Ok(BuildOutcome::Aborted(ApiError::new(
@@ -193,13 +193,13 @@ impl Session {
     }
 
     /// Prefers a failed step over the resulting status, but takes the hint from the status.
-    fn end(&mut self, problem: Option<ApiError>) -> BuildOutcome {
-        match (self.progress.failed(), problem) {
-            (Some(failed), problem) => BuildOutcome::Failed(FailedStep {
-                hint: problem.map(|problem| problem.hint).unwrap_or_default(),
+    fn end(&mut self, error: Option<ApiError>) -> BuildOutcome {
+        match (self.progress.failed(), error) {
+            (Some(failed), error) => BuildOutcome::Failed(FailedStep {
+                hint: error.map(|error| error.hint).unwrap_or_default(),
                 ..failed
             }),
-            (None, Some(problem)) => BuildOutcome::Aborted(problem),
+            (None, Some(error)) => BuildOutcome::Aborted(error),
             (None, None) => BuildOutcome::Built(self.result.take()),
         }
     }
@@ -259,8 +259,8 @@ fn secret(secrets: &[BuildSecret], id: &str) -> Result<SecretReply, ApiError> {
     } else if let Some(path) = &secret.file {
         let path = Path::new(path);
         let bytes = std::fs::read(path).map_err(|error| {
-            let problem = file_error("be read", path, &error);
-            problem.hint(format!("check the --secret option for '{id}'"))
+            let error = file_error("be read", path, &error);
+            error.hint(format!("check the --secret option for '{id}'"))
         })?;
         reply.data = bytes.into();
     } else {

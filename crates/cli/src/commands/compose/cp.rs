@@ -34,7 +34,7 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
     let mut one_offs = running.one_offs(service);
     one_offs.retain(|_| args.all && args.index.is_none());
     let mut replicas = match running.select(&client, service, args.index).await {
-        Err(problem) if problem.code == ErrorCode::NotFound && !one_offs.is_empty() => Vec::new(),
+        Err(error) if error.code == ErrorCode::NotFound && !one_offs.is_empty() => Vec::new(),
         selected => selected?.containers(),
     };
     replicas.extend(one_offs.into_iter().map(|replica| (replica, String::new())));
@@ -42,8 +42,8 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
         Direction::Out(..) => replicas.truncate(1),
         Direction::In("-", _) if replicas.len() > 1 => {
             let reason = "has several replicas, and standard input can be read only once";
-            let problem = ApiError::new(ErrorCode::Invalid, format!("service {service}"), reason);
-            return Err(problem.hint("select one with --index").into());
+            let error = ApiError::new(ErrorCode::Invalid, format!("service {service}"), reason);
+            return Err(error.hint("select one with --index").into());
         }
         Direction::In(..) => {}
     }

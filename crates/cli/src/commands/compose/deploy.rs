@@ -349,8 +349,8 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
         let Some(&replicas) = scales.get(name) else { continue };
         if !matches!(spec.mode, spec::Mode::Replicated { .. }) || spec.autoscale.is_some() {
             let reason = "cannot be scaled: it is global, a job or autoscaled";
-            let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
-            return Err(problem.hint("remove --scale, and change the Compose file instead"));
+            let error = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+            return Err(error.hint("remove --scale, and change the Compose file instead"));
         }
         // The loader has warned of a file with several replicas.
         let hooks = &spec.template.init_containers;

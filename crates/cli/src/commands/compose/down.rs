@@ -57,8 +57,8 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     let manifest = project.manifest.as_ref();
     let client = Client::open(&project.global).await?;
     if args.rmi.is_some() && !client.is_allowed(verb::DELETE, resource::IMAGES).await? {
-        let problem = ApiError::new(ErrorCode::Denied, "--rmi", "requires the permission to delete images");
-        return Err(problem
+        let error = ApiError::new(ErrorCode::Denied, "--rmi", "requires the permission to delete images");
+        return Err(error
             .hint("remove the option, and ask an admin to remove the images")
             .into());
     }

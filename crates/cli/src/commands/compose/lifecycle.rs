@@ -113,12 +113,12 @@ impl Target {
         names.retain(|name| self.is_deployed(name));
         if names.is_empty() {
             let object = format!("project {}", self.project.namespace);
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::NotFound,
                 object,
                 "none of the selected services exists in the cluster",
             );
-            return Err(problem.hint("create them with `gantry compose up`"));
+            return Err(error.hint("create them with `gantry compose up`"));
         }
         Ok(names)
     }

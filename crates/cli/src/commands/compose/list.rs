@@ -302,8 +302,8 @@ pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
         Some(_) | None => vec![global.namespace()],
     };
     if scopes.is_empty() {
-        let problem = ApiError::new(ErrorCode::Denied, "projects", "you have no role in any namespace");
-        return Err(problem.hint("ask an admin for one; see `gantry auth whoami`").into());
+        let error = ApiError::new(ErrorCode::Denied, "projects", "you have no role in any namespace");
+        return Err(error.hint("ask an admin for one; see `gantry auth whoami`").into());
     }
     let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS")]);
     for scope in &scopes {

@@ -125,8 +125,8 @@ async fn narrow(project: &Project, client: &Client, request: &mut LogsRequest, i
         (_, None, None) => return Ok(()),
         ([_], None, Some(name)) => names::resolve(&project.global, client, name).await?.1,
         (_, None, Some(name)) => {
-            let problem = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "not found");
-            return Err(problem.hint("name services of the project, or a single replica").into());
+            let error = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "not found");
+            return Err(error.hint("name services of the project, or a single replica").into());
         }
     };
     request.services.clear();
@@ -191,8 +191,8 @@ impl Lines {
         let mut records = client.logs(request).await?;
         loop {
             match self.print(&mut records).await {
-                Err(Failure::Problem(problem)) if request.follow && problem.code == ErrorCode::Unavailable => {
-                    output::note(&format!("warning: reconnecting to the logs: {}", problem.reason));
+                Err(Failure::Problem(error)) if request.follow && error.code == ErrorCode::Unavailable => {
+                    output::note(&format!("warning: reconnecting to the logs: {}", error.reason));
                 }
                 outcome => return outcome,
             }

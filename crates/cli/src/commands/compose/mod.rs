@@ -136,8 +136,8 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Push(args) => images::push(global, options, &args).await,
         // The commands below have no dry run.
         _ if options.dry_run => {
-            let problem = ApiError::new(ErrorCode::Invalid, "--dry-run", "is not supported by this command");
-            Err(problem.hint("remove the option").into())
+            let error = ApiError::new(ErrorCode::Invalid, "--dry-run", "is not supported by this command");
+            Err(error.hint("remove the option").into())
         }
         Command::Logs(args) => logs::run(global, &options.files, args).await,
         Command::Exec(args) => exec::run(global, &options.files, args).await,

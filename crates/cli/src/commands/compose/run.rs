@@ -152,8 +152,8 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &RunArgs) -> O
     };
     if (args.rm && !args.detach) || !has_started.get() {
         match delete(client, namespace, vec![name.to_string()]).await {
-            Err(problem) if problem.code != ErrorCode::NotFound => {
-                output::note(&format!("warning: failed to delete {name}: {problem}"));
+            Err(error) if error.code != ErrorCode::NotFound => {
+                output::note(&format!("warning: failed to delete {name}: {error}"));
             }
             Ok(()) | Err(_) => {}
         }
@@ -191,12 +191,12 @@ async fn deploy(
     let name = args.name.clone();
     let name = name.unwrap_or_else(|| job_name(&service, System.random_u64()));
     if declared.contains_key(&name) {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Conflict,
             format!("--name {name}"),
             "is the name of a service",
         );
-        return Err(problem.hint("use another name").into());
+        return Err(error.hint("use another name").into());
     }
     let options = DeployArgs {
         services: files.services,

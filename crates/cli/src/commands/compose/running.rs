@@ -76,8 +76,8 @@ impl Running {
         } else {
             let id = match names::replica(&self.global, client, name).await {
                 Ok(replica) => Some(replica.id),
-                Err(problem) if problem.code == ErrorCode::NotFound => None,
-                Err(problem) => return Err(problem),
+                Err(error) if error.code == ErrorCode::NotFound => None,
+                Err(error) => return Err(error),
             };
             replicas.retain(|replica| Some(replica.id) == id);
         }
@@ -125,7 +125,7 @@ impl Selected {
             return Ok(self.replicas);
         }
         let reason = "shares the network of another service, so this command does not reach it";
-        let problem = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
-        Err(problem.hint("use `gantry compose exec`"))
+        let error = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
+        Err(error.hint("use `gantry compose exec`"))
     }
 }

@@ -49,8 +49,8 @@ impl<'a> Services<'a> {
             let owner = self.find(name)?;
             if !names.iter().any(|name| name == owner.as_str()) {
                 let reason = format!("runs in the replicas of service {owner}, and cannot be stopped separately");
-                let problem = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
-                return Err(problem.hint(format!("name {owner} to act on both")));
+                let error = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+                return Err(error.hint(format!("name {owner} to act on both")));
             }
         }
         self.named(names)
@@ -230,8 +230,8 @@ configs:
         let dependants = |follows: fn(&Dependency) -> bool| strings(&services.with_dependants(named("db"), follows));
         assert_eq!(dependants(|_| true), ["api", "db", "web"]);
         assert_eq!(dependants(|how| how.restart), ["api", "db"]);
-        let problem = services.find("cache").expect_err("it does not exist");
-        assert!(problem.hint.ends_with("api, db, web"), "{problem:?}");
+        let error = services.find("cache").expect_err("it does not exist");
+        assert!(error.hint.ends_with("api, db, web"), "{error:?}");
     }
 
     #[test]

@@ -86,7 +86,7 @@ async fn processes(client: &Client, replica: &Replica, container: &str) -> Resul
     match response.map_err(|status| stream_problem(&status)) {
         Ok(response) => Ok(response.into_inner()),
         // It has exited, or waits for a restart.
-        Err(problem) if matches!(problem.code, ErrorCode::Conflict | ErrorCode::NotFound) => Ok(Default::default()),
-        Err(problem) => Err(problem),
+        Err(error) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => Ok(Default::default()),
+        Err(error) => Err(error),
     }
 }

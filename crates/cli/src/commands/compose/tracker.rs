@@ -223,16 +223,16 @@ impl Tracker {
         let namespace = &self.namespace;
         let seconds = self.timeout.unwrap_or_default().as_secs();
         let reason = format!("was not ready within {seconds}s: {details}");
-        let problem = ApiError::new(ErrorCode::Timeout, format!("service {namespace}/{name}"), reason);
-        Progress::Failed(problem.hint(format!("see `gantry explain {namespace}/{name}`")))
+        let error = ApiError::new(ErrorCode::Timeout, format!("service {namespace}/{name}"), reason);
+        Progress::Failed(error.hint(format!("see `gantry explain {namespace}/{name}`")))
     }
 }
 
 fn report(all: BTreeMap<Name, Progress>) -> Outcome {
     let mut outcome = Ok(());
     for progress in all.into_values() {
-        if let Progress::Failed(problem) = progress {
-            outcome = Err(Failure::Exit(Failure::from(problem).report()));
+        if let Progress::Failed(error) = progress {
+            outcome = Err(Failure::Exit(Failure::from(error).report()));
         }
     }
     outcome

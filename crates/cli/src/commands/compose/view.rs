@@ -103,8 +103,8 @@ impl View {
                     Progress::Done("Exited")
                 }
                 Goal::Started | Goal::Ready => {
-                    let problem = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "was deleted");
-                    Progress::Failed(problem.hint("see `gantry events`"))
+                    let error = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "was deleted");
+                    Progress::Failed(error.hint("see `gantry events`"))
                 }
             };
         };

@@ -153,12 +153,12 @@ async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str
 
 async fn to_output(chunks: &mut Streaming<Chunk>) -> Outcome {
     if terminal::stdout_is_tty() {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             "standard output",
             "refusing to write a tar archive to a terminal",
         );
-        return Err(problem.hint("redirect the output to a file or pipe").into());
+        return Err(error.hint("redirect the output to a file or pipe").into());
     }
     while let Some(chunk) = chunks.message().await.map_err(|status| stream_problem(&status))? {
         crate::output::emit_bytes(&chunk.data)?;

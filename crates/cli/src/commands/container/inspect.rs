@@ -58,15 +58,15 @@ pub async fn inspect_each(
     for name in names {
         match lookup(name).await {
             Ok(shown) => found.extend(shown),
-            Err(problem) if problem.code == ErrorCode::NotFound => missing.push(problem),
-            Err(problem) => return Err(problem.into()),
+            Err(error) if error.code == ErrorCode::NotFound => missing.push(error),
+            Err(error) => return Err(error.into()),
         }
     }
     if missing.is_empty() || !found.is_empty() {
         output::inspect_as_docker(format, &found)?;
     }
-    for problem in &missing {
-        let _ = Failure::Problem(problem.clone()).report();
+    for error in &missing {
+        let _ = Failure::Problem(error.clone()).report();
     }
     if missing.is_empty() {
         Ok(())
@@ -91,8 +91,8 @@ async fn find_object(global: &Global, args: &InspectArgs, name: &str) -> Result<
         };
         match shown {
             // If nothing matches, report the error of the first type (container).
-            Err(problem) if problem.code == ErrorCode::NotFound || first.is_some() => {
-                first.get_or_insert(problem);
+            Err(error) if error.code == ErrorCode::NotFound || first.is_some() => {
+                first.get_or_insert(error);
             }
             shown => return shown,
         }

@@ -35,7 +35,7 @@ pub async fn locate(global: &Global, node: Option<&str>, container: &str) -> Res
 async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, String)>, ApiError> {
     let client = match Client::open(global).await {
         Ok(client) => client,
-        Err(problem) if global.namespace.is_some() => return Err(problem),
+        Err(error) if global.namespace.is_some() => return Err(error),
         Err(_) => return Ok(None),
     };
     let replica = match names::replica(global, &client, name).await {
@@ -46,7 +46,7 @@ async fn find_replica(global: &Global, name: &str) -> Result<Option<(Engine, Str
             let (namespace, _) = names::resolve(global, &client, name).await?;
             return if namespace.is_empty() { Ok(None) } else { Err(missing) };
         }
-        Err(problem) if global.namespace.is_some() => return Err(problem),
+        Err(error) if global.namespace.is_some() => return Err(error),
         Err(_) => return Ok(None),
     };
     let (engine, qualified) = Engine::of_replica(&client, &replica).await?;

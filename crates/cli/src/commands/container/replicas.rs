@@ -66,19 +66,19 @@ where
     for container in containers {
         let response = match require_unqualified(global, container) {
             Ok(()) => call(container.clone()).await.map_err(|status| stream_problem(&status)),
-            Err(problem) => Err(problem),
+            Err(error) => Err(error),
         };
         let shown = match response {
             Ok(response) => Ok(show(container, response.into_inner())),
-            Err(problem) => instead((global, engine), &action, container, problem).await,
+            Err(error) => instead((global, engine), &action, container, error).await,
         };
         match shown {
             Ok(text) => output::emit(&text)?,
-            Err(problem) if matches!(action, Action::Remove { force: true }) && problem.code == ErrorCode::NotFound => {
-                output::note(&format!("note: {problem}"));
+            Err(error) if matches!(action, Action::Remove { force: true }) && error.code == ErrorCode::NotFound => {
+                output::note(&format!("note: {error}"));
             }
-            Err(problem) => {
-                let _ = Failure::Problem(problem).report();
+            Err(error) => {
+                let _ = Failure::Problem(error).report();
                 failed = true;
             }
         }
@@ -106,22 +106,22 @@ pub async fn instead(
     (global, engine): (&Global, &Engine),
     action: &Action,
     text: &str,
-    problem: ApiError,
+    error: ApiError,
 ) -> Result<String, ApiError> {
     // A user may have no access to nodes, or may have to name one.
-    let may_be_unknown = matches!(problem.code, ErrorCode::Denied | ErrorCode::Invalid);
-    if problem.code != ErrorCode::NotFound && (!may_be_unknown || is_standalone(engine, text).await) {
-        return Err(problem);
+    let may_be_unknown = matches!(error.code, ErrorCode::Denied | ErrorCode::Invalid);
+    if error.code != ErrorCode::NotFound && (!may_be_unknown || is_standalone(engine, text).await) {
+        return Err(error);
     }
     let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text)).await {
         Ok(Ok((client, Some(found)))) => (client, found),
         Ok(Err(ambiguous)) if ambiguous.code == ErrorCode::Invalid && !matches!(action, Action::Remove { .. }) => {
             return Err(ambiguous);
         }
-        Ok(_) | Err(_) => return Err(problem),
+        Ok(_) | Err(_) => return Err(error),
     };
     let Some(replica) = &found.replica else {
-        return Err(refusal(action, text, &found, problem.code));
+        return Err(refusal(action, text, &found, error.code));
     };
     if matches!(action, Action::Wait(until) if *until == i32::from(Until::NotRunning)) {
         return Ok(format!("{}\n", exit_code(&client, replica).await?));
@@ -134,12 +134,12 @@ pub async fn instead(
         Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => false,
     };
     if !is_possible {
-        return Err(refusal(action, text, &found, problem.code));
+        return Err(refusal(action, text, &found, error.code));
     }
     names::require_intended(global, text, &found)?;
     match change(&client, action, replica).await {
         Ok(()) => Ok(format!("{text}\n")),
-        Err(Failure::Problem(problem)) => Err(problem),
+        Err(Failure::Problem(error)) => Err(error),
         // The details have been printed.
         Err(_) => Err(ApiError::new(
             ErrorCode::Conflict,
@@ -196,7 +196,7 @@ async fn is_standalone(engine: &Engine, text: &str) -> bool {
 }
 
 async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
-    let unavailable = |problem: ApiError| ApiError::new(ErrorCode::Unavailable, problem.object, problem.reason);
+    let unavailable = |error: ApiError| ApiError::new(ErrorCode::Unavailable, error.object, error.reason);
     let client = Client::open(global).await.map_err(unavailable)?;
     let (namespace, name) = names::resolve(global, &client, text).await?;
     let found = names::target(&client, &namespace, &name).await?;
@@ -241,7 +241,7 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         Action::Edit => format!("change the manifest of {service}, and apply it"),
         Action::Commit => format!("use `gantry export {text} | gantry image import - IMAGE`"),
     };
-    let problem = match found.replica {
+    let error = match found.replica {
         Some(_) => {
             let reason = format!("is a replica of the service {service}, not a standalone container");
             ApiError::new(ErrorCode::Invalid, text, reason)
@@ -253,5 +253,5 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
             format!("is the service {service}, not a standalone container"),
         ),
     };
-    problem.hint(hint)
+    error.hint(hint)
 }

@@ -125,8 +125,8 @@ async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
     let tty = args.options.tty;
     let input = args.options.interactive;
     if tty && input && !args.detach && !terminal::stdin_is_tty() {
-        let problem = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
-        return Err(problem.hint("remove -t").into());
+        let error = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
+        return Err(error.hint("remove -t").into());
     }
     let (image, command) = args.program.parts();
     let spec = with_proxies(args.options.spec(image, command)?);
@@ -181,12 +181,12 @@ fn check_started(container_info: &Container) -> Outcome {
     let Some(code) = state.exit_code.filter(|_| !state.error.is_empty()) else {
         return Ok(());
     };
-    let problem = ApiError::new(
+    let error = ApiError::new(
         ErrorCode::Invalid,
         format!("container {}", container_info.name),
         state.error.clone(),
     );
-    let _ = Failure::Problem(problem).report();
+    let _ = Failure::Problem(error).report();
     Err(Failure::Exit(u8::try_from(code).unwrap_or(EXIT_NOT_RUN)))
 }
 
@@ -226,12 +226,12 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     if args.attach || args.interactive {
         let [container] = args.containers.as_slice() else {
-            let problem = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
-            return Err(problem.hint("remove -a and -i, or specify a single container").into());
+            let error = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
+            return Err(error.hint("remove -a and -i, or specify a single container").into());
         };
         let hint =
             "-a and -i apply only to standalone containers, which have no namespace; use `gantry compose up SERVICE`";
-        require_unqualified(global, container).map_err(|problem| problem.hint(hint))?;
+        require_unqualified(global, container).map_err(|error| error.hint(hint))?;
         let attach_options = ExistingAttach {
             start: true,
             input: args.interactive,

@@ -337,10 +337,8 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let unless_stopped = restart.as_ref().is_some_and(|(_, unless_stopped)| *unless_stopped);
     let restart = restart.map(|(policy, _)| policy.to_proto());
     if resources.is_none() && restart.is_none() {
-        let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
-        return Err(problem
-            .hint("provide at least one option, such as --memory 512m")
-            .into());
+        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
+        return Err(error.hint("provide at least one option, such as --memory 512m").into());
     }
     let engine = Engine::open(global, args.node.name()).await?;
     let call = |container| {
@@ -435,12 +433,12 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
     }
     if let Some(port) = args.port.as_deref().filter(|_| table.rows.is_empty()) {
         let object = format!("container {}", args.container);
-        let problem = ApiError::new(
+        let error = ApiError::new(
             gantry_model::ErrorCode::NotFound,
             object,
             format!("does not publish port {port}"),
         );
-        return Err(problem
+        return Err(error
             .hint("list its published ports with `gantry port CONTAINER`")
             .into());
     }
@@ -468,12 +466,12 @@ pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
             let response = engine.client().commit_container(engine.request(request)).await;
             response.map_err(|status| stream_problem(&status))
         }
-        Err(problem) => Err(problem),
+        Err(error) => Err(error),
     };
     let reply = match response {
         Ok(response) => response.into_inner(),
-        Err(problem) => {
-            let text = instead((global, &engine), &Action::Commit, &args.container, problem).await?;
+        Err(error) => {
+            let text = instead((global, &engine), &Action::Commit, &args.container, error).await?;
             return Ok(output::emit(&text)?);
         }
     };

@@ -33,7 +33,7 @@ pub async fn write(path: &Path, client: &Client, survey: &Survey, checks: &Value
     ];
     if let (Some(best), Some(status)) = (survey.best(), survey.status()) {
         let events = events(client, &best.address).await;
-        let events = events.unwrap_or_else(|problem| json!({ "error": problem.to_string() }));
+        let events = events.unwrap_or_else(|error| json!({ "error": error.to_string() }));
         files.push(("status.json", format!("{:#}\n", status_json(status))));
         files.push(("events.json", format!("{events:#}\n")));
         files.push(("measurements.txt", format!("{:#?}\n", survey.views)));

@@ -31,8 +31,8 @@ pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Resul
     }
     survey.own_certificate = identity.and_then(|(identity, _)| identity.peer().ok());
     survey.now = System.now();
-    if let Some(problem) = refusal(&survey).filter(|_| survey.views.is_empty()) {
-        return Err(problem);
+    if let Some(error) = refusal(&survey).filter(|_| survey.views.is_empty()) {
+        return Err(error);
     }
     if survey.has_quorum()
         && let Ok(Ok(ca)) = tokio::time::timeout(CA_TIMEOUT, ca::status(client)).await
@@ -52,7 +52,7 @@ pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Resul
             (best.reply.nodes, best.reply.nodes_skipped) = (reply.nodes, reply.nodes_skipped);
             (best.reply.services, best.reply.replicas) = (reply.services, reply.replicas);
         }
-        Err(problem) => survey.nodes_failure = Some(problem),
+        Err(error) => survey.nodes_failure = Some(error),
     }
     Ok(survey)
 }
@@ -75,9 +75,9 @@ async fn ask_servers(client: &Client) -> Survey {
 }
 
 fn refusal(survey: &Survey) -> Option<ApiError> {
-    let mut problems = survey.failures.iter().map(|(_, problem)| problem);
+    let mut problems = survey.failures.iter().map(|(_, error)| error);
     problems
-        .find(|problem| matches!(problem.code, ErrorCode::Denied | ErrorCode::Invalid))
+        .find(|error| matches!(error.code, ErrorCode::Denied | ErrorCode::Invalid))
         .cloned()
 }
 
@@ -98,6 +98,6 @@ async fn ask(client: Client, address: String) -> Result<ServerView, (String, Api
                 clock_skew_ms,
             })
         }
-        Err(problem) => Err((address, problem)),
+        Err(error) => Err((address, error)),
     }
 }

@@ -165,12 +165,12 @@ async fn import(global: &Global, args: ImportArgs) -> Outcome {
 async fn load(global: &Global, mut args: LoadArgs) -> Outcome {
     args.path = args.input.take().unwrap_or(args.path);
     if args.path.as_os_str() == "-" && terminal::stdin_is_tty() {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             "standard input",
             "refusing to read an archive from a terminal",
         );
-        return Err(problem.hint("specify an archive file, or pipe one to stdin").into());
+        return Err(error.hint("specify an archive file, or pipe one to stdin").into());
     }
     let client = Client::open(global).await?;
     let start = ImportImageStart {
@@ -241,12 +241,12 @@ async fn export(global: &Global, args: ExportArgs) -> Outcome {
 /// Writes the archive sent by the cluster to a file or stdout.
 async fn receive(global: &Global, request: ExportImageRequest, to: Option<PathBuf>) -> Outcome {
     if to.is_none() && terminal::stdout_is_tty() {
-        let problem = ApiError::new(
+        let error = ApiError::new(
             ErrorCode::Invalid,
             "standard output",
             "refusing to write an archive to a terminal",
         );
-        return Err(problem.hint("use --to FILE, or redirect the output").into());
+        return Err(error.hint("use --to FILE, or redirect the output").into());
     }
     let client = Client::open(global).await?;
     let mut stream = client
@@ -307,7 +307,7 @@ pub async fn remove_unused(global: &Global, images: Vec<String>) -> Result<bool,
     for image in images {
         match remove_one(&client, image, false).await {
             Ok(()) => has_removed = true,
-            Err(Failure::Problem(problem)) => output::note(&format!("skipped {problem}")),
+            Err(Failure::Problem(error)) => output::note(&format!("skipped {error}")),
             Err(failure) => return Err(failure),
         }
     }

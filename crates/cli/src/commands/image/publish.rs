@@ -33,7 +33,7 @@ pub async fn publish(global: &Global, engine: &Engine, references: &[String]) ->
         return Ok(());
     }
     let published = async { set_tags(global, resolve(engine, references).await?, false).await };
-    published.await.map_err(|problem| not_published(first, &problem))
+    published.await.map_err(|error| not_published(first, &error))
 }
 
 /// Like [`publish`], after a build or pull. If the node's images cannot be listed, sets the tags of its reply instead.
@@ -63,16 +63,16 @@ pub async fn publish_reported(
     }
     let tags = match resolve(engine, references).await {
         // A server chose one of several nodes for the work, and rejects a listing that names none.
-        Err(problem) if problem.code == ErrorCode::Invalid => reported,
-        resolved => resolved.map_err(|problem| not_published(first, &problem))?,
+        Err(error) if error.code == ErrorCode::Invalid => reported,
+        resolved => resolved.map_err(|error| not_published(first, &error))?,
     };
     let published = set_tags(global, tags, false).await;
-    published.map_err(|problem| not_published(first, &problem))
+    published.map_err(|error| not_published(first, &error))
 }
 
-fn not_published(reference: &str, problem: &ApiError) -> ApiError {
-    let reason = format!("is on the node, but setting its cluster tag failed: {}", problem.reason);
-    ApiError::new(problem.code, format!("image {reference}"), reason).hint(format!(
+fn not_published(reference: &str, error: &ApiError) -> ApiError {
+    let reason = format!("is on the node, but setting its cluster tag failed: {}", error.reason);
+    ApiError::new(error.code, format!("image {reference}"), reason).hint(format!(
         "retry with `gantry image tag {reference} {reference}` for that node"
     ))
 }

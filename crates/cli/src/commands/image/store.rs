@@ -356,14 +356,14 @@ pub async fn verify(global: &Global, args: &VerifyArgs) -> Outcome {
     let response = engine.client().verify_images(engine.request(request)).await;
     let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
     for finding in &reply.items {
-        let problem = finding
+        let kind = finding
             .problem()
             .as_str_name()
             .trim_start_matches("PROBLEM_")
             .to_lowercase();
         let message = &finding.message;
         let hint = &finding.hint;
-        let json = json!({ "finding": problem, "object": finding.object, "message": message, "hint": hint });
+        let json = json!({ "finding": kind, "object": finding.object, "message": message, "hint": hint });
         output::stream_item(global.output, "finding", (&json, &Value::Null), || {
             if args.repair {
                 format!("{message}\n")

@@ -57,8 +57,8 @@ pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: G
 async fn poll(client: &Client, object: &Object, goal: Goal) -> Result<Progress, ApiError> {
     let response = match client.kubernetes(KubernetesRequest::Get(&object.path())).await {
         // Servers may be unavailable for as long as `--timeout` allows.
-        Err(problem) if matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
-            return Ok(Progress::Pending(problem.reason));
+        Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+            return Ok(Progress::Pending(error.reason));
         }
         response => response?,
     };

@@ -57,7 +57,7 @@ pub async fn run(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
     while let Some(result) = results.next().await {
         match result {
             Ok(added) => members.extend(added),
-            Err(problem) => outcome = Err(Failure::Exit(Failure::from(problem).report())),
+            Err(error) => outcome = Err(Failure::Exit(Failure::from(error).report())),
         }
     }
     if args.with_server

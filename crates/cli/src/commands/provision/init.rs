@@ -70,8 +70,8 @@ pub async fn run(global: &Global, destination: &Destination, args: &SshArgs, fla
 
 async fn create(machine: &Machine<'_>, args: &SshArgs, flags: &Command) -> Result<(), ApiError> {
     if machine.has_identity(Role::Agent) {
-        let problem = machine.error(ErrorCode::Conflict, "is a node of another cluster");
-        return Err(problem.hint("to run a server of that cluster on it, use `gantry node add --server`"));
+        let error = machine.error(ErrorCode::Conflict, "is a node of another cluster");
+        return Err(error.hint("to run a server of that cluster on it, use `gantry node add --server`"));
     }
     let roles: &[Role] = if args.install.no_agent {
         &[Role::Server]
@@ -142,10 +142,10 @@ async fn connect(machine: &Machine<'_>, config: &Config) -> Result<(Client, Cont
     };
     config.check_overwrite(Some(token.ca_digest))?;
     if config.check_overwrite(None).is_ok() {
-        let retry = RetryPolicy::interactive(|problem| output::note(&format!("{problem}; retrying")));
+        let retry = RetryPolicy::interactive(|error| output::note(&format!("{error}; retrying")));
         let enrolled = enroll(&context.servers, reply.get("token"), &daemon::host_name(), retry).await;
-        let enrolled = enrolled.map_err(|problem| {
-            problem.hint("the server is running; allow this machine to reach that address, and repeat this command")
+        let enrolled = enrolled.map_err(|error| {
+            error.hint("the server is running; allow this machine to reach that address, and repeat this command")
         })?;
         context.save(config, &enrolled.identity)?;
     }

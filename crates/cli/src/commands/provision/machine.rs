@@ -253,8 +253,8 @@ impl<'a> Machine<'a> {
         };
         let mut last = "no response from the cluster".to_string();
         let wait = async {
-            while let Err(problem) = self.readiness(client, role, &id, is_new).await {
-                last = problem;
+            while let Err(reason) = self.readiness(client, role, &id, is_new).await {
+                last = reason;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
@@ -264,7 +264,7 @@ impl<'a> Machine<'a> {
         let words = ["log", role.as_str()];
         let log = self.ssh.run("read the log", &words, tokio::io::empty()).await;
         let log = log
-            .unwrap_or_else(|problem| problem.reason)
+            .unwrap_or_else(|error| error.reason)
             .trim_end()
             .replace('\n', "\n  ");
         let reason = format!(
@@ -278,12 +278,12 @@ impl<'a> Machine<'a> {
 
     async fn readiness(&self, client: &Client, role: Role, id: &str, is_new: bool) -> Result<(), String> {
         if role == Role::Agent {
-            let status = client.node(id).await.map_err(|problem| problem.to_string())?.status;
+            let status = client.node(id).await.map_err(|error| error.to_string())?.status;
             return (status == NodeStatus::Ready)
                 .then_some(())
                 .ok_or_else(|| format!("the node is {status}"));
         }
-        let status = client.status().await.map_err(|problem| problem.to_string())?;
+        let status = client.status().await.map_err(|error| error.to_string())?;
         match status.servers.iter().find(|server| server.id == id) {
             None => Err("the leader has not added it".to_string()),
             Some(server) if !server.reachable => Err(format!("the leader cannot reach it at {}", server.address)),
@@ -328,8 +328,8 @@ impl<'a> Machine<'a> {
 
     /// Revokes a token that has served its purpose. It expires soon anyway, so a failure is only reported.
     pub async fn revoke(&self, client: &Client, token: &Token) {
-        if let Err(problem) = token::revoke(client, None, &token.id.to_string()).await {
-            self.note(&format!("warning: failed to revoke join token {}: {problem}", token.id));
+        if let Err(error) = token::revoke(client, None, &token.id.to_string()).await {
+            self.note(&format!("warning: failed to revoke join token {}: {error}", token.id));
         }
     }
 

@@ -124,20 +124,20 @@ impl Ssh<'_> {
             .map(str::trim_end)
             .filter(|line| !line.is_empty())
             .collect();
-        let problem = match lines.as_slice() {
+        let error = match lines.as_slice() {
             [] => failed(&format!("ssh ended with {}", output.status)),
             [line] => failed(line),
             lines => failed(&format!("\n  {}", lines.join("\n  "))),
         };
         Err(if output.status.code() == Some(EXIT_SSH) {
-            problem.hint(format!(
+            error.hint(format!(
                 "`ssh {}` must work without a prompt; to trust a new host key, add --ssh-option StrictHostKeyChecking=accept-new",
                 self.name()
             ))
         } else if stderr.contains("sudo:") {
-            problem.hint("log in as root, or as a user who may run sudo without a password")
+            error.hint("log in as root, or as a user who may run sudo without a password")
         } else {
-            problem
+            error
         })
     }
 }

@@ -95,8 +95,8 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
     let filters = Filters::parse(&args.filter, &["id", "name", "node", "desired-state"])?;
     let mut replicas = client.replicas(&args.stack, "").await?;
     if replicas.is_empty() {
-        let problem = ApiError::new(ErrorCode::NotFound, format!("stack {}", args.stack), "nothing found");
-        return Err(problem.hint("run `gantry stack ls` to list stacks").into());
+        let error = ApiError::new(ErrorCode::NotFound, format!("stack {}", args.stack), "nothing found");
+        return Err(error.hint("run `gantry stack ls` to list stacks").into());
     }
     replicas.sort_by_cached_key(ps::order);
     let services = client.services(&args.stack).await?;

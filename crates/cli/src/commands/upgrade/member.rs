@@ -65,16 +65,16 @@ impl Member {
                 Ok(status) if status.in_progress => "its upgrade is still in progress".to_string(),
                 Ok(status) if status.ready || !status.refusal.is_empty() => return Ok(status),
                 Ok(_) => "it has no connection to a leader".to_string(),
-                Err(problem) if is_transient(&problem) => problem.reason,
-                Err(problem) => return Err(problem),
+                Err(error) if is_transient(&error) => error.reason,
+                Err(error) => return Err(error),
             };
             if System.monotonic().0 > deadline {
-                let problem = ApiError::new(
+                let error = ApiError::new(
                     ErrorCode::Timeout,
                     self.object.as_str(),
                     format!("is not ready: {reason}"),
                 );
-                return Err(problem.hint("read its log, repair or remove it, and run the command again to resume"));
+                return Err(error.hint("read its log, repair or remove it, and run the command again to resume"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -109,10 +109,10 @@ impl Member {
         let deadline = System.monotonic().0 + self.timeout.0;
         let mut from_server = true;
         loop {
-            let may_pass = |problem: &ApiError| problem.code == ErrorCode::Conflict || is_transient(problem);
+            let may_pass = |error: &ApiError| error.code == ErrorCode::Conflict || is_transient(error);
             match self.send(binary, from_server).await {
-                Err(problem) if problem.code == ErrorCode::NotFound && from_server => from_server = false,
-                Err(problem) if may_pass(&problem) && System.monotonic().0 < deadline => {
+                Err(error) if error.code == ErrorCode::NotFound && from_server => from_server = false,
+                Err(error) if may_pass(&error) && System.monotonic().0 < deadline => {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 outcome => return outcome,
@@ -146,6 +146,6 @@ impl Member {
 }
 
 /// Returns whether a restarting member or an election can cause the error.
-pub fn is_transient(problem: &ApiError) -> bool {
-    matches!(problem.code, ErrorCode::Unavailable | ErrorCode::Timeout)
+pub fn is_transient(error: &ApiError) -> bool {
+    matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout)
 }

@@ -90,8 +90,8 @@ pub async fn run(global: &Global, args: &UpgradeArgs) -> Outcome {
     })?;
     if !plan.skipped.is_empty() {
         let reason = format!("some members cannot be upgraded: {}", plan.skipped.join("; "));
-        let problem = ApiError::new(ErrorCode::Conflict, "cluster", reason);
-        return Err(problem
+        let error = ApiError::new(ErrorCode::Conflict, "cluster", reason);
+        return Err(error
             .hint("upgrade them on their machines, or run the command again when they are back")
             .into());
     }
@@ -220,8 +220,8 @@ async fn wait_healthy(client: &Client, missing: u32, timeout: DurationMs) -> Res
                 Some(reason) => reason,
                 None => return Ok(status),
             },
-            Err(problem) if is_transient(&problem) => problem.to_string(),
-            Err(problem) => return Err(problem),
+            Err(error) if is_transient(&error) => error.to_string(),
+            Err(error) => return Err(error),
         };
         if System.monotonic().0 > deadline {
             return Err(

@@ -83,11 +83,11 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
     };
     match client.volume_summaries(&global.namespace()).await {
         Ok(summaries) => list_cluster(global, args, &client, &summaries).await,
-        Err(problem) if Engine::local().await.is_some() => {
-            output::note(&format!("listing only this machine: {problem}"));
+        Err(error) if Engine::local().await.is_some() => {
+            output::note(&format!("listing only this machine: {error}"));
             list_node(global, args).await
         }
-        Err(problem) => Err(problem.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -133,8 +133,8 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
     // Ignoring it would make `volume rm $(volume ls -q -n NAME)` remove the volumes of other namespaces.
     if global.namespace.is_some() {
         let reason = "-n/--namespace cannot be used with the listing of one node, which includes all namespaces";
-        let problem = ApiError::new(gantry_model::ErrorCode::Invalid, "volume ls", reason);
-        return Err(problem
+        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "volume ls", reason);
+        return Err(error
             .hint("omit --node, -q, -o name and --format, and connect to a cluster")
             .into());
     }
@@ -202,8 +202,8 @@ pub(super) async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> 
     for reply in replies.collect::<Vec<_>>().await {
         match reply {
             Ok(listed) => volumes.extend(listed),
-            Err(problem) if matches!(problem.code, ErrorCode::Invalid | ErrorCode::Denied) => return Err(problem),
-            Err(problem) => output::note(&format!("the list may be incomplete: {problem}")),
+            Err(error) if matches!(error.code, ErrorCode::Invalid | ErrorCode::Denied) => return Err(error),
+            Err(error) => output::note(&format!("the list may be incomplete: {error}")),
         }
     }
     Ok(volumes)
@@ -353,7 +353,7 @@ fn size_cell(size: Option<ByteSize>, limit: Option<ByteSize>) -> Option<String> 
 /// `3h ago`, or `never (failed)`.
 fn backup_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
     let last = volume.backed_up_at_ms.map(|at| age::ago(now, Timestamp(at)));
-    let problem = match BackupObstacle::from_proto(volume.backup_obstacle) {
+    let suffix = match BackupObstacle::from_proto(volume.backup_obstacle) {
         _ if volume.backup_started_at_ms.is_some() => " (running)",
         Ok(BackupObstacle::NewVolume) => " (new volume)",
         Ok(BackupObstacle::MissingRepository | BackupObstacle::OtherRepository) => " (repository missing)",
@@ -364,19 +364,19 @@ fn backup_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
     };
     volume
         .has_backup_policy
-        .then(|| format!("{}{problem}", last.as_deref().unwrap_or("never")))
+        .then(|| format!("{}{suffix}", last.as_deref().unwrap_or("never")))
 }
 
 /// `beta, 12s behind`.
 fn standby_cell(volume: &VolumeProtection, now: Timestamp) -> Option<String> {
-    let is_stale = VolumeProblem::of(volume, now).any(|problem| problem == VolumeProblem::StandbyStale);
-    let problem = if is_stale { " (stale)" } else { "" };
+    let is_stale = VolumeProblem::of(volume, now).any(|finding| finding == VolumeProblem::StandbyStale);
+    let suffix = if is_stale { " (stale)" } else { "" };
     volume
         .has_standby_policy
         .then(|| match (volume.standby_node.as_str(), volume.standby_taken_at_ms) {
             ("", _) => "none".to_string(),
             (node, None) => format!("{node}, incomplete"),
-            (node, Some(at)) => format!("{node}, {} behind{problem}", age::short(now.since(Timestamp(at)))),
+            (node, Some(at)) => format!("{node}, {} behind{suffix}", age::short(now.since(Timestamp(at)))),
         })
 }
 

@@ -27,12 +27,12 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
         if attached.contains(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::NotFound,
                 format!("network {resolved}"),
                 "is declared external but does not exist",
             );
-            return Err(problem.hint(format!(
+            return Err(error.hint(format!(
                 "create it with 'gantry network create {resolved}', or remove 'external'"
             )));
         }
@@ -79,12 +79,12 @@ fn check_volumes(state: &State, application: &Application) -> Result<(), ApiErro
             && !state.nodes().any(|node| node.facts.volumes.contains_key(resolved))
             && !in_use.get_or_insert_with(collect_in_use).contains(resolved)
         {
-            let problem = ApiError::new(
+            let error = ApiError::new(
                 ErrorCode::NotFound,
                 format!("volume {resolved}"),
                 "is declared external but does not exist on any node",
             );
-            return Err(problem.hint(format!(
+            return Err(error.hint(format!(
                 "create it with 'gantry volume create {resolved} --node NODE', or remove 'external'"
             )));
         }
@@ -94,6 +94,6 @@ fn check_volumes(state: &State, application: &Application) -> Result<(), ApiErro
 
 /// Returns whether `problem` is the error for a missing external volume. A node reports a new volume shortly, so a retry may succeed.
 #[must_use]
-pub fn lacks_volume(state: &State, application: &Application, problem: &ApiError) -> bool {
-    check_volumes(state, application).is_err_and(|missing| missing == *problem)
+pub fn lacks_volume(state: &State, application: &Application, error: &ApiError) -> bool {
+    check_volumes(state, application).is_err_and(|missing| missing == *error)
 }

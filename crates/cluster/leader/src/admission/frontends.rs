@@ -110,8 +110,8 @@ pub fn check_server_ports(state: &State, resource: &Resource, server_ports: &[u1
     for port in frontend.published.iter().filter(|port| !stored.contains(port)) {
         if let Some(number) = port.published.filter(|number| server_ports.contains(number)) {
             let reason = system_ports::reason(number, port.protocol, SERVER_USE);
-            let problem = ApiError::new(ErrorCode::Invalid, resource.key().to_string(), reason);
-            return Err(problem.hint("publish another port"));
+            let error = ApiError::new(ErrorCode::Invalid, resource.key().to_string(), reason);
+            return Err(error.hint("publish another port"));
         }
     }
     Ok(())

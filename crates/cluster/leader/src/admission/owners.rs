@@ -139,8 +139,8 @@ pub fn set_service_metadata(
     let mut requested = requested.clone();
     if let Some(stored) = stored {
         if ![Uid(0), Uid(stored.id.0)].contains(&requested.uid) {
-            let problem = ApiError::new(ErrorCode::Conflict, object, "was modified since it was read");
-            return Err(problem.hint("read it again and retry"));
+            let error = ApiError::new(ErrorCode::Conflict, object, "was modified since it was read");
+            return Err(error.hint("read it again and retry"));
         }
         // Labels that the caller has read from the previous spec must not override those of the new one.
         requested

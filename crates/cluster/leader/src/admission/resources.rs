@@ -136,8 +136,8 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
 pub fn delete_and_orphan(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> Result<Admitted, ApiError> {
     if grants_access(key.kind) {
         let reason = "grants access and cannot be deleted with `orphan`";
-        let problem = ApiError::new(ErrorCode::Invalid, key.to_string(), reason);
-        return Err(problem.hint("remove it from the owners of the objects to keep, then delete it"));
+        let error = ApiError::new(ErrorCode::Invalid, key.to_string(), reason);
+        return Err(error.hint("remove it from the owners of the objects to keep, then delete it"));
     }
     let mut admitted = delete(state, env, key, version)?;
     owners::orphan_dependents(state, admitted.resource.metadata.uid, &mut admitted.transaction);
@@ -265,8 +265,8 @@ pub fn require_user(state: &State, user: &UserRef) -> Result<Precondition, ApiEr
 fn validate(resource: &Resource) -> Result<(), ApiError> {
     let object = resource.key().to_string();
     if resource.kind() == Kind::AccessToken {
-        let problem = ApiError::new(ErrorCode::Invalid, object, "cannot be written directly");
-        return Err(problem.hint("create a token with `gantry user token`"));
+        let error = ApiError::new(ErrorCode::Invalid, object, "cannot be written directly");
+        return Err(error.hint("create a token with `gantry user token`"));
     }
     // An editor could keep any other owner with a finalizer, or orphan its dependents, and so make a grant permanent.
     let may_own_grants = |owner: &OwnerKind| matches!(owner, OwnerKind::Resource(kind) if grants_access(*kind));
@@ -388,8 +388,8 @@ fn reserve_token(state: &State, user: &UserRef, now: Timestamp) -> Result<Transa
         .partition(|(_, expires_at)| *expires_at <= now);
     if valid.len() >= USER_TOKENS_MAX {
         let reason = format!("has reached the limit of {USER_TOKENS_MAX} unexpired tokens");
-        let problem = ApiError::new(ErrorCode::Exhausted, format!("user {}", user.name), reason);
-        return Err(problem.hint("delete a token, or wait until one expires"));
+        let error = ApiError::new(ErrorCode::Exhausted, format!("user {}", user.name), reason);
+        return Err(error.hint("delete a token, or wait until one expires"));
     }
     let ops: Vec<Op> = expired.into_iter().map(|(key, _)| Op::Delete(key)).collect();
     Ok(Transaction::new(now, ops).requiring(precondition))
@@ -488,7 +488,7 @@ mod tests {
     }
 
     fn code<T>(result: Result<T, ApiError>) -> Option<ErrorCode> {
-        result.err().map(|problem| problem.code)
+        result.err().map(|error| error.code)
     }
 
     #[test]

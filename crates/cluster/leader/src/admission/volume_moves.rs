@@ -61,14 +61,14 @@ fn check_source(state: &State, id: NodeId) -> Result<(), String> {
     let outgoing = state.volume_moves().filter(|volume_move| {
         volume_move.transfer.source == id && volume_move.phase.is_running() && !volume_move.transfer.is_failover()
     });
-    let problem = if !state.is_ready(id) {
+    let reason = if !state.is_ready(id) {
         "is down".to_string()
     } else if outgoing.count() >= OUTGOING_MAX {
         format!("is already the source of {OUTGOING_MAX} moves")
     } else {
         return Ok(());
     };
-    Err(format!("node {} {problem}", node.name))
+    Err(format!("node {} {reason}", node.name))
 }
 
 /// Starts to replace a volume and its group with their standby copy. `is_forced` asserts that an unreachable source is off. A

@@ -119,7 +119,7 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     if group.keys != record.keys {
         return Err("its replicas now use other volumes".to_string());
     }
-    let problem = if target.availability == Availability::Drain {
+    let reason = if target.availability == Availability::Drain {
         "is drained"
     } else if group.check_eligible(state, target).is_err() {
         "cannot run the replicas"
@@ -132,7 +132,7 @@ fn check_needed<'a>(state: &'a State, now: Timestamp, record: &VolumeMove) -> Re
     };
     match group.choose_standby(state, Some(target.id)) {
         Ok(_) => Err(format!(
-            "node {} {problem}, so another node takes its place",
+            "node {} {reason}, so another node takes its place",
             target.name
         )),
         Err(_) => Ok(target),

@@ -158,7 +158,7 @@ fn rollback_does_not_take_another_services_claim() {
         let mut cluster = failing_after(&former);
         cluster.apply(&application(&[("two", former)]));
         let refused = admission::rollback(&cluster.state, &cluster.env, &cluster.service("one"), 1);
-        assert!(refused.is_err_and(|problem| problem.reason.contains("shop/two")));
+        assert!(refused.is_err_and(|error| error.reason.contains("shop/two")));
         control(&mut cluster);
         let rollout = cluster.rollout("one");
         assert_eq!((rollout.state, rollout.to), (RolloutState::Paused, 2));

@@ -247,7 +247,7 @@ fn published_port_cannot_shadow_the_ingress() {
         ["web"]
     );
     let back = admission::rollback(&cluster.state, &cluster.env, &cluster.service("web"), 0);
-    assert!(back.is_err_and(|problem| problem.reason.contains("is the ingress port")));
+    assert!(back.is_err_and(|error| error.reason.contains("is the ingress port")));
 }
 
 #[test]
@@ -407,16 +407,16 @@ fn applying_a_service_whose_deletion_waits_for_a_down_node_names_the_node() {
         ..cluster.state.node(NodeId(1)).expect("it exists").clone()
     };
     cluster.commit(&Transaction::new(Timestamp(2), vec![Op::put(down)]));
-    let problem = reapply(&cluster);
-    assert_eq!(problem.code, ErrorCode::Conflict);
+    let error = reapply(&cluster);
+    assert_eq!(error.code, ErrorCode::Conflict);
     assert!(
-        problem.reason.starts_with("is being deleted: waiting for node alpha"),
-        "{problem}"
+        error.reason.starts_with("is being deleted: waiting for node alpha"),
+        "{error}"
     );
     assert!(
-        problem.hint.contains("gantry node rm --abandon-volumes alpha"),
+        error.hint.contains("gantry node rm --abandon-volumes alpha"),
         "{}",
-        problem.hint
+        error.hint
     );
 }
 
@@ -566,7 +566,7 @@ fn manual_cron_runs_survive_reapply() {
     );
     assert_eq!(in_the_same_minute.iter().filter(|run| run.is_ok()).count(), 9);
     assert_eq!(
-        in_the_same_minute[9].as_ref().map_err(|problem| problem.code),
+        in_the_same_minute[9].as_ref().map_err(|error| error.code),
         Err(ErrorCode::Conflict)
     );
     cluster.apply(&application(&[("backup", cron())]));

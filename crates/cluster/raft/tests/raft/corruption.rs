@@ -82,10 +82,10 @@ async fn newer_layout_is_rejected_with_a_hint() {
         ),
         "{message}"
     );
-    let problem = ApiError::from(error);
+    let error = ApiError::from(error);
     assert!(
-        problem.code == ErrorCode::Invalid && problem.hint.contains("that wrote it"),
-        "{problem}"
+        error.code == ErrorCode::Invalid && error.hint.contains("that wrote it"),
+        "{error}"
     );
     fs::write(dir.path().join("FORMAT"), "what?").unwrap();
     assert!(open_error(dir.path()).await.1.contains("FORMAT is corrupt"));

@@ -87,10 +87,10 @@ impl<'a> AddressAllocator<'a> {
         let stored = self.state.frontend(id).map_or(&[][..], |frontend| frontend.requested);
         for port in ports {
             // A node that joined later with this port must not block changes of the service.
-            if let Err(problem) = self.reserved.check(object, port)
+            if let Err(error) = self.reserved.check(object, port)
                 && !stored.contains(port)
             {
-                return Err(problem);
+                return Err(error);
             }
         }
         let stored = self.state.frontend(id).into_iter().flat_map(Frontend::exclusive_ports);

@@ -111,6 +111,6 @@ mod tests {
             "the route was released"
         );
         let twice = taken.claim(web, ServiceId(1), &[rule("c", "/"), rule("c", "/")]);
-        assert!(twice.is_err_and(|problem| problem.reason.contains("two")));
+        assert!(twice.is_err_and(|error| error.reason.contains("two")));
     }
 }

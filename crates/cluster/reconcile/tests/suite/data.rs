@@ -444,8 +444,8 @@ fn placement_rules_that_contradict_volumes_are_reported() {
         world.apply_spec("c", on("alpha", "unplaced"));
         let id = world.apply_spec("d", spec);
         let service = world.state.service(id).expect("it exists");
-        let problem = check_volumes(&world.state, service).expect_err(expected);
-        assert!(problem.reason.contains(expected), "{problem}");
+        let error = check_volumes(&world.state, service).expect_err(expected);
+        assert!(error.reason.contains(expected), "{error}");
     }
 }
 
@@ -492,8 +492,8 @@ fn rollback_does_not_introduce_a_volume_conflict() {
     world.apply_spec("web", avoiding_db(1));
     let service = world.state.service(id).expect("it exists");
     let former = world.state.revision_of(id, 1).expect("it is retained");
-    let problem = rollback_to(&world.state, service, former, world.now).expect_err("a conflict");
-    assert!(problem.reason.contains("web has anti-affinity to db"), "{problem}");
+    let error = rollback_to(&world.state, service, former, world.now).expect_err("a conflict");
+    assert!(error.reason.contains("web has anti-affinity to db"), "{error}");
 }
 
 #[test]

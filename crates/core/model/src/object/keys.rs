@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(format!(" {}\n", key.as_str()).parse(), Ok(key.clone()));
         assert_eq!(key.as_str().to_uppercase().parse(), Ok(key.clone()));
         assert!(!format!("{key:?}").contains("abab"));
-        let problem = key.as_str()[..70].parse::<UnlockKey>().unwrap_err();
-        assert!(!problem.to_string().contains("abab"), "{problem}");
+        let error = key.as_str()[..70].parse::<UnlockKey>().unwrap_err();
+        assert!(!error.to_string().contains("abab"), "{error}");
     }
 }

@@ -47,7 +47,7 @@ impl Checker {
         };
         // The checks and hooks of a simulated auxiliary container never fail, so it stops only with its replica.
         let stops_early = spec.is_auxiliary() && node.runs(item.id);
-        let problem = match operation {
+        let reason = match operation {
             Operation::Check(_) if !progress.post_start => "was checked before its post-start hooks finished",
             Operation::Check(check) if check.kind() != CheckKind::Startup && !progress.startup => {
                 "was checked before its startup probe succeeded"
@@ -62,7 +62,7 @@ impl Checker {
             | Operation::Kill
             | Operation::Hooks(..) => return,
         };
-        self.violation(now, "order", format!("{} of {} {problem}", spec.name, item.id));
+        self.violation(now, "order", format!("{} of {} {reason}", spec.name, item.id));
     }
 
     /// Checks that a replica is reported as ready only after all its containers have started or completed.

@@ -248,7 +248,7 @@ impl Agent {
                     .is_none_or(|directory| directory.copy.lineage.uid != own.copy.lineage.uid)
             })
         });
-        let problem = match around.served {
+        let reason = match around.served {
             None => Some("the source did not respond"),
             Some(_) if is_lost == Some(true) => Some("the source has lost a volume"),
             Some(served) if served.is_empty() => Some("the source has none of the volumes"),
@@ -266,7 +266,7 @@ impl Agent {
         self.reports.entry(transfer.id).and_modify(|report| {
             report.taken_at = disk.moves[&transfer.id].taken_at;
             report.state = report.taken_at.map_or(CopyState::Copying, |_| CopyState::Synced);
-            report.error = problem.map(String::from);
+            report.error = reason.map(String::from);
             report.is_original_lost = is_lost.unwrap_or(report.is_original_lost);
         });
         Err(Halt::Waiting)

@@ -132,13 +132,13 @@ impl World {
         }
         last.retain(|write| !self.exists(*write));
         let is_due = self.machines[node].has_disk_pressure || self.env.now().since(copy.at) >= COPY_RETENTION;
-        let problem = match last.iter().all(|write| self.oracle.is_released(*write)) {
+        let reason = match last.iter().all(|write| self.oracle.is_released(*write)) {
             true if last.is_empty() || is_due || !is_retired => return,
             true => "before the end of its retention period",
             false => "which no operator has given up",
         };
         let message = format!(
-            "n{node} purged the last copy of the writes {last:?} to {}, {problem}",
+            "n{node} purged the last copy of the writes {last:?} to {}, {reason}",
             copy.volume
         );
         self.violate("last-copy", message);

@@ -47,12 +47,12 @@ fn warn_on_host_network(service: &Cursor<'_>, own: &Name) {
 
 fn container_name(at: &Cursor<'_>, has_names: bool) -> Option<String> {
     let text = non_empty_text(at)?;
-    let problem = match Name::new(&text) {
+    let reason = match Name::new(&text) {
         Ok(_) if has_names => return Some(text),
         Ok(_) => "the service has 'endpoint_mode: none'".to_string(),
         Err(error) => error.to_string(),
     };
-    at.warn(format!("'{text}' will not resolve: {problem}"));
+    at.warn(format!("'{text}' will not resolve: {reason}"));
     None
 }
 

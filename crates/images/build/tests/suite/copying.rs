@@ -98,10 +98,10 @@ fn chown_and_chmod_are_applied() {
     }
     assert_eq!(built.document.config.working_dir, "/of/app");
     let (failed, _) = lab.try_build("FROM busybox\nCOPY --chown=no-such-user dir /a\n");
-    let problem = failed.expect_err("no such user");
+    let error = failed.expect_err("no such user");
     assert!(
-        problem.object == "Dockerfile:2" && problem.reason.contains("no-such-user"),
-        "{problem}"
+        error.object == "Dockerfile:2" && error.reason.contains("no-such-user"),
+        "{error}"
     );
 }
 
@@ -150,8 +150,8 @@ fn symlinks_cannot_escape_the_root() {
         "mine"
     );
     let (failed, _) = lab.try_build("FROM busybox\nCOPY outside /stolen\n");
-    let problem = failed.expect_err("the link escapes the context");
-    assert!(problem.to_string().contains("not found"), "{problem}");
+    let error = failed.expect_err("the link escapes the context");
+    assert!(error.to_string().contains("not found"), "{error}");
     let (failed, _) = lab.try_build(&format!(
         "FROM busybox AS a\nRUN ln -s {out}/secret /leak\nFROM busybox\nCOPY --from=a /leak /stolen\n"
     ));

@@ -15,9 +15,9 @@ fn failing_command_reports_line_and_exit_code() {
     }
     let lab = Lab::with_busybox();
     let (built, seen) = lab.try_build("FROM busybox\n\nRUN echo before; echo oh >&2; exit 3\nRUN echo never\n");
-    let problem = built.expect_err("it fails");
-    assert_eq!(problem.object, "Dockerfile:3");
-    assert!(problem.reason.contains("exit code: 3"), "{problem}");
+    let error = built.expect_err("it fails");
+    assert_eq!(error.object, "Dockerfile:3");
+    assert!(error.reason.contains("exit code: 3"), "{error}");
     let failed = seen.events.iter().find_map(|event| match event {
         BuildEvent::Failed { exit_code, .. } => *exit_code,
         _ => None,
@@ -65,10 +65,10 @@ fn missing_inputs_are_reported() {
         ),
     ] {
         let (built, _) = lab.try_build(dockerfile);
-        let problem = built.expect_err(dockerfile);
+        let error = built.expect_err(dockerfile);
         assert!(
-            problem.object == object && problem.to_string().contains(word),
-            "{dockerfile}: {problem}"
+            error.object == object && error.to_string().contains(word),
+            "{dockerfile}: {error}"
         );
     }
     let mut lab = lab;
@@ -130,8 +130,8 @@ fn full_disk_is_reported_and_leaves_the_store_usable() {
         let (built, _) = lab.try_build(
             "FROM scratch\nCOPY busybox /bin/busybox\nRUN [\"/bin/busybox\", \"dd\", \"if=/dev/zero\", \"of=/big\", \"bs=1M\", \"count=64\"]\n",
         );
-        let problem = built.expect_err("the disk is full");
-        assert_eq!(problem.object, "Dockerfile:3", "{problem}");
+        let error = built.expect_err("the disk is full");
+        assert_eq!(error.object, "Dockerfile:3", "{error}");
         // The space has been freed.
         let built = lab.build("FROM scratch\nCOPY a /a\n");
         assert_eq!(built.read("a"), "a");

@@ -202,11 +202,8 @@ fn image_layout_works_as_a_context() {
         assert!(built.document.config.env.contains(&"TOOL=1".to_string()));
     }
     name(&mut second, "oci-layout:///layout:v2");
-    let problem = second.try_build(dockerfile).0.expect_err("no such tag");
-    assert!(
-        problem.reason.contains("v2") && problem.reason.contains("v1"),
-        "{problem}"
-    );
+    let error = second.try_build(dockerfile).0.expect_err("no such tag");
+    assert!(error.reason.contains("v2") && error.reason.contains("v1"), "{error}");
 }
 
 #[test]
@@ -254,10 +251,10 @@ fn missing_cache_warns_and_unknown_cache_type_fails() {
     assert_eq!(built.read("one").trim(), "one");
     lab.request.spec.cache_from = vec!["type=gha,scope=x".to_string()];
     let (built, _) = lab.try_build("FROM busybox\n");
-    let problem = built.expect_err("no such cache");
+    let error = built.expect_err("no such cache");
     assert!(
-        problem.reason.contains("gha") && problem.hint.contains("--cache-from"),
-        "{problem}"
+        error.reason.contains("gha") && error.hint.contains("--cache-from"),
+        "{error}"
     );
 }
 
@@ -355,10 +352,10 @@ fn run_for_a_foreign_architecture_fails_with_a_hint() {
     let mut lab = Lab::new();
     lab.request.spec.platforms = vec!["linux/riscv64".to_string()];
     let (built, _) = lab.try_build("FROM scratch\nRUN [\"/x\"]\n");
-    let problem = built.expect_err("unsupported architecture");
-    assert!(problem.reason.contains("linux/riscv64"), "{problem}");
+    let error = built.expect_err("unsupported architecture");
+    assert!(error.reason.contains("linux/riscv64"), "{error}");
     assert!(
-        problem.hint.contains("--node") && problem.hint.contains("qemu-user-static"),
-        "{problem}"
+        error.hint.contains("--node") && error.hint.contains("qemu-user-static"),
+        "{error}"
     );
 }

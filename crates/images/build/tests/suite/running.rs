@@ -242,8 +242,8 @@ fn insecure_run_requires_the_entitlement() {
     let mut lab = Lab::with_busybox();
     let dockerfile = "FROM busybox\nRUN --security=insecure mount -t tmpfs x /tmp && echo x > /mounted\n";
     let (refused, _) = lab.try_build(dockerfile);
-    let problem = refused.expect_err("the entitlement is missing");
-    assert!(problem.to_string().contains("--allow security.insecure"), "{problem}");
+    let error = refused.expect_err("the entitlement is missing");
+    assert!(error.to_string().contains("--allow security.insecure"), "{error}");
     lab.request.spec.privileged = true;
     assert_eq!(lab.build(dockerfile).read("mounted"), "x\n");
 }

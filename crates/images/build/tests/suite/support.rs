@@ -386,7 +386,7 @@ impl Lab {
     /// Builds the Dockerfile, expects success and opens the result.
     pub fn build(&self, dockerfile: &str) -> BuiltImage {
         let (built, recording) = self.try_build(dockerfile);
-        let result = built.unwrap_or_else(|problem| panic!("build failed: {problem}\n{}", recording.log()));
+        let result = built.unwrap_or_else(|error| panic!("build failed: {error}\n{}", recording.log()));
         let digest: Digest = result.digest.parse().expect("digest");
         let dirs = self.store.unpack(digest).expect("unpacks");
         let info = self.store.info(digest).expect("image exists");

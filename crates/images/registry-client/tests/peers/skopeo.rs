@@ -176,18 +176,18 @@ async fn real_registry_errors_are_reported() {
     let Some(registry) = Registry::start() else { return };
     let side = TestClient::new(&registry);
     let name = registry.reference("nothing/here:v1");
-    let problem = side.pull(&name).await.expect_err("no such image").problem();
-    assert_eq!(problem.code, ErrorCode::NotFound);
-    assert!(problem.to_string().contains("manifest unknown"), "{problem}");
+    let error = side.pull(&name).await.expect_err("no such image").problem();
+    assert_eq!(error.code, ErrorCode::NotFound);
+    assert!(error.to_string().contains("manifest unknown"), "{error}");
 
     let wrong = registry.keychain_of("wrong");
-    let problem = side
+    let error = side
         .client
         .check_login(&registry.name(), &wrong)
         .await
         .expect_err("wrong password")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Denied);
+    assert_eq!(error.code, ErrorCode::Denied);
     side.client
         .check_login(&registry.name(), &side.keychain)
         .await
@@ -207,12 +207,12 @@ async fn real_registry_errors_are_reported() {
         keychain: &side.keychain,
         unpack: false,
     };
-    let problem = client
+    let error = client
         .pull(&side.store, request, &|_| {})
         .await
         .expect_err("not trusted")
         .problem();
-    let text = problem.to_string();
+    let text = error.to_string();
     assert!(
         text.contains("TLS connection") && text.contains(&format!("certs.d/{}/ca.crt", registry.name())),
         "{text}"

@@ -96,13 +96,13 @@ async fn tokens_are_not_shared_between_callers() {
     let client = client(plain(&[&registry, &service]));
     let name = reference(&registry, "app:v1");
     client.resolve(&name, &user(&registry)).await.expect("correct password");
-    let problem = client
+    let error = client
         .resolve(&name, &anonymous())
         .await
         .expect_err("no password")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Denied);
-    let text = problem.to_string();
+    assert_eq!(error.code, ErrorCode::Denied);
+    let text = error.to_string();
     assert!(
         text.contains("incorrect username or password") && text.contains("gantry login"),
         "{text}"
@@ -182,12 +182,12 @@ async fn credentials_are_not_forwarded_on_redirect() {
         keychain: &keychain,
         unpack: false,
     };
-    let problem = client
+    let error = client
         .pull(&fresh, request, &|_| {})
         .await
         .expect_err("rejected")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Denied);
+    assert_eq!(error.code, ErrorCode::Denied);
     assert!(
         storage
             .requests()
@@ -208,13 +208,13 @@ async fn wrong_password_is_reported_without_retries() {
         )
     });
     let client = client(plain(&[&registry]));
-    let problem = client
+    let error = client
         .check_login(&registry.name(), &user(&registry))
         .await
         .expect_err("wrong")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Denied);
-    assert!(problem.to_string().contains("authentication required"), "{problem}");
+    assert_eq!(error.code, ErrorCode::Denied);
+    assert!(error.to_string().contains("authentication required"), "{error}");
     assert_eq!(
         registry.requests().len(),
         2,

@@ -96,13 +96,13 @@ async fn partial_download_survives_failure_and_restart() {
     let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("pull fails");
-    let problem = error.problem();
-    assert_eq!(problem.code, ErrorCode::Unavailable, "{problem}");
+    let error = error.problem();
+    assert_eq!(error.code, ErrorCode::Unavailable, "{error}");
     assert!(
-        problem
+        error
             .object
             .contains(&format!("blob {} of {}/app", image.layer(0), registry.name())),
-        "{problem}"
+        "{error}"
     );
     assert_eq!(store.partial_len(image.layer(0)), 100_000);
     assert!(
@@ -141,12 +141,12 @@ async fn short_rate_limits_are_awaited_and_long_ones_reported() {
     pull(&client, &store, &registry).await.expect("short delay is awaited");
 
     registry.fault("GET /v2/app/manifests", limit("21600"));
-    let problem = pull(&client, &store, &registry)
+    let error = pull(&client, &store, &registry)
         .await
         .expect_err("long delay is not awaited")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Exhausted);
-    let text = problem.to_string();
+    assert_eq!(error.code, ErrorCode::Exhausted);
+    let text = error.to_string();
     assert!(
         text.contains("pull rate limit") && text.contains("21600 s") && text.contains("gantry login"),
         "{text}"
@@ -161,12 +161,12 @@ async fn persistent_server_error_is_reported_after_retries() {
         Some(Response::new(500).body(r#"{"errors":[{"code":"UNKNOWN","message":"disk\u001b[31m full"}]}"#))
     });
     let (_dir, store) = store();
-    let problem = pull(&client(plain(&[&registry])), &store, &registry)
+    let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("pull fails")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Unavailable);
-    let text = problem.to_string();
+    assert_eq!(error.code, ErrorCode::Unavailable);
+    let text = error.to_string();
     assert!(
         text.contains("500 Internal Server Error") && text.contains("disk [31m full"),
         "{text}"
@@ -183,12 +183,12 @@ async fn unresponsive_registry_times_out() {
         registry.fault("GET", Fault::NoResponse);
     }
     let (_dir, store) = store();
-    let problem = pull(&client(options), &store, &registry)
+    let error = pull(&client(options), &store, &registry)
         .await
         .expect_err("timeout")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Timeout);
-    assert!(problem.reason.contains("transfer stalled"), "{problem}");
+    assert_eq!(error.code, ErrorCode::Timeout);
+    assert!(error.reason.contains("transfer stalled"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,24 +202,24 @@ async fn html_pages_are_not_mistaken_for_content() {
         registry.fault("GET /v2/app/manifests", Fault::Respond(status, page(), body));
         let (_dir, store) = store();
         let client = client(plain(&[&registry]));
-        let problem = pull(&client, &store, &registry)
+        let error = pull(&client, &store, &registry)
             .await
             .expect_err("HTML page")
             .problem()
             .to_string();
-        assert!(problem.contains("): text/html: <"), "{problem}");
-        assert!(problem.contains("no proxy or login page"), "{problem}");
+        assert!(error.contains("): text/html: <"), "{error}");
+        assert!(error.contains("no proxy or login page"), "{error}");
         // The same page instead of a blob.
         if status == 200 {
             for _ in 0..5 {
                 registry.fault(blob(&image, 0), Fault::Respond(200, page(), body));
             }
-            let problem = pull(&client, &store, &registry)
+            let error = pull(&client, &store, &registry)
                 .await
                 .expect_err("HTML page")
                 .problem()
                 .to_string();
-            assert!(problem.contains("not a registry response"), "{problem}");
+            assert!(error.contains("not a registry response"), "{error}");
         }
     }
 }
@@ -264,12 +264,12 @@ async fn digest_mismatches_are_detected() {
         registry.fault(blob(&image, 0), Fault::WrongBytes);
     }
     let client = crate::client(plain(&[&registry]));
-    let problem = pull(&client, &store, &registry)
+    let error = pull(&client, &store, &registry)
         .await
         .expect_err("digest mismatch")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Invalid);
-    assert!(problem.to_string().contains(&image.layer(0).to_string()), "{problem}");
+    assert_eq!(error.code, ErrorCode::Invalid);
+    assert!(error.to_string().contains(&image.layer(0).to_string()), "{error}");
     assert_eq!(store.partial_len(image.layer(0)), 0, "corrupt content is discarded");
 }
 
@@ -280,16 +280,16 @@ async fn size_mismatches_are_detected() {
         registry.fault(blob(&image, 0), Fault::OverstateLength(7));
     }
     let (_dir, store) = store();
-    let problem = pull(&client(plain(&[&registry])), &store, &registry)
+    let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("size mismatch")
         .problem();
     let size = image.layer_bytes(0).len();
     assert!(
-        problem
+        error
             .reason
             .contains(&format!("size mismatch: got {} bytes, expected {size}", size + 7)),
-        "{problem}"
+        "{error}"
     );
 }
 
@@ -300,11 +300,11 @@ async fn manifest_size_is_limited() {
     huge.resize(5 << 20, b' ');
     registry.add_manifest("app", "v1", crate::image::MANIFEST_OCI, &huge);
     let (_dir, store) = store();
-    let problem = pull(&client(plain(&[&registry])), &store, &registry)
+    let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("5 MiB")
         .problem();
-    assert!(problem.reason.contains("larger than 4"), "{problem}");
+    assert!(error.reason.contains("larger than 4"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,12 +327,12 @@ async fn redirects_are_followed_and_loops_detected() {
         let is_manifest = request.target.contains("/manifests/");
         is_manifest.then(|| Response::new(302).header("Location", request.target.clone()))
     });
-    let problem = pull(&client, &store, &registry)
+    let error = pull(&client, &store, &registry)
         .await
         .expect_err("redirect loop")
         .problem()
         .to_string();
-    assert!(problem.contains("stopped after 10 redirects"), "{problem}");
+    assert!(error.contains("stopped after 10 redirects"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,15 +349,15 @@ async fn closed_port_fails_quickly() {
         keychain: &keychain,
         unpack: false,
     };
-    let problem = client(options)
+    let error = client(options)
         .pull(&store, request, &|_| {})
         .await
         .expect_err("connection refused")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Unavailable);
+    assert_eq!(error.code, ErrorCode::Unavailable);
     assert!(
-        problem.to_string().contains("failed to connect to 127.0.0.1:1"),
-        "{problem}"
+        error.to_string().contains("failed to connect to 127.0.0.1:1"),
+        "{error}"
     );
 }
 
@@ -426,15 +426,15 @@ async fn rejected_upload_reports_the_reason() {
         image: Some(image.digest()),
         keychain: &keychain,
     };
-    let problem = client
+    let error = client
         .push(&store, request, &|_| {})
         .await
         .expect_err("rejected")
         .problem();
-    assert_eq!(problem.code, ErrorCode::Denied);
+    assert_eq!(error.code, ErrorCode::Denied);
     assert!(
-        problem.to_string().contains("quota exceeded") && problem.to_string().contains("/new"),
-        "{problem}"
+        error.to_string().contains("quota exceeded") && error.to_string().contains("/new"),
+        "{error}"
     );
 }
 
@@ -469,13 +469,13 @@ async fn local_corruption_is_not_blamed_on_the_registry() {
         image: Some(image.digest()),
         keychain: &keychain,
     };
-    let problem = client
+    let error = client
         .push(&store, request, &|_| {})
         .await
         .expect_err("corrupt")
         .problem()
         .to_string();
-    assert!(problem.contains("corrupt on disk"), "{problem}");
+    assert!(error.contains("corrupt on disk"), "{error}");
     assert_eq!(to.manifest("new", "v1"), None);
 }
 
@@ -508,11 +508,11 @@ async fn full_disk_is_reported_and_store_stays_consistent() {
     let disk = SmallDisk::new();
     let store = Arc::new(Store::open(disk.0.path().join("images")).expect("a fresh store"));
     let client = client(plain(&[&registry]));
-    let problem = pull(&client, &store, &registry)
+    let error = pull(&client, &store, &registry)
         .await
         .expect_err("disk is full")
         .problem();
-    let text = problem.to_string();
+    let text = error.to_string();
     assert!(
         text.contains("No space left on device") && text.contains("free some space"),
         "{text}"

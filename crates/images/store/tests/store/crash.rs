@@ -78,9 +78,9 @@ fn full_disk_is_reported_and_leaves_no_leftovers() {
         let error = store
             .import_rootfs(tar.as_slice(), &reference("a"), &Default::default())
             .expect_err("too large");
-        let problem = error.problem();
-        assert_eq!(problem.code, ErrorCode::Exhausted, "{problem}");
-        assert!(problem.hint.contains("free some space"), "{problem}");
+        let error = error.problem();
+        assert_eq!(error.code, ErrorCode::Exhausted, "{error}");
+        assert!(error.hint.contains("free some space"), "{error}");
         assert_eq!(names(&small.join("store/tmp")), [""; 0]);
         assert_eq!(store.list(), []);
         full_while_unpacking(&store);
@@ -105,8 +105,8 @@ fn full_while_unpacking(store: &Store) {
     let image = store.load(archive.as_slice()).expect("small enough").remove(0);
     let ballast = store_dir(store).join("ballast");
     fs::write(&ballast, vec![1; 100 << 10]).expect("it fits");
-    let problem = store.unpack(image.digest).expect_err("too large").problem();
-    assert_eq!(problem.code, ErrorCode::Exhausted, "{problem}");
+    let error = store.unpack(image.digest).expect_err("too large").problem();
+    assert_eq!(error.code, ErrorCode::Exhausted, "{error}");
     assert_eq!(names(&store_dir(store).join("layers")), [""; 0]);
     fs::remove_file(&ballast).expect("removed");
     store.unpack(image.digest).expect("now it fits");

@@ -262,14 +262,14 @@ fn non_image_archives_are_rejected() {
             "found images for linux/z80",
         ),
     ] {
-        let problem = world
+        let error = world
             .store
             .load(archive.as_slice())
             .expect_err("not an image archive")
             .problem();
         assert!(
-            problem.reason.contains(text) && problem.code == ErrorCode::Invalid,
-            "{text}: {problem}"
+            error.reason.contains(text) && error.code == ErrorCode::Invalid,
+            "{text}: {error}"
         );
     }
     assert_eq!(names(&world.dir().join("blobs/sha256")), [""; 0]);

@@ -262,11 +262,11 @@ fn truncated_and_non_tar_input_have_distinct_errors() {
         (b"#!/bin/sh\n".repeat(100), "invalid tar"),
         (wrong_checksum, "read failed"),
     ] {
-        let problem = world.import(&input, "x").expect_err("invalid tar").problem();
-        assert!(problem.reason.contains(text), "{text}: {problem}");
+        let error = world.import(&input, "x").expect_err("invalid tar").problem();
+        assert!(error.reason.contains(text), "{text}: {error}");
         assert!(
-            !problem.hint.is_empty() && problem.object == "the root filesystem",
-            "{problem}"
+            !error.hint.is_empty() && error.object == "the root filesystem",
+            "{error}"
         );
         assert_eq!(world.store.resolve(&reference("x")), None);
     }

@@ -76,12 +76,12 @@ type Group<'a> = Vec<&'a Value>;
 /// # Errors
 /// Returns the path of the first problem and its description.
 pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, String)> {
-    let problem = |text: String| Err((String::new(), text));
+    let invalid = |text: String| Err((String::new(), text));
     let below = |step: &str, (path, text): (String, String)| (describe_step(step) + &path, text);
     match (schema.shape(), value) {
         (Shape::Any, _) | (_, Value::Null) => Ok(()),
         (Shape::Object | Shape::Map, Value::Object(fields)) => fields.iter().try_for_each(|(name, value)| {
-            let undeclared = || problem("field not declared in schema".into());
+            let undeclared = || invalid("field not declared in schema".into());
             let outcome = schema
                 .field(name)
                 .map_or_else(undeclared, |schema| check(schema, value));
@@ -97,20 +97,20 @@ pub(super) fn check(schema: Schema<'_>, value: &Value) -> Result<(), (String, St
                     format!("i:{index}")
                 };
                 if step == "k:{}" {
-                    return problem(format!(
+                    return invalid(format!(
                         "element {index}: associative list with keys has an element that omits all key fields"
                     ));
                 }
                 if is_granular && !seen.insert(step.clone()) {
-                    return problem(format!("duplicate entries for key {}", describe_step(&step)));
+                    return invalid(format!("duplicate entries for key {}", describe_step(&step)));
                 }
                 let outcome = schema.items().map_or(Ok(()), |schema| check(schema, item));
                 outcome.map_err(|error| below(&step, error))
             })
         }
-        (Shape::Object | Shape::Map, _) => problem("expected map".into()),
-        (Shape::List, _) => problem("expected list".into()),
-        (Shape::Scalar, Value::Array(_) | Value::Object(_)) => problem("expected a scalar".into()),
+        (Shape::Object | Shape::Map, _) => invalid("expected map".into()),
+        (Shape::List, _) => invalid("expected list".into()),
+        (Shape::Scalar, Value::Array(_) | Value::Object(_)) => invalid("expected a scalar".into()),
         (Shape::Scalar, _) => Ok(()),
     }
 }

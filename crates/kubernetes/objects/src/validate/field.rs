@@ -174,16 +174,16 @@ impl<'a> Field<'a> {
 
     /// Checks that the value has a [format](formats::problem).
     pub fn check(&self, format: &str) {
-        if let Some(problem) = formats::problem(format, self.value) {
-            self.invalid(&problem);
+        if let Some(message) = formats::problem(format, self.value) {
+            self.invalid(&message);
         }
     }
 
     /// Checks the format of a part of the value, such as a key.
     pub fn check_text(&self, format: &str, text: &str) {
         let value = text.into();
-        if let Some(problem) = formats::problem(format, &value) {
-            self.report(|path| FieldError::invalid(path, &value, problem));
+        if let Some(message) = formats::problem(format, &value) {
+            self.report(|path| FieldError::invalid(path, &value, message));
         }
     }
 

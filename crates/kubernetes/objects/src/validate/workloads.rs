@@ -67,7 +67,7 @@ fn selects_template(spec: &Field<'_>, selector: &Value) {
             !selector.matches_json(&labels),
             "`selector` does not match template `labels`",
         ),
-        Err(problem) => spec.get("selector").invalid(&problem),
+        Err(message) => spec.get("selector").invalid(&message),
     }
 }
 

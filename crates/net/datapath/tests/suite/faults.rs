@@ -69,8 +69,8 @@ fn nftables_firewall_accepts_replicas_but_keeps_explicit_denies() {
     eventually("the firewall report", || {
         node.apply().firewall.chains == ["inet host in", "inet host through"]
     });
-    let problem = node.apply().firewall.blocking_rules.concat();
-    let hint = problem.split('`').nth(1).expect("closed ports come with a hint");
+    let rules = node.apply().firewall.blocking_rules.concat();
+    let hint = rules.split('`').nth(1).expect("closed ports come with a hint");
     node.machine.command(&hint.replace("NODES", "10.77.0.0/24"));
     eventually("no blocking rules", || node.apply().firewall.blocking_rules.is_empty());
     eventually("traffic passes the tunnel", || is_served(&lab, 1));

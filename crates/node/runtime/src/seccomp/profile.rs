@@ -305,7 +305,7 @@ mod tests {
     use gantry_sys::seccomp::unpack;
 
     fn evaluate(profile: &str, capabilities: u64, call: &str, arguments: [u64; 6]) -> u32 {
-        let plan = plan(profile, capabilities).unwrap_or_else(|problem| panic!("{problem:?}"));
+        let plan = plan(profile, capabilities).unwrap_or_else(|error| panic!("{error:?}"));
         let program: Vec<_> = plan.program.into_iter().map(unpack).collect();
         let (audit, table) = ARCHITECTURES[0];
         run(&program, numbers(table)[call], audit, arguments)

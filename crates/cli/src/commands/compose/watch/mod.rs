@@ -62,8 +62,8 @@ pub struct WatchArgs {
 pub async fn run(global: &Global, files: &ManifestArgs, args: &WatchArgs) -> Outcome {
     if !args.prune {
         let reason = "the cluster removes an image that has no tag and that no revision uses";
-        let problem = ApiError::new(ErrorCode::Invalid, "--prune=false", reason);
-        return Err(problem.hint("keep an image with `gantry tag`").into());
+        let error = ApiError::new(ErrorCode::Invalid, "--prune=false", reason);
+        return Err(error.hint("keep an image with `gantry tag`").into());
     }
     let watcher = Watcher::new(global, files, &args.services, args.quiet).await?;
     if !args.no_up {
@@ -276,8 +276,8 @@ impl Watcher {
 fn report(outcome: Outcome) -> Result<bool, Failure> {
     match outcome {
         Ok(()) => return Ok(true),
-        Err(Failure::Problem(problem)) if problem.code == ErrorCode::Denied => return Err(problem.into()),
-        Err(Failure::Problem(problem)) => output::note(render(&problem, style::on_stderr()).trim_end()),
+        Err(Failure::Problem(error)) if error.code == ErrorCode::Denied => return Err(error.into()),
+        Err(Failure::Problem(error)) => output::note(render(&error, style::on_stderr()).trim_end()),
         Err(Failure::Exit(_)) => {}
     }
     Ok(false)
@@ -320,8 +320,8 @@ fn watched(manifest: &Manifest, named: &[String]) -> Result<Vec<Watched>, ApiErr
     }
     if services.is_empty() {
         let object = format!("project {}", manifest.application.namespace);
-        let problem = ApiError::new(ErrorCode::Invalid, object, "no selected service has files to watch");
-        return Err(problem.hint("add 'develop.watch' to a service"));
+        let error = ApiError::new(ErrorCode::Invalid, object, "no selected service has files to watch");
+        return Err(error.hint("add 'develop.watch' to a service"));
     }
     Ok(services)
 }

@@ -373,13 +373,13 @@ mod tests {
             ("--disable-content-trust=false busybox", "--disable-content-trust"),
             ("--runtime kata busybox", "--runtime"),
         ] {
-            let problem = spec(line).expect_err(line);
+            let error = spec(line).expect_err(line);
             assert_eq!(
-                (problem.object.as_str(), problem.code),
+                (error.object.as_str(), error.code),
                 (object, ErrorCode::Invalid),
-                "{problem}"
+                "{error}"
             );
-            assert!(!problem.hint.is_empty(), "{problem}");
+            assert!(!error.hint.is_empty(), "{error}");
         }
         let defaults = "--disable-content-trust --runtime runc --volume-driver local busybox";
         assert!(spec(defaults).is_ok(), "default values are accepted");

@@ -226,7 +226,8 @@ impl Core {
     fn apply(&mut self, wake: Wake) {
         match wake {
             Wake::Incoming(Incoming::SessionStarted { epoch, is_recovered }) => {
-                (self.epoch, self.is_recovered) = (epoch, is_recovered);
+                self.epoch = epoch;
+                self.is_recovered = is_recovered;
             }
             Wake::Incoming(Incoming::Stop(ids)) => ids.into_iter().for_each(|id| self.send(id, Command::Fence)),
             Wake::Task(TaskResult::VolumesRetained(id)) => {

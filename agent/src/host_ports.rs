@@ -118,7 +118,8 @@ impl HostPorts {
         let denied: BTreeSet<u16> = of_ingress.map(|conflict| conflict.port).collect();
         report(shared, &conflicts);
         let has_changed = (&host, &denied) != (&self.host, &self.denied_to_ingress);
-        (self.host, self.denied_to_ingress) = (host, denied);
+        self.host = host;
+        self.denied_to_ingress = denied;
         has_changed
     }
 

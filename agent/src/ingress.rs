@@ -205,7 +205,8 @@ impl State {
             Some(_) | None => {
                 let started = Handle::start(&spec.socket, spec.config.clone()).await?;
                 let started = Arc::new(started);
-                (self.process, self.applied) = (Some(Arc::clone(&started)), None);
+                self.process = Some(Arc::clone(&started));
+                self.applied = None;
                 started
             }
         };

@@ -336,7 +336,7 @@ impl Agent {
         });
         tasks.spawn_boxed(async move {
             if let Some(rejection) = session.run().await {
-                tracing::error!(problem = %rejection.problem, "node rejected by the cluster; stopping its replicas");
+                tracing::error!(error = %rejection.problem, "node rejected by the cluster; stopping its replicas");
                 drop(rejected.send(rejection));
             }
             Ok(())
@@ -597,7 +597,7 @@ async fn engine(
         run_dir: local_run_dir(config),
         pool: config.local_pool,
     };
-    let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::problem(&error))?;
+    let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::to_api_error(&error))?;
     let forwarder = DnsProcess::new(
         config.run_dir.join("dns-local.sock"),
         local_run_dir(config),
@@ -633,7 +633,7 @@ fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError
         key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
         anchor_dir: Some(config.run_dir.join("anchor")),
     };
-    NodeDatapath::new(config).map_err(|error| drivers::service_network::problem(&error))
+    NodeDatapath::new(config).map_err(|error| drivers::service_network::to_api_error(&error))
 }
 
 /// Returns the directory of the network namespaces on the cluster network.

@@ -94,7 +94,8 @@ impl Handover {
             return Err(not_run("its client has disconnected".to_string()));
         };
         let mut held = launch.clone();
-        (held.options.hold, held.options.console_size) = (true, client.size);
+        held.options.hold = true;
+        held.options.console_size = client.size;
         let (result, streams) = match start_attached(runtime, held, attempt, client.stdin).await {
             Ok((running, streams)) => (Ok(running), Ok(streams)),
             Err(mut failure) => {

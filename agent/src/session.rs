@@ -206,7 +206,7 @@ impl Session {
             return ControlFlow::Break(());
         };
         drop(stream);
-        tracing::info!(problem = %loss.problem, address, "session lost; replicas keep running");
+        tracing::info!(error = %loss.problem, address, "session lost; replicas keep running");
         dialer.close(link, loss.reason).await;
         ControlFlow::Continue(())
     }

@@ -199,14 +199,14 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let membership = async {
         bootstrap_or_join(&context, &config).await?;
         Err(tokio::select! {
-            problem = revocation::removed(&context) => problem,
-            problem = address::announce(&context, &config) => problem,
+            error = revocation::removed(&context) => error,
+            error = address::announce(&context, &config) => error,
         })
     };
     let outcome = tokio::select! {
         outcome = systemd::supervised("running", || context.raft.progress(), membership) => outcome,
         () = shutdown.cancelled() => Ok(()),
-        problem = fence.replaced() => Err(problem),
+        error = fence.replaced() => Err(error),
         reason = context.raft.stopped() => match gantry_raft::check_version(&raft_dir, config.versions) {
             Ok(()) => Err(store_failed(&config.data_dir, &reason)),
             Err(error) => Err(error.into()),

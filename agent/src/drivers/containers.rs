@@ -231,7 +231,7 @@ impl Containers {
         async move {
             self.with_handle(replica, act)
                 .await
-                .map_err(|error| problem(replica, &error))
+                .map_err(|error| to_api_error(replica, &error))
         }
         .boxed()
     }
@@ -255,7 +255,7 @@ impl Inner {
     }
 
     fn handle(&self, replica: ReplicaId) -> Result<Arc<Handle>, ApiError> {
-        self.open(replica).map_err(|error| problem(replica, &error))
+        self.open(replica).map_err(|error| to_api_error(replica, &error))
     }
 
     fn open(&self, replica: ReplicaId) -> Result<Arc<Handle>, HandleError> {
@@ -440,11 +440,11 @@ impl Inner {
         self.drop_handle(replica);
         let handle = match Handle::open(&self.bundle(replica), &self.layout) {
             Err(HandleError::NotFound { .. }) => return Ok(RecoveredContainer::Missing),
-            handle => Arc::new(handle.map_err(|error| problem(replica, &error))?),
+            handle => Arc::new(handle.map_err(|error| to_api_error(replica, &error))?),
         };
         let state = match handle.state() {
             Err(HandleError::NotFound { .. }) => return Ok(RecoveredContainer::Missing),
-            state => state.map_err(|error| problem(replica, &error))?,
+            state => state.map_err(|error| to_api_error(replica, &error))?,
         };
         let marked = fs::read_to_string(self.attempt_file(replica)).unwrap_or_default();
         match state {
@@ -457,7 +457,7 @@ impl Inner {
             }
             // The previous agent exited between creating and starting the container.
             State::Created { .. } => {
-                handle.kill_all().map_err(|error| problem(replica, &error))?;
+                handle.kill_all().map_err(|error| to_api_error(replica, &error))?;
                 Ok(RecoveredContainer::Missing)
             }
             State::Exited(exit) if marked == attempt.to_string() => Ok(RecoveredContainer::Exited(exit)),
@@ -471,7 +471,7 @@ impl Inner {
         self.freezer.forget(replica);
         self.user_ids.release(&self.dir(replica));
         match Handle::open(&self.bundle(replica), &self.layout) {
-            Ok(handle) => handle.delete().map_err(|error| problem(replica, &error)),
+            Ok(handle) => handle.delete().map_err(|error| to_api_error(replica, &error)),
             Err(HandleError::NotFound { path }) => match gantry_sys::tree::remove_all(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     let reason = format!("failed to remove {}: {error}", path.display());
@@ -479,7 +479,7 @@ impl Inner {
                 }
                 Ok(()) | Err(_) => Ok(()),
             },
-            Err(error) => Err(problem(replica, &error)),
+            Err(error) => Err(to_api_error(replica, &error)),
         }
     }
 }
@@ -488,7 +488,7 @@ fn object(replica: ReplicaId) -> String {
     format!("replica {replica}")
 }
 
-pub(crate) fn problem(replica: ReplicaId, error: &HandleError) -> ApiError {
+pub(crate) fn to_api_error(replica: ReplicaId, error: &HandleError) -> ApiError {
     let code = match error {
         HandleError::NotFound { .. } => ErrorCode::NotFound,
         HandleError::Failed(_) => ErrorCode::Invalid,
@@ -659,7 +659,7 @@ impl Runtime for Containers {
     fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>> {
         let act = move |handle: &Handle| if frozen { handle.pause() } else { handle.resume() };
         self.between_freezes(replica, act)
-            .map(move |outcome| outcome.map_err(|error| problem(replica, &error)))
+            .map(move |outcome| outcome.map_err(|error| to_api_error(replica, &error)))
             .boxed()
     }
 
@@ -708,7 +708,7 @@ impl Runtime for Containers {
                 wait_readable(replica, &handle).await?;
                 let state = blocking(move || handle.state())
                     .await
-                    .map_err(|error| problem(replica, &error))?;
+                    .map_err(|error| to_api_error(replica, &error))?;
                 if let State::Exited(exit) = state {
                     return Ok(exit);
                 }
@@ -722,7 +722,7 @@ impl Runtime for Containers {
         blocking(move || {
             let handle = inner.handle(replica)?;
             inner.freezer.interrupt(replica);
-            handle.signal(signal).map_err(|error| problem(replica, &error))
+            handle.signal(signal).map_err(|error| to_api_error(replica, &error))
         })
         .boxed()
     }
@@ -731,7 +731,7 @@ impl Runtime for Containers {
         let inner = Arc::clone(&self.inner);
         blocking(move || {
             let handle = inner.handle(replica)?;
-            handle.kill_all().map_err(|error| problem(replica, &error))
+            handle.kill_all().map_err(|error| to_api_error(replica, &error))
         })
         .boxed()
     }

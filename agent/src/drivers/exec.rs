@@ -14,7 +14,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::containers::problem;
+use super::containers::to_api_error;
 use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
 
 /// The part of a long output that is kept.
@@ -79,7 +79,7 @@ pub(super) async fn run(
         let reason = format!("failed to run the command: {error}");
         ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason)
     })?;
-    let status = status.map_err(|error| problem(replica, &error))?;
+    let status = status.map_err(|error| to_api_error(replica, &error))?;
     Ok(status.map(|status| (status, output)))
 }
 

@@ -14,7 +14,7 @@ use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::{Gateway, Zone};
 use tokio::time::MissedTickBehavior;
 
-use super::service_network::problem;
+use super::service_network::to_api_error;
 use super::{Bridge, blocking};
 use crate::dns::DnsProcess;
 use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
@@ -52,7 +52,11 @@ impl Bridge for LocalBridge {
 
     fn ready(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>> {
         async move {
-            let gateway = self.network.ensure(&avoid).await.map_err(|error| problem(&error))?;
+            let gateway = self
+                .network
+                .ensure(&avoid)
+                .await
+                .map_err(|error| to_api_error(&error))?;
             // The containers of a previous agent may use its forwarder.
             if self.forwarder.was_started()
                 && let Err(error) = self.forward(gateway).await
@@ -75,7 +79,7 @@ impl Bridge for LocalBridge {
                     _ = full_checks.tick() => Drift::ALL,
                 };
                 while let Err(error) = self.network.repair(drift).await {
-                    tracing::warn!(error = %problem(&error), "failed to repair the standalone container network, retrying");
+                    tracing::warn!(error = %to_api_error(&error), "failed to repair the standalone container network, retrying");
                     tokio::time::sleep(retry.next_delay(&System)).await;
                 }
                 retry.reset();
@@ -88,14 +92,18 @@ impl Bridge for LocalBridge {
     fn attach(&self, container: ReplicaId, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>> {
         async move {
             let attached = self.network.attach(container, &avoid).await;
-            attached.map_err(|error| problem(&error))
+            attached.map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
 
     fn serve_dns(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
-            let gateway = self.network.ensure(&avoid).await.map_err(|error| problem(&error))?;
+            let gateway = self
+                .network
+                .ensure(&avoid)
+                .await
+                .map_err(|error| to_api_error(&error))?;
             self.forward(gateway).await
         }
         .boxed()
@@ -103,13 +111,13 @@ impl Bridge for LocalBridge {
 
     fn detach(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let network = Arc::clone(&self.network);
-        blocking(move || network.detach(container).map_err(|error| problem(&error))).boxed()
+        blocking(move || network.detach(container).map_err(|error| to_api_error(&error))).boxed()
     }
 
     fn share(&self, container: ReplicaId, namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let shared = self.network.share_namespace(container, &namespace).await;
-            shared.map_err(|error| problem(&error))
+            shared.map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
@@ -119,7 +127,7 @@ impl Bridge for LocalBridge {
             self.network
                 .disconnect(container)
                 .await
-                .map_err(|error| problem(&error))
+                .map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
@@ -127,7 +135,7 @@ impl Bridge for LocalBridge {
     fn publish(&self, ports: Vec<LocalPort>, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let published = self.network.publish(&ports, &avoid).await;
-            published.map_err(|error| problem(&error))
+            published.map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
@@ -135,7 +143,10 @@ impl Bridge for LocalBridge {
     fn withdraw(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let ports = self.network.ports_of(container);
-            self.network.unpublish(&ports).await.map_err(|error| problem(&error))
+            self.network
+                .unpublish(&ports)
+                .await
+                .map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
@@ -144,7 +155,7 @@ impl Bridge for LocalBridge {
         async move {
             loop {
                 if let Err(error) = self.network.protect_host_ports().await {
-                    tracing::warn!(problem = %problem(&error), "failed to protect the ports of host programs");
+                    tracing::warn!(error = %to_api_error(&error), "failed to protect the ports of host programs");
                 }
                 tokio::time::sleep(HOST_PORTS_POLL_INTERVAL.to_std()).await;
             }
@@ -154,6 +165,6 @@ impl Bridge for LocalBridge {
 
     fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>> {
         let network = Arc::clone(&self.network);
-        blocking(move || network.list().map_err(|error| problem(&error))).boxed()
+        blocking(move || network.list().map_err(|error| to_api_error(&error))).boxed()
     }
 }

@@ -99,7 +99,7 @@ impl ServiceNetwork {
     }
 }
 
-pub(crate) fn problem(error: &NetworkError) -> ApiError {
+pub(crate) fn to_api_error(error: &NetworkError) -> ApiError {
     let mut reason = error.to_string();
     let mut source = std::error::Error::source(error);
     while let Some(inner) = source {
@@ -124,7 +124,7 @@ fn log(report: &Report) {
 impl Network for ServiceNetwork {
     fn apply(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
-            let report = self.datapath.apply(&plan).await.map_err(|error| problem(&error))?;
+            let report = self.datapath.apply(&plan).await.map_err(|error| to_api_error(&error))?;
             log(&report);
             self.serve_dns(&plan).await
         }
@@ -138,7 +138,7 @@ impl Network for ServiceNetwork {
     fn repair(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let repaired = self.datapath.repair(&plan, drift).await;
-            log(&repaired.map_err(|error| problem(&error))?);
+            log(&repaired.map_err(|error| to_api_error(&error))?);
             self.serve_dns(&plan).await
         }
         .boxed()
@@ -150,7 +150,7 @@ impl Network for ServiceNetwork {
                 .datapath
                 .resume(&plan, drift)
                 .await
-                .map_err(|error| problem(&error))?;
+                .map_err(|error| to_api_error(&error))?;
             log(&report);
             self.resume_dns(&plan).await
         }
@@ -164,7 +164,7 @@ impl Network for ServiceNetwork {
     fn routed_networks(&self) -> BoxFuture<'_, Result<Vec<Ipv4Net>, ApiError>> {
         let networks = self.datapath.routed_networks();
         networks
-            .map(|networks| networks.map_err(|error| problem(&error)))
+            .map(|networks| networks.map_err(|error| to_api_error(&error)))
             .boxed()
     }
 
@@ -182,12 +182,14 @@ impl Network for ServiceNetwork {
 
     fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {
         let counted = self.datapath.connections(replica);
-        counted.map(|counted| counted.map_err(|error| problem(&error))).boxed()
+        counted
+            .map(|counted| counted.map_err(|error| to_api_error(&error)))
+            .boxed()
     }
 
     fn listening(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<ListeningPorts>, ApiError>> {
         let ports = self.datapath.listening(replica);
-        ports.map(|ports| ports.map_err(|error| problem(&error))).boxed()
+        ports.map(|ports| ports.map_err(|error| to_api_error(&error))).boxed()
     }
 
     fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> BoxFuture<'_, Result<PathBuf, ApiError>> {
@@ -196,7 +198,7 @@ impl Network for ServiceNetwork {
             self.datapath
                 .attach(replica, address)
                 .await
-                .map_err(|error| problem(&error))
+                .map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
@@ -204,24 +206,30 @@ impl Network for ServiceNetwork {
     fn detach(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let detached = self.datapath.detach(replica);
         detached
-            .map(|detached| detached.map_err(|error| problem(&error)))
+            .map(|detached| detached.map_err(|error| to_api_error(&error)))
             .boxed()
     }
 
     fn share(&self, replica: ReplicaId, namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let shared = self.datapath.share_namespace(replica, &namespace).await;
-            shared.map_err(|error| problem(&error))
+            shared.map_err(|error| to_api_error(&error))
         }
         .boxed()
     }
 
     fn leave(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { self.datapath.disconnect(replica).await.map_err(|error| problem(&error)) }.boxed()
+        async move {
+            self.datapath
+                .disconnect(replica)
+                .await
+                .map_err(|error| to_api_error(&error))
+        }
+        .boxed()
     }
 
     fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>> {
         let datapath = Arc::clone(&self.datapath);
-        blocking(move || datapath.list().map_err(|error| problem(&error))).boxed()
+        blocking(move || datapath.list().map_err(|error| to_api_error(&error))).boxed()
     }
 }

@@ -516,7 +516,7 @@ fn is_generated_name(name: &str) -> bool {
     matches!(owner, Some(Ok(_))) || is_anonymous_volume(name)
 }
 
-fn problem(name: &str, failure: Failure) -> ApiError {
+fn to_api_error(name: &str, failure: Failure) -> ApiError {
     let code = if failure.retryable {
         ErrorCode::Internal
     } else {
@@ -660,7 +660,8 @@ impl Volumes for LocalVolumes {
                 }
             }
             for name in own.promote_anonymous(owner)? {
-                own.delete_named(&name).map_err(|failure| problem(&name, failure))?;
+                own.delete_named(&name)
+                    .map_err(|failure| to_api_error(&name, failure))?;
             }
             Ok(())
         };
@@ -671,7 +672,7 @@ impl Volumes for LocalVolumes {
         let own = self.clone();
         let share = move || {
             own.share_anonymous(owner, &target)
-                .map_err(|failure| problem(&target, failure))
+                .map_err(|failure| to_api_error(&target, failure))
         };
         blocking(share).boxed()
     }
@@ -714,31 +715,31 @@ impl Volumes for LocalVolumes {
     ) -> BoxFuture<'_, Result<(), ApiError>> {
         let create = move |own: &Self| {
             own.create_named(&name, &labels, device.as_ref())
-                .map_err(|failure| problem(&name, failure))
+                .map_err(|failure| to_api_error(&name, failure))
         };
         self.change(create).boxed()
     }
 
     fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
-        self.change(move |own| own.delete_named(&name).map_err(|failure| problem(&name, failure)))
+        self.change(move |own| own.delete_named(&name).map_err(|failure| to_api_error(&name, failure)))
             .boxed()
     }
 
     fn rename(&self, name: String, new_name: String) -> BoxFuture<'_, Result<(), ApiError>> {
         self.change(move |own| {
             own.rename_named(&name, &new_name)
-                .map_err(|failure| problem(&name, failure))
+                .map_err(|failure| to_api_error(&name, failure))
         })
         .boxed()
     }
 
     fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
-        self.change(move |own| own.undelete_copy(&copy).map_err(|failure| problem(&copy, failure)))
+        self.change(move |own| own.undelete_copy(&copy).map_err(|failure| to_api_error(&copy, failure)))
             .boxed()
     }
 
     fn purge(&self, copy: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.change(move |own| own.purge_copy(&copy).map_err(|failure| problem(&copy, failure)))
+        self.change(move |own| own.purge_copy(&copy).map_err(|failure| to_api_error(&copy, failure)))
             .boxed()
     }
 }

@@ -448,7 +448,8 @@ impl Actor {
 
     /// Takes over the result of a launch and returns its event.
     fn record_launch(&mut self, launched: Launched) -> ContainerEvent {
-        (self.record.addresses, self.record.ports) = (launched.addresses, launched.ports);
+        self.record.addresses = launched.addresses;
+        self.record.ports = launched.ports;
         self.image = Some(launched.image);
         ContainerEvent::Started {
             attempt: self.record.lifecycle.attempt(),

@@ -73,29 +73,36 @@ impl ContainerLifecycle {
         let state = &mut self.state;
         if let Some(exit) = machine.last_exit().filter(|_| machine.exits() > exits) {
             self.exits += 1;
-            (state.exit_code, state.oom_killed, state.finished_at) = (Some(exit.code), exit.oom_killed, Some(exit.at));
+            state.exit_code = Some(exit.code);
+            state.oom_killed = exit.oom_killed;
+            state.finished_at = Some(exit.at);
         }
         if machine.stage() == Stage::Starting {
             state.error.clear();
         }
         if machine.has_process() && !had_process {
-            (state.exit_code, state.oom_killed) = (None, false);
+            state.exit_code = None;
+            state.oom_killed = false;
             state.checks.clear();
         }
-        (state.status, state.pid, state.started_at) = (status, machine.pid(), machine.started_at());
+        state.status = status;
+        state.pid = machine.pid();
+        state.started_at = machine.started_at();
         state.health = if machine.has_process() {
             machine.health()
         } else {
             Health::None
         };
-        (state.failing_streak, state.restarts) = (machine.failing_streak(), machine.restarts_scheduled());
+        state.failing_streak = machine.failing_streak();
+        state.restarts = machine.restarts_scheduled();
         actions
     }
 
     /// Records a failed start, which counts as an exit with a shell-style exit code.
     pub(crate) fn start_failed(&mut self, failure: Failure, exit_code: i32, policy: &ContainerPolicy, now: Timestamp) {
         self.exits += 1;
-        (self.state.error, self.state.exit_code) = (failure.reason.clone(), Some(exit_code));
+        self.state.error = failure.reason.clone();
+        self.state.exit_code = Some(exit_code);
         let attempt = self.attempt();
         self.step(ContainerEvent::StartFailed { attempt, failure }, policy, now);
     }

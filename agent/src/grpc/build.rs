@@ -125,7 +125,6 @@ async fn build(
     let client = Arc::clone(remote);
     let cancelled = cancel.clone();
     let build = Arc::new(request.clone());
-    let request = request;
     let running = blocking(move || builder.build(&build, client, &cancelled));
     tokio::pin!(running);
     let mut result = tokio::select! {

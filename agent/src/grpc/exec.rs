@@ -29,7 +29,7 @@ use tonic::{Status, Streaming};
 use super::streams::{self, Output, Stream, dimensions, make_async, write_all};
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::drivers::blocking;
-use crate::drivers::containers::problem;
+use crate::drivers::containers::to_api_error;
 
 /// Interval at which the waiting thread checks whether the caller is still connected.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -181,7 +181,7 @@ fn exec_failure(id: ReplicaId, error: HandleError) -> Result<Session, ApiError> 
             code: failure.exit_code(),
             reason: format!("error: {failure}\n"),
         }),
-        error => Err(problem(id, &error)),
+        error => Err(to_api_error(id, &error)),
     }
 }
 

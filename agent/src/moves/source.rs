@@ -210,7 +210,8 @@ impl Moves {
             let measure = move |control: &Control| gantry_volume_sync::measure(&data, control);
             let usage = controlled(Control::default(), &self.shutdown, measure).await;
             let usage = usage.map_err(|error| super::target::transfer_error(&volume.name, &error))?;
-            (volume.bytes, volume.inodes) = (usage.bytes, usage.inodes);
+            volume.bytes = usage.bytes;
+            volume.inodes = usage.inodes;
         }
         Ok(DescribeMoveReply { volumes })
     }

@@ -82,9 +82,11 @@ impl Moves {
         let taken_at = self.on_disk(transfer, "read the copy", MoveStore::taken_at).await?;
         self.refresh_copies().await;
         self.report_with(transfer, Some(CopyState::Copying), |report| {
-            (report.taken_at, report.error) = (taken_at, error.map(describe));
+            report.taken_at = taken_at;
+            report.error = error.map(describe);
             if taken_at.is_some() {
-                (report.state, report.copied) = (CopyState::Synced, report.total);
+                report.state = CopyState::Synced;
+                report.copied = report.total;
             }
         });
         Ok(())

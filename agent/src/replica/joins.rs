@@ -107,7 +107,8 @@ async fn add_namespace(
         let joined = blocking(move || engine.joined_network(&name))
             .await
             .map_err(standalone_failure)?;
-        (launch.network, launch.hostname) = (joined.network, joined.hostname);
+        launch.network = joined.network;
+        launch.hostname = joined.hostname;
         if let Some(files) = joined.files {
             launch.files.retain(|file| file.kind != FileKind::NameResolution);
             launch.files.extend(files);

@@ -224,7 +224,8 @@ impl Worker {
             // A replica's node, address and spec never change.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
             Wake::Command(Some(Command::Unassigned)) => {
-                (self.unassigned, self.record.item.desired) = (true, Desired::Remove);
+                self.unassigned = true;
+                self.record.item.desired = Desired::Remove;
                 self.step(Event::Unassigned);
             }
             Wake::Command(Some(Command::Fence)) => self.step(Event::LeaseLost),
@@ -262,7 +263,8 @@ impl Worker {
     }
 
     fn on_assignment(&mut self, item: &ReplicaAssignment) {
-        (self.unassigned, self.record.item.desired) = (false, item.desired);
+        self.unassigned = false;
+        self.record.item.desired = item.desired;
         self.record.item.is_watched = item.is_watched;
         if item.is_watched {
             self.step(Event::DrainTimeout(item.spec.template.watched_drain_timeout()));

@@ -40,14 +40,14 @@ impl Verification {
 mod tests {
     use super::*;
 
-    fn problem(code: ErrorCode) -> ApiError {
+    fn to_api_error(code: ErrorCode) -> ApiError {
         ApiError::new(code, "node alpha", "is contested")
     }
 
     #[test]
     fn waiting_for_a_lease_restarts_the_timeout() {
         let now = Timestamp(5_000);
-        let verification = Verification::start(Timestamp(0)).contested(&problem(ErrorCode::Unavailable), now);
+        let verification = Verification::start(Timestamp(0)).contested(&to_api_error(ErrorCode::Unavailable), now);
         assert!(!verification.has_timed_out(Timestamp(0).after(VERIFY_TIMEOUT)));
         assert!(verification.has_timed_out(now.after(VERIFY_TIMEOUT)));
     }
@@ -56,9 +56,9 @@ mod tests {
     fn waiting_for_a_confirmation_never_times_out() {
         let now = Timestamp(0);
         let next_day = Timestamp(86_400_000);
-        let verification = Verification::start(now).contested(&problem(ErrorCode::Conflict), now);
+        let verification = Verification::start(now).contested(&to_api_error(ErrorCode::Conflict), now);
         assert!(!verification.has_timed_out(next_day));
-        let after_failover = verification.contested(&problem(ErrorCode::Unavailable), now);
+        let after_failover = verification.contested(&to_api_error(ErrorCode::Unavailable), now);
         assert!(!after_failover.has_timed_out(next_day));
     }
 }

@@ -170,7 +170,8 @@ async fn colocated_container_starts_after_main_is_ready_and_both_are_required() 
     let (mut item, _, app) = with_auxiliaries();
     let spec = Arc::make_mut(&mut item.spec);
     let mut colocated = std::mem::take(&mut spec.template.init_containers).remove(1);
-    (colocated.sidecar, colocated.start_after) = (false, Some(spec.template.first().name.clone()));
+    colocated.sidecar = false;
+    colocated.start_after = Some(spec.template.first().name.clone());
     spec.template.containers.push(colocated);
     spec.template.containers[0].spec.healthcheck = Some(Box::new(HealthCheck {
         interval: DurationMs(20),

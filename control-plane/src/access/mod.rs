@@ -266,7 +266,8 @@ impl Layer {
             false => self.context.raft.state(),
         };
         if let Ok(service) = find::service(&state, &record.namespace, &record.name) {
-            (record.namespace, record.name) = (service.namespace.to_string(), service.name.to_string());
+            record.namespace = service.namespace.to_string();
+            record.name = service.name.to_string();
         } else if [REPLICAS_EXEC, REPLICAS_PORT_FORWARD].contains(&record.resource.as_str())
             && let Ok(replicas) = find::replicas(&state, &record.namespace, &record.name)
             && let Some(replica) = find::current(&replicas)

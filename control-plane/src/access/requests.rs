@@ -464,7 +464,8 @@ macro_rules! collection_reads {
     ($($function:ident: $request:ident, $verb:ident;)*) => {$(
         pub fn $function(message: Bytes, _: &Identity) -> Derived {
             let request: api::$request = decode(message)?;
-            let (kind, fields) = (request.kind(), request.field_selector.unwrap_or_default());
+            let kind = request.kind();
+            let fields = request.field_selector.unwrap_or_default();
             if kind == api::Kind::Generic {
                 return on_generic($verb, request.generic_type.as_ref(), &request.namespace, &fields.name);
             }

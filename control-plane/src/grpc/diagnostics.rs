@@ -77,7 +77,8 @@ impl DiagnosticsService {
         };
         if request.servers {
             let (status, servers) = tokio::join!(members::status_via_leader(context), probe_servers(context));
-            (reply.status, reply.servers) = (Some(status), servers);
+            reply.status = Some(status);
+            reply.servers = servers;
         }
         let state = context.raft.state();
         reply.last_backup_at_ms = state.last_backup_at().map(|at| at.0);

@@ -17,7 +17,7 @@ pub fn describe(scrape: &mut Scrape, state: &State, visibility: &Visibility, now
         let help = "Volumes whose backups or standby copy have a problem";
         scrape.gauges("volumes_at_risk", help, &rows, |wanted| {
             let problems = volumes.iter().flat_map(|(_, volume)| VolumeProblem::of(volume, now));
-            Some(problems.filter(|problem| problem == wanted).count() as f64)
+            Some(problems.filter(|entry| entry == wanted).count() as f64)
         });
     }
 

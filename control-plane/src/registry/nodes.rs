@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::contents::rendezvous_order;
 
-pub(super) fn problem(status: &Status, node: &Node) -> ApiError {
+pub(super) fn to_api_error(status: &Status, node: &Node) -> ApiError {
     to_error(status, &format!("node {}", node.name))
 }
 

@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 
 use super::contents::rendezvous_order;
 use super::grants;
-use super::nodes::problem;
+use super::nodes::to_api_error;
 use super::uploads::UPLOAD_RETENTION;
 use crate::agent_client::{AgentChannel, agent};
 use crate::context::Context;
@@ -313,7 +313,7 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) {
     match tokio::time::timeout(PIN_TIMEOUT, call).await {
         Ok(Ok(())) => tracing::debug!(?action, "image replication action completed"),
         Ok(Err(status)) => {
-            let error = problem(&status, node);
+            let error = to_api_error(&status, node);
             if matches!(action, ReplicationAction::Unpin(..)) && error.code == ErrorCode::Conflict {
                 tracing::debug!(%error, ?action, "image replication action deferred");
             } else {
@@ -453,7 +453,7 @@ mod tests {
         ]);
         let surplus = plan(&state(objects), NOW);
         assert!(
-            matches!(surplus.actions.as_slice(), [ReplicationAction::Unpin(_, one)] if *one == digest(1)),
+            matches!(surplus.actions.as_slice(), [ReplicationAction::Unpin(_, unpinned)] if *unpinned == digest(1)),
             "{surplus:?}"
         );
     }

@@ -14,7 +14,7 @@ use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::{Status, Streaming};
 
 use super::contents::holders;
-use super::nodes::problem;
+use super::nodes::to_api_error;
 use crate::agent_client::agent;
 use crate::context::Context;
 
@@ -87,7 +87,7 @@ impl Transfer {
                     self.source = Some((node, chunks));
                     return Ok(Some(bytes));
                 }
-                Err(status) => self.mark_failed(&node, &problem(&status, &node).to_string()),
+                Err(status) => self.mark_failed(&node, &to_api_error(&status, &node).to_string()),
             }
         }
         Ok(None)
@@ -143,7 +143,7 @@ impl Transfer {
             opened.map_err(|_| ApiError::new(ErrorCode::Timeout, format!("node {}", node.name), "did not respond"))?;
         opened
             .map(tonic::Response::into_inner)
-            .map_err(|status| problem(&status, node))
+            .map_err(|status| to_api_error(&status, node))
     }
 }
 

@@ -119,7 +119,8 @@ impl Metrics {
             to: at,
         });
         state.nodes += 1;
-        (state.from, state.to) = (state.from.min(at), state.to.max(at));
+        state.from = state.from.min(at);
+        state.to = state.to.max(at);
     }
 
     /// Returns and resets the recorded propagations.

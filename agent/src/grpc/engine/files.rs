@@ -18,7 +18,7 @@ use super::super::images::send_bytes;
 use super::super::permits::Permit;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
 use crate::drivers::blocking;
-use crate::drivers::containers::problem;
+use crate::drivers::containers::to_api_error;
 use crate::drivers::images::ChunkReader;
 
 /// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
@@ -185,7 +185,7 @@ pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffC
     let id = target.id;
     let changes = blocking(move || handle.changes())
         .await
-        .map_err(|error| problem(id, &error))?;
+        .map_err(|error| to_api_error(id, &error))?;
     let change = |change: gantry_runtime::FileChange| FileChange {
         path: change.path.display().to_string(),
         kind: match change.kind {

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
 use crate::drivers::blocking;
-use crate::drivers::containers::problem;
+use crate::drivers::containers::to_api_error;
 
 /// Interval between samples of a stats stream.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {
         Ok(used) => used,
         // The container has just exited.
         Err(_) if !(target.is_active)() => return Ok(stats),
-        Err(error) => return Err(problem(target.id, &error)),
+        Err(error) => return Err(to_api_error(target.id, &error)),
     };
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as u64);
     stats.cpu_usage_us = used.cpu.total_us;
@@ -150,7 +150,7 @@ pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> 
     let handle = Arc::new(target);
     blocking(move || {
         let opened = handle.containers.handle(handle.id)?;
-        let mut pids = opened.processes().map_err(|error| problem(handle.id, &error))?;
+        let mut pids = opened.processes().map_err(|error| to_api_error(handle.id, &error))?;
         pids.sort_unstable();
         if !request.options.is_empty() {
             return run_ps(&request.options, &pids);

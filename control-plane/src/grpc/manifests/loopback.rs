@@ -82,11 +82,13 @@ impl Loopback {
 #[tonic::async_trait]
 impl Cluster for Loopback {
     async fn kubernetes(&self, request: KubernetesRequest<'_>) -> Result<KubernetesResponse, ApiError> {
-        let mut request = request.into_http().map_err(problem)?;
+        let mut request = request.into_http().map_err(to_api_error)?;
         request.headers_mut().extend(self.headers.clone());
         *request.extensions_mut() = self.extensions.clone();
         let Ok(response) = self.api.clone().oneshot(request).await;
-        KubernetesResponse::read(response.map(Body::new)).await.map_err(problem)
+        KubernetesResponse::read(response.map(Body::new))
+            .await
+            .map_err(to_api_error)
     }
 
     async fn resource(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Resource>, ApiError> {
@@ -125,9 +127,9 @@ fn name_of(resource: api::Resource) -> Option<Name> {
 }
 
 fn message<T>(response: Result<Response<T>, Status>) -> Result<T, ApiError> {
-    response.map(Response::into_inner).map_err(problem)
+    response.map(Response::into_inner).map_err(to_api_error)
 }
 
-fn problem(status: Status) -> ApiError {
+fn to_api_error(status: Status) -> ApiError {
     to_error(&status, "manifest")
 }

@@ -62,7 +62,8 @@ macro_rules! implement {
                 request: Request<api::RevisionTextRequest>,
             ) -> Result<Response<api::RevisionText>, Status> {
                 // A revision never changes, so only a server that lacks it needs to catch up.
-                let (raft, request) = (&self.0.context.raft, request.get_ref());
+                let raft = &self.0.context.raft;
+                let request = request.get_ref();
                 if request.revision != 0
                     && let Ok(text) = service_detail::revision_text(&raft.shared_state(), request)
                 {

@@ -64,7 +64,8 @@ impl Summary for api::Overview {
     const HAS_CLUSTER: bool = true;
 
     fn stamp(&mut self, freshness: Freshness, cluster: Option<&ClusterStatusReply>) {
-        (self.freshness, self.cluster) = (Some(freshness), cluster.cloned());
+        self.freshness = Some(freshness);
+        self.cluster = cluster.cloned();
     }
 }
 
@@ -213,7 +214,8 @@ impl<T: Summary> Stream<T> {
             computed.map_err(|error| ApiError::new(ErrorCode::Internal, "summary", error.to_string()))?;
         // One slow computation may have built the index, or have been preempted.
         let pause = DurationMs(cost_us.min(self.cost_us).saturating_mul(PAUSE_FACTOR) / 1000);
-        (self.revision, self.cost_us) = (revision, cost_us);
+        self.revision = revision;
+        self.cost_us = cost_us;
         self.computed_at = self.shared.context.env.monotonic();
         self.paused_until = self.computed_at.saturating_add(pause.clamp(PAUSE_MIN, PAUSE_MAX));
         result

@@ -144,7 +144,7 @@ fn window(offset: u32, limit: u32, search: &str) -> SummariesRequest {
 #[test]
 fn overview_lists_failed_objects_before_degraded_ones() {
     let overview = read(&cluster(), "", overview::summarize, api::OverviewRequest {}).unwrap();
-    let describe = |problem: &api::Problem| format!("{} {}", problem.name, problem.status.as_ref().unwrap().label);
+    let describe = |entry: &api::Problem| format!("{} {}", entry.name, entry.status.as_ref().unwrap().label);
     let problems: Vec<String> = overview.problems.iter().map(describe).collect();
     assert_eq!(problems, ["beta down", "api unschedulable"]);
     assert_eq!(overview.capacity.unwrap().cpu_millis, 4_000);

@@ -118,7 +118,7 @@ async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start):
     };
     let outcome = tokio::select! {
         biased;
-        problem = denied => Err(agent_failure(problem)),
+        error = denied => Err(agent_failure(error)),
         exit = relaying => exit.map_err(|status| agent_failure(to_error(&status, "agent"))),
         () = forward_input(&mut connection, &streams, inputs) => return,
     };

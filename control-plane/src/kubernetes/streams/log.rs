@@ -214,7 +214,7 @@ impl Log {
         loop {
             tokio::select! {
                 biased;
-                problem = &mut self.denied => return Some(Err(problem)),
+                error = &mut self.denied => return Some(Err(error)),
                 record = self.records.next() => {
                     return record.map(|record| record.map_err(|status| to_error(&status, "log")));
                 }

@@ -83,7 +83,8 @@ fn alpha(reply: &mut DiagnoseReply) -> &mut MemberReport {
 }
 
 fn silence(probe: &mut MemberProbe) {
-    (probe.report, probe.error) = (None, "connection refused".to_string());
+    probe.report = None;
+    probe.error = "connection refused".to_string();
 }
 
 fn cut_path(reply: &mut DiagnoseReply, transport: Transport) {

@@ -69,7 +69,7 @@ fn golden_fields_and_methods_are_only_added() {
     let dir = Path::new(&package).join("tests/golden");
     let text = fs::read_to_string(dir.join("schema.txt")).unwrap_or_default();
     let recorded: BTreeSet<String> = text.lines().map(str::to_string).collect();
-    let current: _ = schema();
+    let current = schema();
     let broken: Vec<&String> = recorded.difference(&current).collect();
     assert!(
         broken.is_empty(),

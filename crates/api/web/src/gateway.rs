@@ -170,7 +170,10 @@ impl Gateway {
 
 fn grpc_request(uri: Uri, extensions: Extensions, body: Body) -> Request {
     let (mut head, ()) = Request::new(()).into_parts();
-    (head.method, head.uri, head.version, head.extensions) = (Method::POST, uri, Version::HTTP_2, extensions);
+    head.method = Method::POST;
+    head.uri = uri;
+    head.version = Version::HTTP_2;
+    head.extensions = extensions;
     let grpc = HeaderValue::from_static("application/grpc");
     head.headers.insert(CONTENT_TYPE, grpc);
     head.headers.insert(TE, HeaderValue::from_static("trailers"));

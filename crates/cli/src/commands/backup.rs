@@ -119,11 +119,10 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
     };
     let bytes = file.len();
     let revision = summary.revision;
-    (json["bytes"], json["revision"]) = (json!(bytes), json!(revision));
-    (json["taken_at"], json["encrypted"]) = (
-        json!(summary.taken_at_ms),
-        json!(is_encrypted(&file) || args.to.is_some()),
-    );
+    json["bytes"] = json!(bytes);
+    json["revision"] = json!(revision);
+    json["taken_at"] = json!(summary.taken_at_ms);
+    json["encrypted"] = json!(is_encrypted(&file) || args.to.is_some());
     let text = || format!("Saved revision {revision} to {place}: {bytes} bytes, {protection}.\n");
     Ok(output::object(global.output, &name, &json, text)?)
 }
@@ -245,7 +244,8 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     let saved = context.save(&config, &admin);
     let dir =
         saved.map_err(|error| error.hint("empty the data directory, and restore again with a writable --context"))?;
-    (json["advertise"], json["context"]) = (json!(advertise), json!(dir));
+    json["advertise"] = json!(advertise);
+    json["context"] = json!(dir);
     output::object(global.output, &name, &json, || {
         format!(
             "{description}Changes after it are lost, including revocations, and its servers and join tokens are revoked. Your identity is in {}.\n\n\

@@ -85,7 +85,8 @@ pub async fn run(global: &Global, args: &PortForwardArgs) -> Outcome {
         let result: Outcome = tokio::select! {
             Some((socket, port)) = accepted.next(), if open.len() < CONNECTIONS_MAX => match socket {
                 Ok(socket) => {
-                    let (namespace, replica) = (namespace.clone(), replica.clone());
+                    let namespace = namespace.clone();
+                    let replica = replica.clone();
                     open.push(serve(global, socket, PortForwardStart { replica, namespace, port: port.into() }));
                     Ok(())
                 }

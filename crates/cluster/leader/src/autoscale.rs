@@ -320,7 +320,8 @@ mod tests {
         let mut ops = vec![Op::put(service)];
         for (id, is_ingress) in [(2, true), (3, true), (4, false)] {
             let mut node = state.node(NodeId(1)).expect("the node").clone();
-            (node.id, node.name) = (NodeId(id), format!("node{id}"));
+            node.id = NodeId(id);
+            node.name = format!("node{id}");
             node.subnet = format!("10.128.{id}.0/24").parse().expect("a network");
             node.labels
                 .insert(gantry_model::object::LABEL_INGRESS.to_string(), is_ingress.to_string());
@@ -353,7 +354,8 @@ mod tests {
             service.name = gantry_model::Name::new(format!("filler{number}")).expect("a name");
             let spec = Arc::make_mut(&mut service.spec);
             let replicas = if number == 0 { 99_998 } else { 100_000 };
-            (spec.mode, spec.autoscale) = (Mode::Replicated { replicas }, None);
+            spec.mode = Mode::Replicated { replicas };
+            spec.autoscale = None;
             Op::put(service)
         };
         state.apply(2, 1, &Transaction::new(Timestamp(2), (0..20).map(filler).collect()));

@@ -140,7 +140,8 @@ impl Leases {
     pub fn begin_session(&mut self, node: NodeId, session: SessionId) {
         let entry = self.nodes.entry(node).or_default();
         self.reconnected += u64::from(!entry.has_connected && entry.deadline.is_some());
-        (entry.session, entry.has_connected) = (Some(session), true);
+        entry.session = Some(session);
+        entry.has_connected = true;
     }
 
     /// Whether `session` is still the node's session.

@@ -357,7 +357,7 @@ mod tests {
         assert!(older.refresh(&leases, &mut subscriptions, || &mut acks).is_err());
         let update = newer.refresh(&leases, &mut subscriptions, || &mut acks);
         assert!(
-            matches!(&update, Ok(SessionUpdate::Delta(one)) if peer(one).as_deref() == Some("192.0.2.2")),
+            matches!(&update, Ok(SessionUpdate::Delta(delta)) if peer(delta).as_deref() == Some("192.0.2.2")),
             "{update:?}"
         );
         assert!(acks.revision(NodeId(1)) < state.revision(), "sent but not applied");

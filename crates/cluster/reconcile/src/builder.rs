@@ -418,7 +418,9 @@ impl<'a> PlanBuilder<'a> {
             .stopped_for_move_on(slot)
             .filter(|home| volumes.nodes == Some(vec![*home]))
         {
-            (volumes_on, volumes.is_successor, volumes.is_resuming) = (vec![home], true, true);
+            volumes_on = vec![home];
+            volumes.is_successor = true;
+            volumes.is_resuming = true;
         }
         let avoid = self.avoided_nodes(slot, replica.revision);
         if volumes_on.is_empty() && spec.has_writable_copies() {

@@ -29,7 +29,8 @@ pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots
         end(builder, &mut status, None);
     } else if may_reopen && status.ended.as_ref().is_some_and(|end| end.failure.is_none()) {
         // The job gained a node or more completions. Reopen it with a new deadline.
-        (status.ended, status.started_at) = (None, Some(builder.view.now));
+        status.ended = None;
+        status.started_at = Some(builder.view.now);
     }
     if status.ended.is_none()
         && let Some(failure) = failure(builder, wanted, &status)

@@ -153,7 +153,7 @@ impl MoveGroup {
             if spec.mode.slots().is_none() || spec.placement.volumes == VolumeRule::Ignore {
                 return Err(format!("{} has separate data on each node", service.object()));
             }
-            let has_device = |kind: &MountKind| matches!(kind, MountKind::Volume { device: Some(one), .. } if !one.is_shared() && one.kind != "tmpfs");
+            let has_device = |kind: &MountKind| matches!(kind, MountKind::Volume { device: Some(device), .. } if !device.is_shared() && device.kind != "tmpfs");
             let mut mounts = spec.containers().flat_map(|container| &container.mounts);
             if mounts.any(|mount| has_device(&mount.kind)) {
                 return Err(format!("{} mounts a device of its node", service.object()));

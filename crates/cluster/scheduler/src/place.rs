@@ -280,7 +280,8 @@ impl SchedulerCache {
         for (index, request) in group.iter().enumerate() {
             if !is_complete && !queue.peek().is_some_and(|(_, key)| key.beats_spare()) {
                 let all = self.shortlist(&ctx, group.len() - index, SpareNodes::Ranked);
-                (queue, is_complete) = (Queue::new(all.best, SpreadDomains::none()), true);
+                queue = Queue::new(all.best, SpreadDomains::none());
+                is_complete = true;
             }
             let Some((leaf, key)) = queue.peek() else {
                 // Explaining runs every filter on every node, and a full cluster rejects many services in a row.
@@ -308,7 +309,8 @@ impl SchedulerCache {
     /// Places one replica by scanning all nodes.
     fn scan_and_place(&mut self, request: &Request, batch: BatchContext, fresh: &FreshNodes, decided: &mut Outcomes) {
         let mut ctx = self.prepare(request, batch.now);
-        (ctx.demand, ctx.fresh) = (batch.demand, fresh.clone());
+        ctx.demand = batch.demand;
+        ctx.fresh = fresh.clone();
         let candidates = self.candidates(&ctx);
         let groups = self.groups(&ctx);
         let fitting = u32::try_from(candidates.len()).unwrap_or(u32::MAX);

@@ -63,7 +63,8 @@ impl Templates {
 
     fn replica(&mut self, id: ReplicaId, slot: u32) -> Option<&Replica> {
         let template = self.replica.as_mut()?;
-        (template.id, template.slot) = (id, Slot::Index(slot));
+        template.id = id;
+        template.slot = Slot::Index(slot);
         Some(template)
     }
 

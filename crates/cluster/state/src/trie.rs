@@ -222,9 +222,11 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_btree_map_and_clones_are_independent(
-            steps in prop::collection::vec((key(), 0..6u8), 0..1200), one in key(), other in key(),
+            steps in prop::collection::vec((key(), 0..6u8), 0..1200), bound in key(), other in key(),
         ) {
-            let (mut trie, mut tree, mut snapshots) = (Trie::default(), BTreeMap::new(), Vec::new());
+            let mut trie = Trie::default();
+            let mut tree = BTreeMap::new();
+            let mut snapshots = Vec::new();
             for (number, (key, action)) in steps.into_iter().enumerate() {
                 prop_assert_eq!(trie.get(key), tree.get(&key));
                 match action {
@@ -240,7 +242,8 @@ mod tests {
                 prop_assert_eq!(trie.remove(key), Some(value));
             }
             prop_assert!(matches!(trie.0, TrieNode::Empty));
-            let (first, last) = (one.min(other), one.max(other));
+            let first = bound.min(other);
+            let last = bound.max(other);
             for (trie, tree) in snapshots {
                 prop_assert!(trie.range(first, last).map(|(key, value)| (key, value)).eq(tree.range(first..=last)));
                 prop_assert!(trie.iter().copied().eq(tree));

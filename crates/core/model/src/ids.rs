@@ -206,7 +206,8 @@ mod tests {
     proptest! {
         #[test]
         fn text_form_round_trips_and_keeps_order(a: u64, b: u64) {
-            let (left, right) = (NodeId(a), NodeId(b));
+            let left = NodeId(a);
+            let right = NodeId(b);
             prop_assert_eq!(left.to_string().parse::<NodeId>(), Ok(left));
             prop_assert_eq!(left.to_string().cmp(&right.to_string()), a.cmp(&b));
         }

@@ -233,7 +233,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_and_serializes_like_a_btree_map(steps in prop::collection::vec((0..12u8, any::<Option<u8>>()), 0..40)) {
-            let (mut small, mut tree) = (SmallMap::new(), BTreeMap::new());
+            let mut small = SmallMap::new();
+            let mut tree = BTreeMap::new();
             for (key, value) in steps {
                 prop_assert_eq!(small.get(&key), tree.get(&key));
                 match value {

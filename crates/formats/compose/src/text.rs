@@ -61,14 +61,16 @@ pub fn load_text(source: Source, options: Options) -> (LoadResult, Declarations)
     for diagnostic in &mut loaded.diagnostics {
         // The path that it names would be relative to a directory that does not exist.
         if diagnostic.message.ends_with(NEEDS_FILES) {
-            (diagnostic.message, diagnostic.help) = (NEEDS_FILES.to_string(), Some(USE_CLI.to_string()));
+            diagnostic.message = NEEDS_FILES.to_string();
+            diagnostic.help = Some(USE_CLI.to_string());
         }
     }
     let errors = directory_errors(&loaded, &declarations);
     if !errors.is_empty() {
         loaded.diagnostics.extend(errors);
         loaded.diagnostics.sort_by_key(|diagnostic| diagnostic.span);
-        (loaded.application, loaded.is_deployable) = (None, false);
+        loaded.application = None;
+        loaded.is_deployable = false;
         loaded.images.clear();
     }
     (loaded, declarations)

@@ -93,24 +93,30 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn one(name: HeaderName, value: &str) -> HeaderMap {
+    fn header_map(name: HeaderName, value: &str) -> HeaderMap {
         HeaderMap::from_iter([(name, value.parse().expect("a header value"))])
     }
 
     #[test]
     fn parses_ranges() {
-        assert_eq!(content_range(&one(CONTENT_RANGE, "bytes 5-9/10")), Some((5, Some(10))));
-        assert_eq!(content_range(&one(CONTENT_RANGE, "bytes 5-9/*")), Some((5, None)));
-        assert_eq!(content_range(&one(CONTENT_RANGE, "bytes */10")), None);
-        assert_eq!(uploaded(&one(RANGE, "0-9")), Some(10));
-        assert_eq!(uploaded(&one(RANGE, "bytes=0-9")), Some(10));
-        assert_eq!(uploaded(&one(RANGE, "0-0")), Some(0));
+        assert_eq!(
+            content_range(&header_map(CONTENT_RANGE, "bytes 5-9/10")),
+            Some((5, Some(10)))
+        );
+        assert_eq!(
+            content_range(&header_map(CONTENT_RANGE, "bytes 5-9/*")),
+            Some((5, None))
+        );
+        assert_eq!(content_range(&header_map(CONTENT_RANGE, "bytes */10")), None);
+        assert_eq!(uploaded(&header_map(RANGE, "0-9")), Some(10));
+        assert_eq!(uploaded(&header_map(RANGE, "bytes=0-9")), Some(10));
+        assert_eq!(uploaded(&header_map(RANGE, "0-0")), Some(0));
         assert_eq!(uploaded(&HeaderMap::new()), None);
     }
 
     #[test]
     fn parses_next_page_link() {
-        let page = |value| next_page(&one(LINK, value));
+        let page = |value| next_page(&header_map(LINK, value));
         assert_eq!(
             page(r#"</v2/a/tags/list?last=b&n=1>; rel="next""#).as_deref(),
             Some("/v2/a/tags/list?last=b&n=1")
@@ -125,7 +131,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_a_number_or_a_date() {
-        let wait = |value| retry_after(&one(RETRY_AFTER, value), Timestamp(784_111_777_000));
+        let wait = |value| retry_after(&header_map(RETRY_AFTER, value), Timestamp(784_111_777_000));
         assert_eq!(wait("120"), Some(120));
         assert_eq!(wait("Sun, 06 Nov 1994 08:49:47 GMT"), Some(10));
         assert_eq!(wait("Sun, 06 Nov 1994 08:00:00 GMT"), Some(0));
@@ -134,7 +140,10 @@ mod tests {
 
     #[test]
     fn media_type_parameters_are_stripped() {
-        assert_eq!(media_type(&one(CONTENT_TYPE, "Text/HTML; charset=utf-8")), "text/html");
+        assert_eq!(
+            media_type(&header_map(CONTENT_TYPE, "Text/HTML; charset=utf-8")),
+            "text/html"
+        );
         assert_eq!(media_type(&HeaderMap::new()), "");
     }
 }

@@ -43,9 +43,9 @@ impl Options {
     pub fn read(path: &Path) -> Result<Self, ApiError> {
         let bytes = match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
-            result => result.map_err(|error| problem(path, format!("failed to read the file: {error}")))?,
+            result => result.map_err(|error| to_api_error(path, format!("failed to read the file: {error}")))?,
         };
-        let settings = serde_json::from_slice(&bytes).map_err(|error| problem(path, error.to_string()))?;
+        let settings = serde_json::from_slice(&bytes).map_err(|error| to_api_error(path, error.to_string()))?;
         Ok(Self::default().with(settings))
     }
 
@@ -72,7 +72,7 @@ impl Options {
     }
 }
 
-fn problem(path: &Path, reason: String) -> ApiError {
+fn to_api_error(path: &Path, reason: String) -> ApiError {
     ApiError::new(ErrorCode::Invalid, path.display().to_string(), reason)
         .hint("valid keys: registries.NAME.{mirrors, insecure, plain_http}, ca_files, max_concurrent_downloads, max_concurrent_uploads")
 }

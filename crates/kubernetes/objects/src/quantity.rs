@@ -123,7 +123,8 @@ fn parse_suffix(suffix: &str) -> Option<(Notation, u128, i32)> {
 fn reduce(mut amount: i128, base: i128, steps_max: usize) -> (i128, usize) {
     let mut steps = 0;
     while steps < steps_max && amount % base == 0 {
-        (amount, steps) = (amount / base, steps + 1);
+        amount /= base;
+        steps += 1;
     }
     (amount, steps)
 }

@@ -237,7 +237,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
 
 fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
     let mut all = problems::of(state, replica).into_iter();
-    let warning = all.find(|problem| problem_name(problem.reason, replica.id) == key.name)?;
+    let warning = all.find(|warning| problem_name(warning.reason, replica.id) == key.name)?;
     Some(View {
         uid: uid::of_view(replica.id.0, warning.reason),
         involved: subject::pod(state, replica),

@@ -321,7 +321,9 @@ impl Tunnels {
             }
         }
         links.set_tunnel_rules(plan).await?;
-        (applied.link, applied.transports, applied.limits) = (link.index, transports.clone(), Arc::clone(limits));
+        applied.link = link.index;
+        applied.transports = transports.clone();
+        applied.limits = Arc::clone(limits);
         applied.link_mtus = transports
             .iter()
             .map(|(end, transport)| (*end, desired.mtu_of(*transport)))

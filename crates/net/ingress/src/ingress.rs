@@ -292,7 +292,8 @@ impl Ingress {
         let workers = {
             let mut state = self.state();
             state.is_draining = true;
-            (state.http, state.https) = (None, None);
+            state.http = None;
+            state.https = None;
             state.workers.clone()
         };
         let mut waiting = Vec::new();

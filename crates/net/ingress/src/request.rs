@@ -145,7 +145,8 @@ async fn route<'a>(
     let Some(matched) = routing.find(&host, &path) else {
         return Ok(text(StatusCode::NOT_FOUND, "no route matches this host and path"));
     };
-    (trace.service, trace.stats) = (&matched.route.service, Some(matched.stats.as_ref()));
+    trace.service = &matched.route.service;
+    trace.stats = Some(matched.stats.as_ref());
     let rule = &matched.route.rule;
     let client_info = headers::client_info(&request.headers, &client.origin, &worker.common.trusted);
     if let Some(own) = local_response(worker, client, request, rule, (&host, client_info)) {
@@ -178,7 +179,8 @@ async fn route<'a>(
     };
     let mut response = match forward(worker, &context, &outgoing, body).await {
         Ok(handle) => {
-            (trace.replica, trace.attempts) = (Some(handle.lease.replica()), handle.attempts);
+            trace.replica = Some(handle.lease.replica());
+            trace.attempts = handle.attempts;
             finish(client, client_info, handle, &context, upgrade_request)
         }
         Err(error) => {

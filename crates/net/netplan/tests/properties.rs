@@ -372,7 +372,8 @@ proptest! {
 
     #[test]
     fn applying_a_diff_yields_the_new_plan(before in arb_items(), after in arb_items()) {
-        let (before, after) = (plan(&before), plan(&after));
+        let before = plan(&before);
+        let after = plan(&after);
         let change = diff(&before, &after);
         let mut kernel = Kernel::of(&before.ruleset);
         kernel.check_targets();

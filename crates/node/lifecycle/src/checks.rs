@@ -256,9 +256,11 @@ impl ProbeState {
     fn record(&mut self, is_success: bool) {
         self.is_in_progress = false;
         if is_success {
-            (self.successes_in_row, self.failures_in_row) = (self.successes_in_row.saturating_add(1), 0);
+            self.successes_in_row = self.successes_in_row.saturating_add(1);
+            self.failures_in_row = 0;
             if self.successes_in_row >= self.probe.success_threshold {
-                (self.has_passed, self.is_failing) = (true, false);
+                self.has_passed = true;
+                self.is_failing = false;
             }
         } else {
             (self.successes_in_row, self.failures_in_row) = (0, self.failures_in_row.saturating_add(1));

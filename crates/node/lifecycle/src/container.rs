@@ -267,7 +267,9 @@ impl ContainerMachine {
             // An idle container has not ended, so its restarts still count.
             Stage::Idle => {}
             Stage::Backoff { .. } | Stage::Ended(_) => {
-                (self.backoff, self.restarts, self.failures) = (RestartTracker::default(), 0, 0);
+                self.backoff = RestartTracker::default();
+                self.restarts = 0;
+                self.failures = 0;
             }
             Stage::Preparing { .. } | Stage::Starting | Stage::Running { .. } | Stage::Stopping { .. } => return None,
         }
@@ -395,7 +397,9 @@ impl ContainerMachine {
     /// Enters the running stage, or stops the container immediately if a stop was requested while it was starting.
     fn run(&mut self, pid: u32, at: Timestamp, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
         self.has_run |= policy.role != Role::Init;
-        (self.pid, self.started_at, self.is_exiting) = (Some(pid), Some(at), false);
+        self.pid = Some(pid);
+        self.started_at = Some(at);
+        self.is_exiting = false;
         self.checks = Checks::new(self.health_check.clone(), &policy.probes, at);
         let in_hooks = !policy.hooks.post_start.is_empty();
         self.stage = Stage::Running { in_hooks };

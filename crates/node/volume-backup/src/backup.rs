@@ -208,7 +208,8 @@ impl<'a> Backup<'a> {
         })?;
         let summary = summary.finished(self.time, self.writer.finish()?);
         let mut file = SnapshotFile::new(self.request.series, self.time, tree, summary);
-        (file.tags, file.gantry_flush) = (Some(self.request.tags.to_vec()), self.flush);
+        file.tags = Some(self.request.tags.to_vec());
+        file.gantry_flush = self.flush;
         Ok(file)
     }
 }

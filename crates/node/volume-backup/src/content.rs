@@ -101,7 +101,8 @@ impl<'a> Archiver<'a> {
             }
             let fingerprint = self.fingerprinter.of(&buffer);
             if fingerprint != chunk.fingerprint {
-                (chunk.id, chunk.fingerprint) = (Id::of(&buffer), fingerprint);
+                chunk.id = Id::of(&buffer);
+                chunk.fingerprint = fingerprint;
                 if self.reader.index.add(BlobType::Data, chunk.id)? {
                     queue.push(BlobType::Data, chunk.id, buffer.clone())?;
                 }

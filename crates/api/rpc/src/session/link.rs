@@ -258,8 +258,8 @@ impl SessionLink {
                 Ok(Some(message)) => return Ok(message),
                 Ok(None) => (LossReason::Closed, "the server closed the session"),
                 Err(status) => {
-                    let problem = status::to_error(&status, &Remote::AnyServer.object(&self.address));
-                    return Err(SessionLoss { reason: LossReason::Broken, problem });
+                    let error = status::to_error(&status, &Remote::AnyServer.object(&self.address));
+                    return Err(SessionLoss { reason: LossReason::Broken, problem: error });
                 }
             },
             () = probe_timeout => (LossReason::Unresponsive, "no leader responded to a heartbeat"),

@@ -389,7 +389,8 @@ impl Resolver<'_> {
         } = &mut mount.kind
         {
             // If the directory disappears, the replica must fail rather than start without its data.
-            (*source, *create_host_path) = (directory.to_string_lossy().into_owned(), false);
+            *source = directory.to_string_lossy().into_owned();
+            *create_host_path = false;
         }
         let known = self.deployed.nodes.iter().find(|item| item.id == node);
         let name = known.map_or_else(|| format!("{node} (removed)"), |node| node.name.clone());

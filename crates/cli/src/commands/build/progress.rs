@@ -133,11 +133,14 @@ impl Progress {
         match event {
             BuildEvent::Step { id, title, line } => {
                 let step = self.step(id);
-                (step.title, step.line) = (title, line);
+                step.title = title;
+                step.line = line;
             }
             BuildEvent::Started { id, at } => {
                 let step = self.step(id);
-                (step.started_at, step.began, step.running) = (Some(at), now, true);
+                step.started_at = Some(at);
+                step.began = now;
+                step.running = true;
                 self.show_title(id);
             }
             BuildEvent::Progress {

@@ -157,7 +157,7 @@ impl Session {
                     Ok(None) => Event::Closed,
                     Err(status) => Event::Broken(stream_problem(&status)),
                 },
-                Some(problem) = self.failures.recv() => Event::Broken(problem),
+                Some(error) = self.failures.recv() => Event::Broken(error),
                 _ = redraw.tick(), if self.progress.is_live() => Event::Redraw,
                 _ = tokio::signal::ctrl_c() => Event::Interrupted,
             };

@@ -292,7 +292,8 @@ impl RunArgs {
         if self.words.len() > 1 || self.entrypoint.is_some() {
             container.command = Some(self.words[1..].to_vec()).filter(|words| !words.is_empty());
         }
-        (container.tty, container.stdin_open) = (self.terminal.tty(), self.terminal.interactive);
+        container.tty = self.terminal.tty();
+        container.stdin_open = self.terminal.interactive;
         container.labels.extend(labels(&self.label)?);
         for (name, value) in self.environment()? {
             container.environment.insert(name, Some(value));
@@ -335,7 +336,9 @@ fn one_off_of(spec: &ServiceSpec, one_off: OneOff) -> ServiceSpec {
         .retain(|affinity| affinity.service != one_off.service || affinity.rule != ServiceAffinityRule::AntiAffinity);
     for network in job.networks.values_mut() {
         network.aliases.clear();
-        (network.ipv4_address, network.ipv6_address, network.subnet) = (None, None, None);
+        network.ipv4_address = None;
+        network.ipv6_address = None;
+        network.subnet = None;
     }
     // Frontends select by these labels.
     job.template.labels.clear();

@@ -49,8 +49,10 @@ pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Resul
     };
     match client.diagnostics(&best.address, request).await {
         Ok(reply) => {
-            (best.reply.nodes, best.reply.nodes_skipped) = (reply.nodes, reply.nodes_skipped);
-            (best.reply.services, best.reply.replicas) = (reply.services, reply.replicas);
+            best.reply.nodes = reply.nodes;
+            best.reply.nodes_skipped = reply.nodes_skipped;
+            best.reply.services = reply.services;
+            best.reply.replicas = reply.replicas;
         }
         Err(error) => survey.nodes_failure = Some(error),
     }

@@ -244,7 +244,8 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     let mut freed = ByteSize(0);
     if args.all && !args.build_cache && !args.dry_run {
         // A node stores copies for the cluster, so an image with a cluster tag is removed from all nodes or from none.
-        (request.dry_run, request.of_cluster) = (true, true);
+        request.dry_run = true;
+        request.of_cluster = true;
         let response = client.prune_images(engine.request(request.clone())).await;
         let unused = response.map_err(|status| stream_problem(&status))?.into_inner();
         if args.cluster {
@@ -256,7 +257,8 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
                 "images pinned on this node by the cluster were kept; use --cluster to remove unused images from all nodes",
             );
         }
-        (request.dry_run, request.of_cluster) = (false, false);
+        request.dry_run = false;
+        request.of_cluster = false;
     }
     let response = if args.build_cache {
         client.prune_build_cache(engine.request(request)).await

@@ -115,7 +115,9 @@ fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
         let expiry = recover::expiry(copy).map(|at| Timestamp(at.as_millisecond().unsigned_abs()));
         let status = CopyKind::of(&copy.name).to_string();
         let mut json = json!(copy);
-        (json["volume"], json["status"], json["expires_at"]) = (json!(volume), json!(status), json!(expiry));
+        json["volume"] = json!(volume);
+        json["status"] = json!(status);
+        json["expires_at"] = json!(expiry);
         let cells = [
             volume.to_string(),
             copy.node.clone(),

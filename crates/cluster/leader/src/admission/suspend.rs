@@ -212,7 +212,7 @@ fn write(
         }
     }
     let ids: BTreeSet<ServiceId> = services.iter().map(|service| service.id).collect();
-    let now: _ = transaction.at;
+    let now = transaction.at;
     for service in written(transaction).filter(|service| ids.contains(&service.id)) {
         edit(service, now);
     }

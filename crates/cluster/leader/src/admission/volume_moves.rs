@@ -224,7 +224,8 @@ fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreReque
             .hint("wait for its end, or cancel it with `gantry volume move --cancel`"));
     }
     let mut record = writes::new_move(state, now, id, (volume, group), target);
-    (record.transfer.origin, record.is_forced) = (Origin::Backup, request.is_forced);
+    record.transfer.origin = Origin::Backup;
+    record.is_forced = request.is_forced;
     check_fenced(state, volume, &record).map(|()| record)
 }
 

@@ -391,7 +391,8 @@ impl Subscriptions {
         self.notify_routing_nodes(claimant.id, fanout);
         for node in self.shared.members.join(claimant.id, after) {
             let pending = fanout.of(node);
-            (pending.networks, pending.left) = (true, true);
+            pending.networks = true;
+            pending.left = true;
         }
     }
 

@@ -135,7 +135,8 @@ impl Mover {
                 || state.volume_moves().next().is_some()
                 || state.recovery().is_some();
             if step.is_none() && is_used {
-                (self.is_scanned, self.scanned_at) = (true, Some(clocks.monotonic));
+                self.is_scanned = true;
+                self.scanned_at = Some(clocks.monotonic);
             }
         }
         // The step may be rejected.

@@ -41,7 +41,8 @@ pub(super) fn start(
     }
     let target = group.choose_standby(state, None).ok()?;
     let mut record = writes::new_move(state, now, fresh_id(volume.node), (volume, group), target);
-    (record.transfer.origin, record.phase) = (Origin::Standby, MovePhase::Standby);
+    record.transfer.origin = Origin::Standby;
+    record.phase = MovePhase::Standby;
     record.interval = interval(state, &record);
     Some(writes::create(state, record))
 }
@@ -76,7 +77,8 @@ pub(super) fn maintain(state: &State, now: Timestamp, record: &VolumeMove) -> Op
 
 /// Begins the promotion of a complete copy.
 pub(crate) fn promote(state: &State, now: Timestamp, mut record: VolumeMove) -> Transaction {
-    (record.taken_at, record.failure) = (state.standby_taken_at(&record), None);
+    record.taken_at = state.standby_taken_at(&record);
+    record.failure = None;
     writes::enter(state, now, &record, MovePhase::Stopping)
 }
 

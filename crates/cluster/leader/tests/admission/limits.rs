@@ -65,7 +65,7 @@ fn scaling_out_warns_of_a_second_writer() {
     let scale = |replicas| admission::scale(&cluster.state, &cluster.env, &cluster.service("db"), replicas);
     let warnings = scale(2).expect("they can share a node").warnings();
     assert!(
-        matches!(&warnings[..], [one] if one.contains("same files in volume 'data'")),
+        matches!(&warnings[..], [warning] if warning.contains("same files in volume 'data'")),
         "{warnings:?}"
     );
     assert!(scale(0).expect("scaling in is allowed").warnings().is_empty());

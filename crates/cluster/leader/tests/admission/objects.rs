@@ -270,7 +270,8 @@ fn anonymous_volumes_are_kept_while_another_service_inherits_them() {
     let mut cluster = Cluster::new();
     let mut app = with_volumes(&["www"]);
     if let MountKind::Volume { name, node_name, .. } = &mut app.template.containers[0].spec.mounts[0].kind {
-        (*name, *node_name) = (None, None);
+        *name = None;
+        *node_name = None;
     }
     let web = super::policy::joining("app", JoinKind::ReadOnlyVolumes);
     cluster.apply(&application(&[("app", app), ("web", web)]));

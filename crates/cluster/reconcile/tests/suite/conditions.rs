@@ -62,7 +62,8 @@ fn replica_without_a_probe_is_monitored_even_if_its_clock_is_ahead() {
         world.rounds(6);
         let now = world.now;
         report(&mut world, id, |observed| {
-            (observed.health, observed.started_at) = (Health::None, now.after(ahead).into());
+            observed.health = Health::None;
+            observed.started_at = now.after(ahead).into();
         });
         let monitored = status(&world, id);
         assert_eq!(monitored.monitor_until, Some(now.after(DurationMs::secs(5))));
@@ -81,7 +82,8 @@ fn probed_update_converges_at_readiness_unless_it_may_be_rolled_back() {
     ] {
         let (mut world, _) = World::with_nodes(1);
         let mut spec = replicated(1);
-        (spec.update.monitor, spec.update.failure_action) = (DurationMs::secs(600), action);
+        spec.update.monitor = DurationMs::secs(600);
+        spec.update.failure_action = action;
         let id = world.apply_spec("web", spec.clone());
         world.rounds(6);
         spec.template.containers[0].spec.image = "app:2".to_string();
@@ -130,8 +132,10 @@ fn crash_loop_fails_only_after_its_minimum_duration() {
             at,
         };
         report(&mut world, id, |observed| {
-            (observed.ready, observed.restarts) = (false, restarts);
-            (observed.started_at, observed.last_exit) = (at.into(), Some(exit).into());
+            observed.ready = false;
+            observed.restarts = restarts;
+            observed.started_at = at.into();
+            observed.last_exit = Some(exit).into();
         });
         assert_eq!(reason(&world, id), expected, "{restarts} restarts");
     }
@@ -231,7 +235,8 @@ fn restart_of_a_sidecar_fails_a_rollout() {
     let id = world.apply_spec("web", replicated(1));
     world.rounds(6);
     let mut spec = with_helper(true);
-    (spec.update.monitor, spec.update.failure_action) = (DurationMs::secs(600), FailureAction::Pause);
+    spec.update.monitor = DurationMs::secs(600);
+    spec.update.failure_action = FailureAction::Pause;
     world.apply_spec("web", spec);
     world.rounds(15);
     let now = world.now;
@@ -274,7 +279,8 @@ fn hint_names_the_failed_init_container() {
     let replica = world.state.replicas_of(id).next().expect("it exists").id;
     let now = world.now;
     report(&mut world, id, |observed| {
-        (observed.phase, observed.containers) = (Phase::Rejected, vec![crashed_helper(0, now)].into());
+        observed.phase = Phase::Rejected;
+        observed.containers = vec![crashed_helper(0, now)].into();
     });
     let diagnosis = explain(&world.state, Target::Replica(replica)).expect("it exists");
     assert_eq!(diagnosis.hint, "see 'gantry logs web.1 --container helper'");

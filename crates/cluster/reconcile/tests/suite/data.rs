@@ -176,7 +176,7 @@ fn removing_a_node_unpins_its_slots() {
     world.remove_node(home);
     world.rounds(6);
     assert_eq!(homes(&world, id).len(), 1, "{:#?}", world.describe());
-    assert!(matches!(&warnings(&world)[..], [one] if one.contains("shop_data") && one.contains("was removed")));
+    assert!(matches!(&warnings(&world)[..], [only] if only.contains("shop_data") && only.contains("was removed")));
 }
 
 #[test]
@@ -292,10 +292,10 @@ fn pinned_replica_keeps_serving_on_drained_node_and_update_waits() {
     world.apply_spec("db", spec);
     world.rounds(10);
     assert_eq!(world.endpoints(id)[0].id, first);
-    assert!(matches!(&remaining(&world.state, home)[..], [one] if one.stays));
+    assert!(matches!(&remaining(&world.state, home)[..], [only] if only.stays));
     world.edit_node(home, |node| node.availability = Availability::Active);
     world.rounds(10);
-    assert!(matches!(world.endpoints(id)[..], [one] if one.revision == 2 && one.node == Some(home)));
+    assert!(matches!(world.endpoints(id)[..], [only] if only.revision == 2 && only.node == Some(home)));
 }
 
 #[test]
@@ -616,7 +616,7 @@ fn replicas_that_wait_for_one_node_are_explained_once() {
     let mut reasons = explain(&world.state, Target::Service(id)).expect("it exists").reasons;
     reasons.retain(|reason| reason.contains("waiting for node"));
     assert!(
-        matches!(&reasons[..], [one] if one.starts_with("db.1, db.2: ")),
+        matches!(&reasons[..], [only] if only.starts_with("db.1, db.2: ")),
         "{reasons:?}"
     );
 }

@@ -120,7 +120,7 @@ fn pending_replica_is_evaluated_only_against_its_node() {
     let request = gantry_reconcile::request_for(&world.state, pending, world.now).expect("a scheduling request");
     let verdicts = world.cache.evaluate_nodes(&request, world.now);
     assert!(
-        matches!(&verdicts[..], [one] if one.node == small && one.rejection.is_some()),
+        matches!(&verdicts[..], [only] if only.node == small && only.rejection.is_some()),
         "{verdicts:?}"
     );
 }
@@ -171,7 +171,7 @@ fn a_drain_names_a_global_replica_after_its_node() {
     world.rounds(6);
     let left = gantry_reconcile::remaining(&world.state, nodes[0]);
     assert!(
-        matches!(&left[..], [one] if one.reason.contains("/shipper.alpha: ")),
+        matches!(&left[..], [only] if only.reason.contains("/shipper.alpha: ")),
         "{left:?}"
     );
 }

@@ -97,7 +97,7 @@ fn a_slot_waits_for_the_unreachable_node_of_its_modified_file() {
     world.remove_node(home);
     world.rounds(8);
     assert_ne!(node_of(&world, id), home);
-    assert!(matches!(&warnings(&world)[..], [one] if one.contains("was removed")));
+    assert!(matches!(&warnings(&world)[..], [warning] if warning.contains("was removed")));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_modified_file_that_is_left_behind_stays_listed_but_pins_nothing() {
     world.edit_node(home, |node| node.availability = Availability::Drain);
     world.rounds(12);
     assert_ne!(node_of(&world, id), home);
-    assert!(matches!(&warnings(&world)[..], [one] if one.contains(&volume)));
+    assert!(matches!(&warnings(&world)[..], [warning] if warning.contains(&volume)));
     let listed: Vec<String> = world
         .state
         .volumes_pinned_to(home)

@@ -329,7 +329,9 @@ fn failure_after_monitor_period_does_not_count() {
         .expect("the first batch serves")
         .id;
     let mut observed = world.state.replica(first).expect("it exists").observed.clone();
-    (observed.phase, observed.ready, observed.at) = (Phase::Failed, false, world.now);
+    observed.phase = Phase::Failed;
+    observed.ready = false;
+    observed.at = world.now;
     observed.sequence += 1;
     world.write(vec![gantry_state::Op::Observe {
         replica: first,

@@ -67,7 +67,8 @@ fn speed(nodes: u64, services: u64, replicas: u64) -> (SchedulerCache, Vec<Reque
         part_ms += took;
         if (index + 1_u64).is_multiple_of((services / 20).max(1)) {
             parts.push(part_placed * 1000 / part_ms.max(1));
-            (part_placed, part_ms) = (0, 0);
+            part_placed = 0;
+            part_ms = 0;
         }
     }
     println!(

@@ -298,9 +298,9 @@ proptest! {
     fn victims_are_sufficient_minimal_and_of_lower_priority(running in any_running(), milli in 500u64..4000, priority in -3i32..4) {
         let state = cluster(&[node(1), node(2), node(3)], &running);
         let mut cache = SchedulerCache::from_state(&state);
-        let one = wanted_request(milli, priority);
-        let placed = cache.clone().place(std::slice::from_ref(&one), NOW)[0].result.is_ok();
-        let found = if placed { None } else { cache.preempt(&state, &one, NOW) };
+        let incoming = wanted_request(milli, priority);
+        let placed = cache.clone().place(std::slice::from_ref(&incoming), NOW)[0].result.is_ok();
+        let found = if placed { None } else { cache.preempt(&state, &incoming, NOW) };
         let Some(found) = found else { return Ok(()) };
         prop_assert!(!found.victims.is_empty());
         let mut after = state.clone();
@@ -311,7 +311,7 @@ proptest! {
             prop_assert!(spec.placement.priority < priority);
             write(&mut after, vec![Op::Delete(gantry_state::Key::Replica(*victim))]);
         }
-        let decision = &SchedulerCache::from_state(&after).place(std::slice::from_ref(&one), NOW)[0];
+        let decision = &SchedulerCache::from_state(&after).place(std::slice::from_ref(&incoming), NOW)[0];
         prop_assert!(decision.result.is_ok(), "the request fits after preemption");
         // Every victim is necessary on that node.
         for spared in &found.victims {
@@ -319,7 +319,7 @@ proptest! {
             for victim in found.victims.iter().filter(|victim| *victim != spared) {
                 write(&mut less, vec![Op::Delete(gantry_state::Key::Replica(*victim))]);
             }
-            let mut there = one.clone();
+            let mut there = incoming.clone();
             there.node = Some(found.node);
             prop_assert!(SchedulerCache::from_state(&less).place(&[there], NOW)[0].result.is_err(), "one too many");
         }

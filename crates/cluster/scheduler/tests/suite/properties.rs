@@ -289,7 +289,8 @@ proptest! {
     fn decisions_are_independent_of_request_and_node_order((nodes, requests) in any_batch(), seed: u64) {
         let in_order = by_replica(cache_for(&nodes, &requests).place(&requests, NOW));
         // The cache indexes nodes in arrival order.
-        let (mut cache, mut state) = (cache_for(&[], &requests), State::default());
+        let mut cache = cache_for(&[], &requests);
+        let mut state = State::default();
         let mut late = nodes.clone();
         late.sort_by_key(|node| (node.id.0 ^ seed).wrapping_mul(0x9E37_79B9_7F4A_7C15));
         for node in late {
@@ -311,7 +312,7 @@ proptest! {
     #[test]
     fn second_batch_sees_first_batch((nodes, requests) in any_batch(), at in 0usize..18) {
         let mut ordered = requests.clone();
-        ordered.sort_by_key(|one| (one.service, one.replica));
+        ordered.sort_by_key(|request| (request.service, request.replica));
         let mut cache = cache_for(&nodes, &requests);
         let (first, second) = ordered.split_at(at.min(ordered.len()));
         let mut decisions = cache.place(first, NOW);

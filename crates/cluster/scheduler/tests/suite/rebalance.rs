@@ -228,9 +228,9 @@ proptest! {
         let (mut state, mut cache) = start(&nodes, &requests);
         let mut stay = BTreeSet::new();
         for _ in 0..200 {
-            let open = state.replicas().filter(|one| !stay.contains(&one.id));
-            let found = open.cloned().collect::<Vec<_>>().into_iter().find_map(|one| {
-                cache.rebalance_target(&one, Rebalance::Aggressive, NOW).map(|_| one)
+            let open = state.replicas().filter(|replica| !stay.contains(&replica.id));
+            let found = open.cloned().collect::<Vec<_>>().into_iter().find_map(|replica| {
+                cache.rebalance_target(&replica, Rebalance::Aggressive, NOW).map(|_| replica)
             });
             let Some(old) = found else { return Ok(()) };
             let home = old.node.expect("it is placed");

@@ -87,7 +87,7 @@ proptest! {
     #[test]
     fn transaction_encoding_round_trips(history in history(), last in transaction()) {
         // Duplicate each operation to exercise the delta encoding.
-        let ops = history.into_iter().flat_map(|(_, one)| one.ops).flat_map(|op| [op.clone(), op]).collect();
+        let ops = history.into_iter().flat_map(|(_, transaction)| transaction.ops).flat_map(|op| [op.clone(), op]).collect();
         let all = Transaction { ops, ..last };
         let written = rmp_serde::to_vec_named(&all)?;
         prop_assert_eq!(&rmp_serde::from_slice::<Transaction>(&written)?, &all);
@@ -96,7 +96,7 @@ proptest! {
     #[test]
     fn batched_operations_equal_sequential_operations(history in history()) {
         let entry = |ops| (1, Transaction::new(gantry_model::Timestamp(9), ops));
-        let ops: Vec<Op> = history.into_iter().flat_map(|(_, one)| one.ops).collect();
+        let ops: Vec<Op> = history.into_iter().flat_map(|(_, transaction)| transaction.ops).collect();
         let singly = applied(&ops.iter().map(|op| entry(vec![op.clone()])).collect::<Vec<_>>());
         let together = applied(&[entry(ops)]);
         prop_assert_eq!(model::objects(&together), model::objects(&singly));

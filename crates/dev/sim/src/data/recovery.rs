@@ -121,11 +121,9 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.log(|| "== heal".to_string());
         for machine in &mut self.machines {
-            (
-                machine.has_disk_pressure,
-                machine.fails_next_action,
-                machine.disk.crash_after,
-            ) = (false, false, None);
+            machine.has_disk_pressure = false;
+            machine.fails_next_action = false;
+            machine.disk.crash_after = None;
             machine.switch_on();
         }
         self.execute(Command::Activate);

@@ -39,7 +39,7 @@ fn pre_start_inherits_the_image_and_environment_and_warns_with_several_replicas(
         json!([{"source": {"container": "a"}, "kind": "volumes"}])
     );
     assert!(
-        matches!(&diagnostics[..], [one] if one.contains("pre_start[0]: the hook runs in each replica")),
+        matches!(&diagnostics[..], [diagnostic] if diagnostic.contains("pre_start[0]: the hook runs in each replica")),
         "{diagnostics:?}"
     );
 }
@@ -182,7 +182,7 @@ fn settings_without_effect_produce_one_warning() {
         ),
     ] {
         let (services, diagnostics) = load(&format!("services: {{a: {{image: i, {keys}}}, b: {{image: i}}}}"));
-        let is_reported = matches!(&diagnostics[..], [one] if one.contains(expected));
+        let is_reported = matches!(&diagnostics[..], [diagnostic] if diagnostic.contains(expected));
         assert!(!services.is_null() && is_reported, "{keys}: {diagnostics:?}");
     }
 }

@@ -123,7 +123,8 @@ proptest! {
         length in 0usize..40,
         tokens in proptest::collection::vec(proptest::sample::select(TOKENS), 0..4),
     ) {
-        let (from, to) = (start, (start + length).min(GOOD.len()));
+        let from = start;
+        let to = (start + length).min(GOOD.len());
         let text = format!("{}{}{}", &GOOD[..from], tokens.concat(), &GOOD[to..]);
         survives(&[&text])?;
         survives(&[GOOD, &text])?;

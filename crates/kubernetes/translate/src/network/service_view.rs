@@ -37,7 +37,7 @@ impl<'a> Origin<'a> {
             return Some(Self::Document);
         }
         let claimant = state.claimant(frontend(state, key)?.id)?;
-        let is_abandoned = matches!(claimant.key(), Key::Resource(key) if state.resource(&key).is_some_and(|one| is_part_of(resource, one)));
+        let is_abandoned = matches!(claimant.key(), Key::Resource(key) if state.resource(&key).is_some_and(|stored| is_part_of(resource, stored)));
         (!is_abandoned).then_some(Self::Native(claimant))
     }
 }

@@ -120,7 +120,7 @@ fn address_and_node_port_are_allocated_once_and_freed_by_a_deletion() {
         panic!("no frontend");
     };
     assert_eq!(
-        json!(frontend.status.networks.values().find_map(|one| one.vip)),
+        json!(frontend.status.networks.values().find_map(|network| network.vip)),
         *address
     );
     assert_eq!(json!(frontend.status.published[0].published), port["nodePort"]);
@@ -155,7 +155,7 @@ fn a_load_balancer_whose_port_is_in_use_stays_pending() {
             .expect("it is valid");
         let frontend = cluster.spec(Kind::Frontend, name);
         assert!(
-            matches!(frontend, Some(Spec::Frontend(one)) if one.status.published.len() == published),
+            matches!(frontend, Some(Spec::Frontend(spec)) if spec.status.published.len() == published),
             "{frontend:?}"
         );
     }

@@ -42,7 +42,7 @@ pub fn record_usage(state: &State, env: &dyn Env, measured: &[(ServiceId, Option
     let changed = autoscalers.filter_map(|mut autoscaler| {
         let usage = measured.get(&service_of(state, &autoscaler)?.id)?;
         let mib = ByteSize::mib(1).0;
-        let status = json!(usage.map(|one| json!({"cpu": one.cpu.0, "memory": one.memory.0 / mib * mib})));
+        let status = json!(usage.map(|used| json!({"cpu": used.cpu.0, "memory": used.memory.0 / mib * mib})));
         has_changed(autoscaler.at("status"), &status).then_some(())?;
         autoscaler.set_or_omit("status", status);
         document::put(&mut write, ResourceType::named(KIND), &autoscaler).ok()

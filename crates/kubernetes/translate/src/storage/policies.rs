@@ -168,7 +168,8 @@ pub(crate) fn configure(write: &mut Write<'_>, templates: &[Value], spec: &mut S
     {
         write.warn("each pod of a DaemonSet has its own copy of a claim, which gets no backup and no standby copy");
         policies.retain_mut(|policy| {
-            (policy.backup, policy.standby) = (None, None);
+            policy.backup = None;
+            policy.standby = None;
             policy.size.is_some()
         });
     }

@@ -33,7 +33,8 @@ pub(crate) fn native(value: i64) -> i32 {
     let mut digits = value.unsigned_abs();
     let mut decades = 0;
     while digits >= 100 {
-        (digits, decades) = (digits / 10, decades + 1);
+        digits /= 10;
+        decades += 1;
     }
     let is_node_critical = value >= BUILT_IN[1].1;
     let magnitude = i32::try_from(digits + 90 * decades + u64::from(is_node_critical)).unwrap_or(PRIORITY_MAX);

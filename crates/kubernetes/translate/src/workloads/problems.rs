@@ -98,7 +98,7 @@ fn of_containers(state: &State, service: &Service, replica: &Replica) -> Vec<Pro
         let why = if why.is_empty() { "restarting" } else { why.as_str() };
         let message = format!("container {}: {why}", container.name);
         let at = replica.observed.at;
-        match problems.iter_mut().find(|problem| problem.reason == reason) {
+        match problems.iter_mut().find(|warning| warning.reason == reason) {
             Some(known) => known.message = format!("{}; {message}", known.message),
             None => problems.push(Problem { reason, message, at }),
         }

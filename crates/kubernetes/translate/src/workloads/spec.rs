@@ -97,7 +97,8 @@ impl Workload<'_> {
             make_stateful(settings, &mut spec);
         }
         let update = update_config(kind, settings, &spec);
-        (spec.update, spec.rollback) = (update.clone().into(), update.into());
+        spec.update = update.clone().into();
+        spec.rollback = update.into();
         crate::policy::configure(write, self.namespace.as_str(), (kind, self.name()), &mut spec);
         let kept = number(settings, "revisionHistoryLimit").unwrap_or(0).saturating_add(1);
         spec.revisions_kept = NonZeroU8::new(u8::try_from(kept).unwrap_or(u8::MAX));
@@ -247,7 +248,8 @@ impl Workload<'_> {
         }
         // Stop-first, because the successor has the same name.
         let update = update_config("Pod", settings, &spec);
-        (spec.update, spec.rollback) = (update.clone().into(), update.into());
+        spec.update = update.clone().into();
+        spec.rollback = update.into();
         Ok(spec)
     }
 }

@@ -66,7 +66,9 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
         cluster.apply("Pod/a", "{}");
         cluster.set_ready("a", false);
         cluster.observe("a", |observed| {
-            (observed.message, observed.restarts, *observed.last_exit) = (message.into(), restarts, exit);
+            observed.message = message.into();
+            observed.restarts = restarts;
+            *observed.last_exit = exit;
         });
         let pod = cluster.get("Pod/a");
         assert_eq!(

@@ -665,7 +665,9 @@ fn static_vip_is_balanced_and_routed() {
     let before = network.plan();
     let mut db = service(7, "shop", "db", &["back"]);
     let attached = db.networks.get_mut("back").expect("service is attached");
-    (attached.vip, attached.vip_ipv6, attached.ipv6) = (Some(static_vip), Some(static_vip_ipv6), true);
+    attached.vip = Some(static_vip);
+    attached.vip_ipv6 = Some(static_vip_ipv6);
+    attached.ipv6 = true;
     network.add_service(db.clone());
     let plan = network.plan();
     assert_eq!(plan.fixed, BTreeSet::from([static_vip]));

@@ -45,7 +45,9 @@ impl ContainerMachine {
             Stage::Starting => return self.run(pid, at, policy, now),
             Stage::Running { in_hooks } => {
                 // The runtime's state is authoritative.
-                (self.pid, self.started_at, self.is_exiting) = (Some(pid), Some(at), false);
+                self.pid = Some(pid);
+                self.started_at = Some(at);
+                self.is_exiting = false;
                 self.checks.resume(now);
                 in_hooks.then(|| self.hooks(HookKind::PostStart, policy))
             }

@@ -49,7 +49,9 @@ impl ContainerMachine {
 
     /// Records an exit and returns the run time.
     pub(super) fn record_exit(&mut self, exit: Exit) -> DurationMs {
-        (self.pid, self.is_paused, self.last_exit) = (None, false, Some(exit));
+        self.pid = None;
+        self.is_paused = false;
+        self.last_exit = Some(exit);
         self.exits += 1;
         self.started_at.map_or(DurationMs::ZERO, |start| exit.at.since(start))
     }
@@ -102,7 +104,8 @@ impl ContainerMachine {
     }
 
     pub(super) fn end(&mut self, ending: Ending, message: String) {
-        (self.stage, self.message) = (Stage::Ended(ending), message);
+        self.stage = Stage::Ended(ending);
+        self.message = message;
     }
 }
 

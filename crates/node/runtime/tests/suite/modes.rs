@@ -75,7 +75,7 @@ fn namespaces_of_another_container_are_joined() {
     second.container.ipc = named.clone().into();
     second.container.uts = named.into();
     let refused = second.try_start().map(|(launched, _)| launched);
-    assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("'first'")));
+    assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("'first'")));
     second.options.peers = NamespacePeers {
         pid: Some(launched.pid),
         ipc: Some(launched.pid),
@@ -136,7 +136,7 @@ fn host_devices_honor_their_permissions() {
         *lab.container.device_cgroup_rules = rules;
         let refused = lab.try_start().map(|(launched, _)| launched);
         assert!(
-            matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains(fragment)),
+            matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains(fragment)),
             "{fragment}"
         );
     }
@@ -186,7 +186,7 @@ fn custom_seccomp_profile_is_applied() {
     assert_eq!(output, expected);
     lab.container.seccomp_profile = Some("{}".to_string());
     let refused = lab.try_start().map(|(launched, _)| launched);
-    assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("seccomp")));
+    assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("seccomp")));
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn domain_name_unconfined_paths_and_apparmor_options() {
     if !fs::exists("/sys/module/apparmor").expect("sys") {
         lab.container.apparmor_profile = Some("docker-default".to_string());
         let refused = lab.try_start().map(|(launched, _)| launched);
-        assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("no AppArmor")));
+        assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("no AppArmor")));
         lab.container.apparmor_profile = Some("unconfined".to_string());
         assert_eq!(lab.run().0.code, 1);
     }

@@ -182,7 +182,7 @@ fn ulimits_and_namespaced_sysctls_are_applied() {
     assert_eq!(lab.run().1, "100\n200\n77\n0\n0\n300\n");
     lab.container.sysctls = [("kernel.panic".to_string(), "1".to_string())].into();
     let refused = lab.try_start().map(|(launched, _)| launched);
-    assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("kernel.panic")));
+    assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("kernel.panic")));
 }
 
 #[test]

@@ -168,7 +168,7 @@ fn bind_mounts_write_to_the_host_unless_read_only() {
     );
     lab.mounts = vec![bind(lab.path("nowhere"), "/a", false)];
     let refused = lab.try_start().map(|(launched, _)| launched);
-    assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("nowhere does not exist")));
+    assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("nowhere does not exist")));
 }
 
 #[test]

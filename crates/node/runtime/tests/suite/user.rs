@@ -283,7 +283,7 @@ fn files_keep_their_owner_when_the_id_range_changes() {
     assert!(matches!(refused, Err(LaunchError::Invalid(_))));
     lab.container.privileged = true;
     let refused = lab.try_start().map(|(launched, _)| launched);
-    assert!(matches!(refused, Err(LaunchError::Invalid(problem)) if problem.reason.contains("privileged")));
+    assert!(matches!(refused, Err(LaunchError::Invalid(error)) if error.reason.contains("privileged")));
 }
 
 /// Prints start times instead of asserting on them, because concurrent tests would distort the results:

@@ -253,7 +253,8 @@ impl Watcher {
             start.command.first().map_or("", String::as_str),
             replica.object()
         );
-        (start.namespace, start.replica) = (replica.namespace.to_string(), replica.id.to_string());
+        start.namespace = replica.namespace.to_string();
+        start.replica = replica.id.to_string();
         let input = Some(Input::Start(start));
         let mut cluster = self.client.connect().await?;
         let response = cluster.exec(tokio_stream::iter([ExecInput { input }])).await;

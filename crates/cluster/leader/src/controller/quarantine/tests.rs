@@ -33,7 +33,8 @@ impl Leader {
     fn with_bad(replicas: u32) -> Self {
         let mut state = state();
         let mut bad = state.service(GOOD).expect("it exists").clone();
-        (bad.id, bad.name) = (BAD, Name::new("bad").expect("a name"));
+        bad.id = BAD;
+        bad.name = Name::new("bad").expect("a name");
         Arc::make_mut(&mut bad.spec).mode = Mode::Replicated { replicas };
         let revision = RevisionRecord {
             service: BAD,

@@ -349,7 +349,8 @@ impl World {
             MoveAction::Activate if is_staged && transfer.origin != Origin::Source => {
                 let kept = machine.staged[&transfer.id][DATA].clone();
                 assert!(self.written.starts_with(&kept), "the copy is not a former state");
-                (self.written, self.replacements) = (kept, self.replacements + 1);
+                self.written = kept;
+                self.replacements += 1;
                 machine.perform(transfer, *action, served);
             }
             _ => machine.perform(transfer, *action, served),

@@ -280,7 +280,8 @@ impl<'a> Checker<'a> {
             && !self.locals.contains(namespace)
             && library::is_known(&format!("{namespace}.{}", call.func_name))
         {
-            (call.func_name, call.target) = (format!("{namespace}.{}", call.func_name), None);
+            call.func_name = format!("{namespace}.{}", call.func_name);
+            call.target = None;
         }
         if let Some(target) = &mut call.target {
             self.check(target, depth)?;

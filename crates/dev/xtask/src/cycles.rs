@@ -1,86 +1,152 @@
-//! Checks that the top-level modules of some crates have no import cycles, so that they can be read in order.
+//! Checks that sibling modules do not import each other in a cycle, in any crate and at any depth, so that they can be read in order.
 //!
-//! An import is any `crate::` path outside a comment, including those in tests.
+//! An import is a `crate::` or `super::` path outside comments and tests. It counts for the modules that contain the importer and the
+//! imported item. A module and its own submodules may use each other, as a type and the files that implement it do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::sources::Source;
 
-/// The source directories of the checked crates.
-const ACYCLIC: &[&str] = &["control-plane/src/", "crates/cluster/reconcile/src/"];
+/// The source directory of a crate, followed by the names of modules and possibly of an item.
+type ItemPath<'a> = Vec<&'a str>;
 
-/// The imports of each top-level module.
-type Graph<'a> = BTreeMap<&'a str, BTreeSet<String>>;
+/// For each submodule of one module, the siblings that it imports, each with a file that does.
+type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
 /// Returns findings as `path: message`.
 pub fn check(sources: &[Source]) -> Vec<String> {
-    let finding = |dir: &&str| {
-        let graph = graph(sources, dir);
-        if graph.is_empty() {
-            return Some(format!("{dir}: no modules found; update the list in cycles.rs"));
-        }
-        let cycle = find_cycle(graph)?;
-        Some(format!("{dir}: import cycle {}", cycle.join(" -> ")))
-    };
-    ACYCLIC.iter().filter_map(finding).collect()
-}
-
-fn graph<'a>(sources: &'a [Source], dir: &str) -> Graph<'a> {
-    let mut graph = Graph::new();
-    let mut exporters = BTreeMap::<String, String>::new();
-    for Source { path, text } in sources {
-        let Some(file) = path.strip_prefix(dir).and_then(|file| file.strip_suffix(".rs")) else {
-            continue;
-        };
-        let lines = text.lines().filter_map(|line| line.split("//").next());
-        let code = lines.collect::<Vec<_>>().join("\n");
-        if file == "lib" {
-            for tree in code.split("use ").skip(1) {
-                let mut names = identifiers(tree.split(';').next().unwrap_or_default());
-                let module = names.next().unwrap_or_default();
-                exporters.extend(names.map(|name| (name.to_string(), module.to_string())));
+    let modules: BTreeMap<_, _> = sources.iter().filter_map(Module::parse).collect();
+    let mut graphs = BTreeMap::<&[&str], Graph<'_>>::new();
+    for (importer, module) in &modules {
+        let imports = module.paths.iter().filter_map(|path| absolute(importer, path));
+        for imported in imports.map(|path| defining_module(&modules, &path)) {
+            let depth = importer.iter().zip(&imported).take_while(|(a, b)| a == b).count();
+            if let (Some(from), Some(to)) = (importer.get(depth), imported.get(depth)) {
+                let graph = graphs.entry(&importer[..depth]).or_default();
+                graph.entry(from).or_default().insert(to, module.file);
             }
-        } else {
-            let module = file.split('/').next().unwrap_or(file);
-            let imports = code.split("crate::").skip(1).flat_map(first_segments);
-            graph.entry(module).or_default().extend(imports.map(String::from));
         }
     }
-    exporters.retain(|name, _| !graph.contains_key(name.as_str()));
-    for (module, imports) in &mut graph {
-        let resolved = imports.iter().map(|name| exporters.get(name).unwrap_or(name));
-        *imports = resolved.filter(|name| name.as_str() != *module).cloned().collect();
-    }
-    graph
-}
-
-fn identifiers(code: &str) -> impl Iterator<Item = &str> {
-    let words = code.split(|c: char| !c.is_alphanumeric() && c != '_');
-    words.filter(|word| !word.is_empty())
-}
-
-/// Returns the first segments of the path or use tree at the start of `code`: `a` and `d` for `{a::{b, c}, d}`.
-fn first_segments(code: &str) -> Vec<&str> {
-    let mut segments = Vec::new();
-    let mut depth = 0;
-    for (at, c) in code.char_indices() {
-        depth += i32::from(c == '{') - i32::from(c == '}');
-        if at == 0 || (depth == 1 && c == ',' && !code[at + 1..].trim_start().starts_with('}')) {
-            segments.extend(identifiers(&code[at..]).next());
-        }
-        if depth <= 0 {
-            break;
+    let mut findings = Vec::new();
+    for (parent, mut graph) in graphs {
+        while let Some(cycle) = remove_cycle(&mut graph) {
+            findings.push(format!("{}: import cycle: {cycle}", parent.join("/")));
         }
     }
-    segments
+    findings
 }
 
-/// Returns a cycle, with its first module repeated at the end.
-fn find_cycle(mut graph: Graph<'_>) -> Option<Vec<&str>> {
+struct Module<'a> {
+    /// The file, relative to the source directory.
+    file: &'a str,
+    /// The paths in its code, with use trees expanded.
+    paths: Vec<ItemPath<'a>>,
+    /// Those of its `use` declarations.
+    uses: Vec<ItemPath<'a>>,
+}
+
+impl<'a> Module<'a> {
+    fn parse(Source { path, text }: &'a Source) -> Option<(ItemPath<'a>, Self)> {
+        let (dir, file) = path.split_at(path.find("/src/")? + "/src".len());
+        let file = file.trim_start_matches('/');
+        let names = file.strip_suffix(".rs")?.split('/');
+        let names = names.filter(|name| !matches!(*name, "lib" | "main" | "mod"));
+        let module: ItemPath<'_> = [dir].into_iter().chain(names).collect();
+        if module.iter().any(|name| matches!(*name, "tests" | "testing")) {
+            return None;
+        }
+        let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+        let tokens: Vec<_> = lines
+            .filter_map(|line| line.split("//").next())
+            .flat_map(tokens)
+            .collect();
+        let mut paths = Vec::new();
+        let mut uses = Vec::new();
+        for (index, pair) in tokens.windows(2).enumerate() {
+            let mut rest = &tokens[index + 1..];
+            if pair[0] == "use" {
+                expand(&mut rest, Vec::new(), &mut uses);
+            } else if pair[0] != ":" && matches!(pair[1], "crate" | "super") {
+                expand(&mut rest, Vec::new(), &mut paths);
+            }
+        }
+        paths.extend(uses.iter().cloned());
+        Some((module, Self { file, paths, uses }))
+    }
+}
+
+/// Splits a line into words and single other characters.
+fn tokens(line: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
+    let pieces = line.split_inclusive(is_separator).flat_map(move |piece| {
+        let (word, separator) = piece.split_at(piece.find(is_separator).unwrap_or(piece.len()));
+        [word, separator]
+    });
+    pieces.filter(|token| !token.trim().is_empty())
+}
+
+/// Consumes a path or use tree, and adds its paths: `a::b` and `a::c` for `a::{b, c}`.
+fn expand<'a>(tokens: &mut &[&'a str], mut prefix: ItemPath<'a>, paths: &mut Vec<ItemPath<'a>>) {
+    while let [name, ":", ":", rest @ ..] = tokens {
+        prefix.push(name);
+        *tokens = rest;
+    }
+    match tokens {
+        ["{", rest @ ..] => {
+            *tokens = rest;
+            while !matches!(tokens, [] | ["}", ..]) {
+                expand(tokens, prefix.clone(), paths);
+                *tokens = tokens.strip_prefix(&[","]).unwrap_or(tokens);
+            }
+            *tokens = tokens.get(1..).unwrap_or_default();
+        }
+        [name, "as", _, rest @ ..] | [name, rest @ ..] => {
+            prefix.push(name);
+            paths.push(prefix);
+            *tokens = rest;
+        }
+        [] => {}
+    }
+}
+
+/// Resolves a path that starts with `crate` or `super` in `module`.
+fn absolute<'a>(module: &[&'a str], path: &[&'a str]) -> Option<ItemPath<'a>> {
+    let levels = path.iter().take_while(|name| **name == "super").count();
+    match path {
+        ["crate", rest @ ..] => Some([&module[..1], rest].concat()),
+        ["super", ..] if levels < module.len() => Some([&module[..module.len() - levels], &path[levels..]].concat()),
+        _ => None,
+    }
+}
+
+/// Returns the module that defines an item, following what modules re-export from their submodules.
+fn defining_module<'a>(modules: &BTreeMap<ItemPath<'a>, Module<'a>>, path: &[&'a str]) -> ItemPath<'a> {
+    let submodule =
+        |module: &[&'a str], name| Some([module, &[name]].concat()).filter(|path| modules.contains_key(path));
+    let mut module = path[..1].to_vec();
+    for (index, name) in path.iter().enumerate().skip(1) {
+        if let Some(child) = submodule(&module, name) {
+            module = child;
+            continue;
+        }
+        let uses = modules.get(&module).into_iter().flat_map(|module| &module.uses);
+        let export = uses
+            .map(|path| path.strip_prefix(&["self"]).unwrap_or(path))
+            .find(|export| export.len() > 1 && export.last() == Some(name) && submodule(&module, export[0]).is_some());
+        return match export {
+            Some(export) => defining_module(modules, &[&module, export, &path[index + 1..]].concat()),
+            None => module,
+        };
+    }
+    module
+}
+
+/// Describes a cycle, and removes its last import so that the next call finds another.
+fn remove_cycle(graph: &mut Graph<'_>) -> Option<String> {
     while let Some(leaf) = graph
         .keys()
         .copied()
-        .find(|module| first_import(&graph, module).is_none())
+        .find(|module| first_import(graph, module).is_none())
     {
         graph.remove(leaf);
     }
@@ -89,16 +155,21 @@ fn find_cycle(mut graph: Graph<'_>) -> Option<Vec<&str>> {
     let mut module = *graph.keys().next()?;
     while !path.contains(&module) {
         path.push(module);
-        module = first_import(&graph, module)?;
+        module = first_import(graph, module)?;
     }
-    let cycle = path.into_iter().skip_while(|other| *other != module);
-    Some(cycle.chain([module]).collect())
+    let mut steps = Vec::new();
+    for importer in path.iter().skip_while(|other| **other != module) {
+        let imported = first_import(graph, importer)?;
+        steps.push(format!("{} uses {imported}", graph[importer][imported]));
+    }
+    graph.get_mut(path.last()?)?.remove(module);
+    Some(steps.join(", "))
 }
 
 /// Returns the first import of `module` that is in the graph.
 fn first_import<'a>(graph: &Graph<'a>, module: &str) -> Option<&'a str> {
-    let imports = graph.get(module)?;
-    graph.keys().copied().find(|other| imports.contains(*other))
+    let mut imports = graph.get(module)?.keys().copied();
+    imports.find(|imported| graph.contains_key(imported))
 }
 
 #[cfg(test)]
@@ -110,23 +181,36 @@ mod tests {
         let cases = [
             ("use crate::c::Own; // crate::b", None),
             ("use crate::{d::{self, b}, c,}; b();", None),
-            ("use crate::{d::{self, X}, b};", Some("b -> c -> b")),
-            ("fn f() { crate::Exported::new(); }", Some("a -> b -> c -> a")),
+            ("mod tests {\nuse crate::b;", None),
+            ("use super::Own;", None),
+            (
+                "use crate::{d::{self, X as Y}, b};",
+                Some("x/src: import cycle: b.rs uses c, c/inner.rs uses b"),
+            ),
+            (
+                "fn f() { crate::Exported::new(); }",
+                Some("x/src: import cycle: a.rs uses b, b.rs uses c, c/inner.rs uses a"),
+            ),
+            (
+                "use super::Sibling;",
+                Some("x/src/c: import cycle: c/inner.rs uses other, c/other.rs uses inner"),
+            ),
         ];
         for (text, expected) in cases {
             let files = [
-                ("src/lib.rs", "mod a;\npub use a::{Exported, Other};"),
-                ("src/a.rs", "use crate::b::B;"),
-                ("src/b.rs", "use crate::{c, d};"),
-                ("src/c/inner.rs", text),
-                ("src/d.rs", ""),
+                ("lib.rs", "mod a;\npub use a::{Exported, Other};"),
+                ("a.rs", "use crate::b::B;"),
+                ("b.rs", "use crate::{c, d};"),
+                ("c/mod.rs", "pub use self::other::Sibling;"),
+                ("c/inner.rs", text),
+                ("c/other.rs", "use super::inner;"),
+                ("d.rs", ""),
             ];
             let sources = files.map(|(path, text)| Source {
-                path: path.to_string(),
+                path: format!("x/src/{path}"),
                 text: text.to_string(),
             });
-            let cycle = find_cycle(graph(&sources, "src/")).map(|cycle| cycle.join(" -> "));
-            assert_eq!(cycle.as_deref(), expected, "{text}");
+            assert_eq!(check(&sources), expected.as_slice(), "{text}");
         }
     }
 }

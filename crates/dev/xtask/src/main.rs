@@ -3,6 +3,7 @@
 //! Depends only on the standard library, so that it builds in seconds from an empty cache.
 
 mod architecture;
+mod bindings;
 mod connections;
 mod cycles;
 mod headers;
@@ -35,7 +36,7 @@ commands:
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
-  tidy      Check file headers, file lengths, terminology, stored types, the CLI's printing, connections, the
+  tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, connections, the
             tests that SECURITY.md names, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
@@ -64,6 +65,7 @@ fn tidy() -> Result<(), String> {
     let sources = sources::read_all(&workspace_root())?;
     let mut findings: Vec<_> = sources.iter().flat_map(headers::check).collect();
     findings.extend(sources.iter().flat_map(terms::check));
+    findings.extend(sources.iter().flat_map(bindings::check));
     findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(connections::check));

@@ -13,40 +13,21 @@
 //! Out of scope: replica lifecycle decisions (`lifecycle`), address and rule planning (`netplan`), and the container,
 //! image and packet mechanisms (`runtime`, `image`, `network`).
 
-mod clock;
 mod config;
-mod core;
-mod datapath;
-mod descriptor;
-mod dialer;
-mod disk;
-mod dns;
+mod container;
+mod data_dir;
 mod drivers;
-mod dynamic_info;
 mod engine;
-mod facts;
 mod grpc;
-mod host_ports;
-mod http;
-mod identity;
-mod ingress;
-mod lease;
+mod host;
 mod limits;
-mod membership;
 mod metrics;
 mod moves;
-mod network_probes;
-mod one_off;
-mod outbox;
-mod pod_tokens;
+mod network;
+mod node;
 mod pressure;
-mod probe;
-mod process;
 mod replica;
-mod resolv_conf;
-mod retained_logs;
 mod session;
-mod shared;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
@@ -74,42 +55,43 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::clock::Clock;
-use crate::core::{Ack, Core};
-use crate::datapath::{Datapath, DesiredNetwork, SetNumber};
-use crate::disk::Disk;
-use crate::dns::DnsProcess;
+use crate::data_dir::Disk;
 use crate::drivers::Drivers;
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
+use crate::drivers::dns::DnsProcess;
 use crate::drivers::images::NodeImages;
 use crate::drivers::local_network::LocalBridge;
 use crate::drivers::service_network::ServiceNetwork;
 use crate::drivers::volumes::LocalVolumes;
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::engine::Engine;
 use crate::engine::store::RecordStore;
 use crate::grpc::NodeService;
 use crate::grpc::local::LocalSocket;
 use crate::grpc::registry::Registries;
 use crate::grpc::upgrade::UpgradeService;
-use crate::host_ports::HostPorts;
-use crate::identity::Member;
-use crate::ingress::NodeIngress;
-use crate::lease::Lease;
+use crate::host::capacity;
+use crate::host::clock::Clock;
 use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
-use crate::membership::Rejected;
 use crate::moves::Moves;
-use crate::network_probes::NetworkProbes;
-use crate::outbox::StatusOutbox;
+use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
+use crate::network::host_ports::HostPorts;
+use crate::network::probes::NetworkProbes;
+use crate::node::context::Shared;
+use crate::node::ingress::NodeIngress;
+use crate::node::lease::Lease;
+use crate::node::outbox::StatusOutbox;
+use crate::node::report::{self, NodeDynamicInfo};
+use crate::replica::supervisor::{self, Ack, Core};
+use crate::session::identity::{self, Member};
+use crate::session::membership::{self, Rejected};
 use crate::session::{NodeInfo, RecoveryService, Session};
-use crate::shared::Shared;
 
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
 pub use gantry_ingress::process::run as serve_ingress;
-pub use membership::is_rejected;
+pub use session::membership::is_rejected;
 
 /// Runs the agent until shutdown. Containers keep running afterwards.
 ///
@@ -129,7 +111,7 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
     let listener = listen(config.listen).await?;
     let name = match &config.name {
         Some(name) => name.clone(),
-        None => facts::host_name()?,
+        None => capacity::host_name()?,
     };
     let joined = shutdown.run_until_cancelled(identity::establish(&config, &disk, &name));
     let Some(member) = joined.await else { return Ok(()) };
@@ -186,7 +168,7 @@ impl Agent {
         let node_info = NodeInfo {
             name,
             address: identity::advertised(&config, &member.servers)?,
-            facts: facts::gather(&config)?,
+            facts: capacity::gather(&config)?,
         };
         tracing::info!(node = %member.id, name = node_info.name, address = node_info.address, "starting agent");
         let credentials = Credentials::new(member.identity)?;
@@ -227,7 +209,7 @@ impl Agent {
             one_offs: Default::default(),
             restarts: Default::default(),
             pod_data: Default::default(),
-            pod_tokens: pod_tokens::PodTokens::new(servers.clone()),
+            pod_tokens: node::pod_tokens::PodTokens::new(servers.clone()),
             volume_moves: Default::default(),
             volume_gate: volumes.gate(),
             has_session: Default::default(),
@@ -237,12 +219,12 @@ impl Agent {
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
                 volumes: volumes.last_used(),
-                devices: dynamic_info::device_names(),
+                devices: report::device_names(),
                 ..NodeDynamicInfo::default()
             }),
         });
         // The first session may allocate the node's subnet.
-        dynamic_info::scan_routes(&shared).await;
+        report::scan_routes(&shared).await;
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
@@ -259,7 +241,7 @@ impl Agent {
         let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
         let drivers = (volumes, containers.clone(), standalone.clone());
-        let dialer = dialer::restricted(Arc::clone(&shared), servers.clone(), local_run_dir(&config));
+        let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), local_run_dir(&config));
         let moves = Moves::new(
             member.id,
             node,
@@ -351,8 +333,8 @@ impl Agent {
         let shared = Arc::clone(&self.shared);
         let stop = scope.clone();
         tasks.spawn_boxed(async move {
-            let devices = dynamic_info::monitor_devices(&shared.dynamic_info);
-            let monitors = futures::future::join(devices, dynamic_info::monitor_routes(&shared));
+            let devices = report::monitor_devices(&shared.dynamic_info);
+            let monitors = futures::future::join(devices, report::monitor_routes(&shared));
             stop.run_until_cancelled(monitors).await;
             Ok(())
         });
@@ -384,7 +366,7 @@ impl Agent {
         let shared = Arc::clone(&self.shared);
         let (saved, records) = blocking(move || (shared.disk.load_set(), shared.disk.records())).await;
         let records = records?;
-        let core_ports = core::Channels {
+        let core_ports = supervisor::Channels {
             incoming: from_session,
             acks,
             desired,
@@ -453,8 +435,8 @@ impl Agent {
             data_dir: self.data_dir.clone(),
         };
         let options = ServeOptions {
-            paths: http::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
-            accounts: Some(Box::new(http::Peers(Arc::clone(&self.shared)))),
+            paths: metrics::health::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
+            accounts: Some(Box::new(metrics::health::Peers(Arc::clone(&self.shared)))),
             tunnel_requests: Some(tunnel_requests),
             ..ServeOptions::default()
         };
@@ -616,7 +598,7 @@ async fn engine(
         machine,
         env,
         node.to_string(),
-        facts::host_name()?,
+        capacity::host_name()?,
         shutdown.clone(),
     )
     .await

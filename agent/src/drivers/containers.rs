@@ -37,7 +37,7 @@ use super::{
     ReadySource, Runtime, StartedContainer, blocking, cdi, exec, log_driver, volumes,
 };
 use crate::config::AgentConfig;
-use crate::descriptor::register_fd;
+use crate::host::descriptor::register_fd;
 
 /// Launches and controls containers through shims.
 #[derive(Clone)]

@@ -16,7 +16,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::service_network::to_api_error;
 use super::{Bridge, blocking};
-use crate::dns::DnsProcess;
+use crate::drivers::dns::DnsProcess;
 use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
 
 /// The bridge network of standalone containers.

@@ -4,6 +4,7 @@
 
 pub(crate) mod cdi;
 pub(crate) mod containers;
+pub(crate) mod dns;
 mod exec;
 pub(crate) mod freezer;
 pub(crate) mod images;

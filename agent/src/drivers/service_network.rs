@@ -17,7 +17,7 @@ use gantry_netplan::Plan;
 use tokio::sync::watch;
 
 use super::{Network, blocking};
-use crate::dns::DnsProcess;
+use crate::drivers::dns::DnsProcess;
 use crate::limits::NAMES_SERVED_TIMEOUT;
 
 /// This node's part of the cluster network.

@@ -22,10 +22,10 @@ use super::ports::{PortAllocator, cluster_owner};
 use super::record::Record;
 use super::relay::Relays;
 use super::store::RecordStore;
-use crate::disk::Record as ReplicaRecord;
-use crate::dns::DNS_PORT;
+use crate::data_dir::Record as ReplicaRecord;
+use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{Bridge, Runtime, Volumes};
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Dependencies shared by the engine and its actors.
 pub(crate) struct EngineContext {

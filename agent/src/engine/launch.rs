@@ -18,7 +18,7 @@ use super::actor::Lock;
 use super::context::EngineContext;
 use super::networks::{self, Addresses, Attachment};
 use super::record::Record;
-use crate::dns::DNS_PORT;
+use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
     AttachedStreams, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, StartedContainer, VolumeOwner,
     blocking, volumes,

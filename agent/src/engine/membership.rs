@@ -15,8 +15,8 @@ use gantry_netplan::dns_servers;
 
 use super::context::EngineContext;
 use super::record::Record;
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::{NETWORK_ACK_POLL_INTERVAL, NETWORK_ACK_TIMEOUT};
+use crate::node::report::NodeDynamicInfo;
 
 /// A container's attachment to cluster networks.
 pub(super) struct Membership {

@@ -44,9 +44,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::disk::ImageMetadata;
+use crate::data_dir::ImageMetadata;
 use crate::drivers::{LaunchSpec, ReadyImage, StandaloneContainers, blocking};
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use actor::{Actor, Command, ContainerUpdate, Reply, Stop, removed_error};
 use context::EngineContext;
 pub(crate) use context::{ContainerHandle, ContainerView, EngineDrivers};

@@ -18,8 +18,8 @@ use super::context::EngineContext;
 use super::membership;
 use super::record::Record;
 use crate::drivers::blocking;
+use crate::host::resolv_conf::ResolvConf;
 use crate::replica::files::HostInfo;
-use crate::resolv_conf::ResolvConf;
 
 /// The addresses of a running container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::networks::Addresses;
 use super::status::ContainerLifecycle;
-use crate::disk::ImageMetadata;
+use crate::data_dir::ImageMetadata;
 
 /// Everything that the next agent needs to adopt a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,10 +6,10 @@ use gantry_model::container::{Container, ContainerState, ContainerStatus, Networ
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::{ContainerSpec, MountKind};
 
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::volumes::name_on_node;
+use crate::node::context::Shared;
 use crate::replica::containers;
-use crate::shared::Shared;
 
 /// Returns the replica as if it were a standalone container on this node.
 pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {

@@ -14,12 +14,12 @@ use super::filters::Filters;
 use super::store::RecordStore;
 use super::testing::run_spec;
 use super::{Engine, EngineDrivers, WaitCondition};
-use crate::clock::Clock;
-use crate::disk::Disk;
+use crate::data_dir::Disk;
 use crate::drivers::Images;
-use crate::lease::Lease;
-use crate::outbox::StatusOutbox;
-use crate::shared::Shared;
+use crate::host::clock::Clock;
+use crate::node::context::Shared;
+use crate::node::lease::Lease;
+use crate::node::outbox::StatusOutbox;
 use crate::testing::machine::FakeHost;
 use crate::testing::until;
 

@@ -15,8 +15,8 @@ use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::{DegradedPath, FailedConnection, MemberReport};
 use gantry_rpc::{Channels, Credentials, Remote, ServerPool};
 
-use crate::network_probes::NetworkProbes;
-use crate::shared::{ClusterView, Shared};
+use crate::network::probes::NetworkProbes;
+use crate::node::context::{ClusterView, Shared};
 
 /// How many other agents an agent connects to. Each takes its successors in the order of IDs, so every agent is also a target.
 const PEERS_PROBED_MAX: usize = 4;

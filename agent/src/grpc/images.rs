@@ -24,7 +24,7 @@ use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::drivers::blocking;
 use crate::drivers::images::{ChunkReader, wire_info};
 use crate::limits::CHUNK_BYTES;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 pub(super) fn read_error(error: &io::Error) -> ApiError {
     ApiError::new(ErrorCode::Internal, "blob", format!("failed to read: {error}"))

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
+use crate::data_dir::retained_logs::RetainedLogs;
 use crate::drivers::blocking;
-use crate::retained_logs::RetainedLogs;
 
 /// Number of records read per batch.
 const BATCH: usize = 256;

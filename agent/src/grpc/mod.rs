@@ -42,14 +42,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
 use crate::engine::{ContainerHandle, Engine};
 use crate::limits::{GC_INTERVAL, LOG_EXPIRY_INTERVAL};
 use crate::moves::Moves;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use crate::usage::Recorder;
 pub(crate) use blobs::TransferLimiter;
 pub(crate) use diagnostics::Diagnostics;

@@ -6,7 +6,7 @@ use gantry_datapath::LocalNetwork;
 use gantry_model::net::Ipv4Net;
 use gantry_proto::api::PoolOverlap;
 
-use crate::shared::{ClusterView, Shared};
+use crate::node::context::{ClusterView, Shared};
 
 /// Maximum number of overlaps in a report.
 const OVERLAPS_MAX: usize = 64;

@@ -12,7 +12,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
-use crate::descriptor::register_fd;
+use crate::host::descriptor::register_fd;
 
 /// Maximum bytes per read.
 const READ_BYTES: usize = 32 * 1024;

@@ -11,7 +11,7 @@ use gantry_rpc::status::from_error;
 use gantry_upgrade::Upgrader;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Implements the service.
 pub(crate) struct UpgradeService {

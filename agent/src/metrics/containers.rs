@@ -4,9 +4,9 @@ use gantry_cgroup::Stats;
 use gantry_model::phase::RunState;
 use gantry_telemetry::{Labels, Scrape};
 
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::containers::Containers;
-use crate::outbox::StatusOutbox;
+use crate::node::outbox::StatusOutbox;
 
 struct Sample {
     restarts: u32,

@@ -4,6 +4,7 @@
 //! Out of scope: standalone containers, which belong to no namespace and are visible only to admins.
 
 mod containers;
+pub(crate) mod health;
 mod ingress;
 mod tokens;
 
@@ -24,7 +25,7 @@ use tokio::sync::Semaphore;
 
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use tokens::TokenCache;
 
 /// Scrapes that are computed at once. Each takes a thread.

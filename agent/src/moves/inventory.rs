@@ -16,8 +16,8 @@ use super::Moves;
 use super::stream::controlled;
 use crate::drivers::volumes::{copies, metadata};
 use crate::drivers::{Volumes, blocking};
-use crate::dynamic_info::NodeDynamicInfo;
-use crate::shared::Shared;
+use crate::node::context::Shared;
+use crate::node::report::NodeDynamicInfo;
 
 /// Interval between checks that no change of a volume has triggered.
 const POLL_INTERVAL: DurationMs = DurationMs::secs(10);

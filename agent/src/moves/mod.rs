@@ -40,7 +40,7 @@ use crate::drivers::containers::Containers;
 use crate::drivers::volumes::LocalVolumes;
 use crate::drivers::{Images, blocking};
 use crate::engine::Engine;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use restore::PreparedRestore;
 use store::MoveStore;
 

@@ -6,7 +6,7 @@ use gantry_model::spec::{ContainerSpec, MountKind, anonymous_prefix};
 use gantry_model::{ApiError, Name, ReplicaId, ServiceId};
 
 use super::Moves;
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::blocking;
 use crate::drivers::freezer::{FreezeError, Frozen, Scope};
 use crate::drivers::volumes::name_on_node;

@@ -19,7 +19,7 @@ use crate::config::{AgentConfig, EvictionConfig};
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::limits::PRESSURE_POLL_INTERVAL;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use policy::{Candidate, Resource, Tracker};
 
 pub(crate) use policy::oom_score_adj;

@@ -165,7 +165,7 @@ pub(super) fn victim(candidates: &[Candidate], shortage: Shortage) -> Option<Can
 
 /// Returns the `oom_score_adj` of a replica's container that does not set one.
 pub(crate) fn oom_score_adj(resources: &Resources) -> i32 {
-    oom_score_on(resources, || crate::facts::memory().unwrap_or(ByteSize::ZERO))
+    oom_score_on(resources, || crate::host::capacity::memory().unwrap_or(ByteSize::ZERO))
 }
 
 /// The kernel adds a process's share of the node's memory in thousandths, so one that exceeds its reservation scores above 1000.

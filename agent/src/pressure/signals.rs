@@ -10,7 +10,7 @@ use gantry_sys::tree::{Entry, Visit, walk};
 
 use super::policy::{Reading, Resource};
 use crate::drivers::containers::Containers;
-use crate::facts::meminfo_value;
+use crate::host::capacity::meminfo_value;
 
 /// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;

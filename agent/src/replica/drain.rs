@@ -13,7 +13,7 @@ use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, EXCHANGE_WAIT_MAX,
     PROXY_DELAY_MAX, PROXY_DELAY_MIN, PROXY_QUIET_PERIOD,
 };
-use crate::shared::{ClusterView, Shared};
+use crate::node::context::{ClusterView, Shared};
 
 /// The drain of one replica.
 #[derive(Debug)]

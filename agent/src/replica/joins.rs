@@ -11,9 +11,9 @@ use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::{Container, Join, JoinKind, JoinSource, NamespaceMode};
 use gantry_model::{ApiError, DurationMs, Name};
 
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::{FileKind, LaunchSpec, StandaloneContainers, blocking};
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Interval between lookups of a container that is not running yet.
 const POLL_INTERVAL: DurationMs = DurationMs(100);

@@ -1,4 +1,4 @@
-//! The per-replica worker and its preparation steps.
+//! The replicas that the cluster assigns to this node: a supervisor, one worker per replica, and the steps that prepare a container.
 
 mod connections;
 mod drain;
@@ -7,9 +7,9 @@ mod joins;
 mod pod;
 mod prepare;
 mod project_files;
+pub(crate) mod supervisor;
 pub(crate) mod template;
 mod traffic;
 mod worker;
 
 pub(crate) use prepare::containers;
-pub(crate) use worker::{Command, Worker, WorkerExit};

@@ -20,14 +20,14 @@ use super::files::{self, DataError, HostInfo};
 use super::pod::Pod;
 use super::template::TemplateContext;
 use super::{joins, project_files};
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::{
     InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, blocking, volumes,
 };
-use crate::facts::host_name;
+use crate::host::capacity::host_name;
+use crate::host::resolv_conf::ResolvConf;
+use crate::node::context::Shared;
 use crate::pressure::oom_score_adj;
-use crate::resolv_conf::ResolvConf;
-use crate::shared::Shared;
 
 /// The label by which `compose down --volumes` finds the volumes of a project without its file.
 const LABEL_PROJECT: &str = "com.docker.compose.project";

@@ -24,7 +24,7 @@ use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::{ReadyImage, blocking, volumes};
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Installs the project files of the container `id`, and adds a bind mount for each copy.
 pub(super) async fn prepare(

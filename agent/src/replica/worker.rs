@@ -28,13 +28,13 @@ use tracing::Instrument;
 use super::drain::Drain;
 use super::prepare::{PrepareError, prepare_container};
 use super::{joins, pod, traffic};
-use crate::disk::{ImageMetadata, Record};
+use crate::container::probe;
+use crate::container::process::{self, Process};
+use crate::data_dir::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, blocking, volumes};
 use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
-use crate::one_off::Handover;
-use crate::probe;
-use crate::process::{self, Process};
-use crate::shared::Shared;
+use crate::node::context::Shared;
+use crate::node::one_off::Handover;
 
 /// A command for a worker. Only the latest matters, since a replica's desired state never decreases.
 #[derive(Debug, Clone)]

@@ -17,10 +17,10 @@ use gantry_rpc::{ServerPool, require};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use crate::core::Incoming;
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::blocking;
-use crate::shared::Shared;
+use crate::node::context::Shared;
+use crate::replica::supervisor::Incoming;
 
 /// Receives the announcements of a recovered cluster.
 pub(crate) struct RecoveryService {

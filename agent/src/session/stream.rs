@@ -14,11 +14,11 @@ use tokio::sync::{broadcast, mpsc, watch};
 
 use super::announcements::LeaderAnnouncements;
 use super::{NodeInfo, Session, SessionChannels};
-use crate::core::{Ack, Incoming};
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::{COALESCE_DELAY, STATUSES_PER_MESSAGE};
-use crate::outbox::StatusUpdate;
-use crate::shared::Shared;
+use crate::node::context::Shared;
+use crate::node::outbox::StatusUpdate;
+use crate::node::report::NodeDynamicInfo;
+use crate::replica::supervisor::{Ack, Incoming};
 use gantry_lifecycle::Update;
 
 /// An open session with the leader.

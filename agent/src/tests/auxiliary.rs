@@ -275,7 +275,7 @@ fn change_boot(fixture: &Fixture, container: u64) {
         .join(ReplicaId(container).to_string());
     let path = dir.join("boot.json");
     assert!(path.exists(), "the boot was recorded");
-    crate::disk::write(&path, &"earlier-boot").expect("written");
+    crate::data_dir::write(&path, &"earlier-boot").expect("written");
 }
 
 #[tokio::test]
@@ -346,7 +346,7 @@ async fn removed_node_runs_pre_stop_hooks_within_the_grace_period_and_signals_si
 
     // Keeps the containers for inspection.
     fixture.machine.state().release_failures = 3;
-    crate::membership::stop_replicas(&fixture.shared()).await;
+    crate::session::membership::stop_replicas(&fixture.shared()).await;
     let outcome = |id: u64| {
         let container = fixture.machine.container(id).expect("it was not released");
         (container.signals, container.exit.map(|exit| exit.code))

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::harness::item;
-use crate::disk::{ImageMetadata, Record};
+use crate::data_dir::{ImageMetadata, Record};
 use crate::engine;
 use crate::testing::{node, replica};
 

@@ -16,15 +16,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::clock::Clock;
-use crate::core::{self, Ack, Core, Incoming};
-use crate::datapath::{Datapath, DesiredNetwork, SetNumber};
-use crate::disk::Disk;
-use crate::lease::Lease;
+use crate::data_dir::Disk;
+use crate::host::clock::Clock;
 use crate::limits::INCOMING_QUEUE_CAPACITY;
-use crate::outbox::{StatusOutbox, StatusUpdate};
+use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
+use crate::node::context::Shared;
+use crate::node::lease::Lease;
+use crate::node::outbox::{StatusOutbox, StatusUpdate};
+use crate::replica::supervisor::{self, Ack, Core, Incoming};
 use crate::session::{self, NodeInfo, Session};
-use crate::shared::Shared;
 use crate::testing::machine::FakeHost;
 use crate::testing::server::Cluster;
 use crate::testing::{node, replica, until};
@@ -97,7 +97,7 @@ impl Fixture {
         let (desired, to_datapath) = watch::channel(DesiredNetwork::default());
         let (applied, from_datapath) = watch::channel(SetNumber::default());
         let shutdown = CancellationToken::new();
-        let channels = core::Channels {
+        let channels = supervisor::Channels {
             incoming: from_session,
             acks,
             desired,

@@ -2,7 +2,6 @@
 //! containers.
 
 mod auxiliary;
-mod core;
 mod golden;
 mod harness;
 mod leases;
@@ -12,3 +11,4 @@ mod probes;
 mod real;
 mod session;
 mod standalone;
+mod supervisor;

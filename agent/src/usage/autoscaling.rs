@@ -14,7 +14,7 @@ use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, ServiceId, Timesta
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::limits::USAGE_INTERVAL;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// A container's cumulative CPU time and memory usage at one point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use gantry_proto::internal::{UsageQuery, UsageSums};
 
 use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use history::{History, Values};
 use sampler::Sampler;
 

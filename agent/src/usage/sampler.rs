@@ -9,7 +9,7 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use super::history::Values;
 use super::{ReplicaKey, STEP};
 use crate::drivers::containers::Containers;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Turns cumulative CPU times into the usage between two samples.
 pub(super) struct Sampler {

@@ -12,10 +12,10 @@ use gantry_model::{ApiError, Timestamp};
 use tokio::sync::watch;
 
 use super::{ensure_dir, io_failure, permanent_failure};
-use crate::disk;
+use crate::data_dir;
 use crate::drivers::blocking;
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::DISK_POLL_INTERVAL;
+use crate::node::report::NodeDynamicInfo;
 
 /// File with the [`Stamp`] of the copy before any container used it.
 pub(super) const ORIGINAL: &str = "shipped.json";
@@ -89,7 +89,7 @@ pub(crate) fn record_original(data: &Path) -> Result<(), ApiError> {
     if path.exists() {
         return Ok(());
     }
-    disk::write(&path, &stamp(&data.join(PROJECT_CONTENT)))
+    data_dir::write(&path, &stamp(&data.join(PROJECT_CONTENT)))
 }
 
 /// Returns the volumes whose copy was modified. They have no time of last use: each belongs to one slot.
@@ -101,7 +101,7 @@ pub(super) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
             .into_string()
             .ok()
             .filter(|name| is_anonymous_volume(name))?;
-        let original: Stamp = disk::read(&entry.path().join(ORIGINAL)).ok()??;
+        let original: Stamp = data_dir::read(&entry.path().join(ORIGINAL)).ok()??;
         let current = stamp(&entry.path().join("_data").join(PROJECT_CONTENT))?;
         (current != original).then_some((name, Timestamp(0)))
     });

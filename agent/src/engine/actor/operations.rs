@@ -12,11 +12,11 @@ use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
 use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
+use crate::container::process::{self, Process, with_retries};
 use crate::drivers::blocking;
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
 use crate::engine::{launch, networks};
-use crate::process::{self, Process, with_retries};
 
 /// A change to a container's networks.
 enum NetworkChange {

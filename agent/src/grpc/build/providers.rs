@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use super::super::registry::Registries;
 use crate::drivers::images::{Lookup, NodeImages};
 use crate::engine::Engine;
-use crate::resolv_conf::ResolvConf;
+use crate::host::resolv_conf::ResolvConf;
 
 /// Resolves base images from the local store, other nodes, or their registry.
 pub(super) struct BaseImageProvider {

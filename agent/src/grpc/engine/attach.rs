@@ -24,7 +24,7 @@ use crate::drivers::{AttachedOutput, AttachedStreams, Runtime};
 use crate::engine::launch::AttachRequest;
 use crate::engine::record::Record;
 use crate::engine::{ContainerHandle, ContainerView};
-use crate::one_off::{Client, EXIT_NOT_RUN, Handover};
+use crate::node::one_off::{Client, EXIT_NOT_RUN, Handover};
 
 /// Exit statuses for a program that is not executable or not found.
 const CANNOT_RUN: [i32; 2] = [126, 127];

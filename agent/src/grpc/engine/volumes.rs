@@ -17,14 +17,14 @@ use gantry_proto::api::{
 };
 
 use super::super::NodeService;
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::volumes::name_on_node;
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::engine::Engine;
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
+use crate::node::context::Shared;
+use crate::node::report::NodeDynamicInfo;
 use crate::replica::containers;
-use crate::shared::Shared;
 
 /// Lists all volumes with their users.
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {

@@ -24,8 +24,8 @@ use tokio::sync::{Mutex, watch};
 use super::prepare::PrepareError;
 use crate::drivers::volumes::open_if_unused;
 use crate::drivers::{ReadyMount, ReadySource, blocking};
-use crate::pod_tokens::Tokens;
-use crate::shared::{ClusterView, Shared};
+use crate::node::context::{ClusterView, Shared};
+use crate::node::pod_tokens::Tokens;
 use projected::ProjectedVolume;
 use values::{Values, resolve_user};
 

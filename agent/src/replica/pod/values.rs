@@ -17,8 +17,8 @@ use gantry_model::spec::{
     PodSettings, PortMapping, ProjectedFile, Projection, Protocol, TokenProjection, User, expand_variables, pod_uid,
 };
 
-use crate::pod_tokens::Tokens;
-use crate::shared::ClusterView;
+use crate::node::context::ClusterView;
+use crate::node::pod_tokens::Tokens;
 
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
 const PROCESS_BYTES_MAX: usize = 2 << 20;

@@ -25,7 +25,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("agent/src/drivers/log_driver.rs", "log drivers need host access"),
     ("agent/src/drivers/volumes/device.rs", "network mounts need host access"),
     ("agent/src/engine/relay.rs", "connects to the node's containers"),
-    ("agent/src/session.rs", "connects to servers"),
+    ("agent/src/session/mod.rs", "connects to servers"),
     ("control-plane/src/session/origin.rs", "resolves servers"),
     ("crates/api/rpc/", "connects to members"),
     (

@@ -7,7 +7,7 @@ const STORED: &[&str] = &[
     "crates/core/model/src/",
     "crates/cluster/state/src/",
     "crates/node/lifecycle/src/",
-    "agent/src/disk.rs",
+    "agent/src/data_dir/mod.rs",
     "agent/src/engine/",
 ];
 
@@ -69,7 +69,7 @@ mod tests {
             ("enum A {\n    B(u8),\n}", 0),
             ("struct A(u8);", 0),
         ] {
-            let path = "agent/src/disk.rs".to_string();
+            let path = "agent/src/data_dir/mod.rs".to_string();
             let text = format!("#[derive(Deserialize)]\n{item}\n");
             assert_eq!(check(&Source { path, text }).len(), findings, "{item}");
         }

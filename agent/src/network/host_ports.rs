@@ -20,9 +20,9 @@ use gantry_rpc::ServerPool;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use crate::dns::DNS_PORT;
 use crate::drivers::blocking;
-use crate::shared::Shared;
+use crate::drivers::dns::DNS_PORT;
+use crate::node::context::Shared;
 
 /// The state of the host's ports at the last check.
 #[derive(Default)]

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::drivers::{blocking, cdi};
 use crate::limits::{DEVICES_POLL_INTERVAL, ROUTES_POLL_INTERVAL};
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Returns the CDI device names, and the Docker socket if the node has one.
 pub(crate) fn device_names() -> Vec<String> {

@@ -26,13 +26,13 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::datapath::{DesiredNetwork, SetNumber};
-use crate::disk::Record;
+use crate::data_dir::Record;
 use crate::drivers::blocking;
-use crate::dynamic_info::NodeDynamicInfo;
 use crate::limits::{SAVED_ENDPOINTS_DELAY, SET_SAVE_INTERVAL, SET_SAVE_SHARE};
-use crate::replica::{Command, Worker, WorkerExit};
-use crate::shared::{ClusterView, Shared};
+use crate::network::applier::{DesiredNetwork, SetNumber};
+use crate::node::context::{ClusterView, Shared};
+use crate::node::report::NodeDynamicInfo;
+use crate::replica::worker::{Command, Worker, WorkerExit};
 use gantry_lifecycle::{AssignmentSet, Update};
 
 /// Interval at which a new replica checks whether the orphans have stopped.

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// How long one server may take. The start of a pod waits for it, so one that hangs is soon passed over.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,6 +5,8 @@
 //! Out of scope: the choice of the server, and heartbeats (`gantry_rpc::session`).
 
 mod announcements;
+pub(crate) mod identity;
+pub(crate) mod membership;
 mod recovery;
 mod stream;
 mod verification;
@@ -26,10 +28,10 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::core::{Ack, Incoming};
-use crate::dynamic_info::NodeDynamicInfo;
-use crate::membership::Rejected;
-use crate::shared::Shared;
+use crate::node::context::Shared;
+use crate::node::report::NodeDynamicInfo;
+use crate::replica::supervisor::{Ack, Incoming};
+use crate::session::membership::Rejected;
 use announcements::LeaderAnnouncements;
 pub(crate) use recovery::RecoveryService;
 use stream::SessionStream;

@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::config::AgentConfig;
-use crate::disk::{self, Disk, Record};
+use crate::container::probe;
+use crate::container::process::stop_signal;
+use crate::data_dir::{self, Disk, Record};
 use crate::drivers::blocking;
-use crate::probe;
-use crate::process::stop_signal;
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// In the identity directory: the instance in which replicas were last started.
 const INSTANCE_FILE: &str = "instance.json";
@@ -47,7 +47,7 @@ pub(crate) fn instance(data_dir: &Path) -> String {
     let inode = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.ino());
     format!(
         "{}-{:x}-{:x}",
-        disk::boot_id(),
+        data_dir::boot_id(),
         inode(Path::new("/proc/self/ns/net")),
         inode(data_dir)
     )
@@ -123,13 +123,13 @@ pub(crate) fn reject(disk: &Disk, node: NodeId, mut rejected: Rejected) -> ApiEr
 pub(crate) fn reset(disk: &Disk) -> Result<(), ApiError> {
     disk.delete_secrets()?;
     disk.delete_assignments()?;
-    disk::delete(&path(disk, REVOCATIONS_FILE))
+    data_dir::delete(&path(disk, REVOCATIONS_FILE))
 }
 
 /// Records a completed enrolment. Called after the new identity is saved, so that a crash never revives a rejected one.
 pub(crate) fn joined(config: &AgentConfig, disk: &Disk) -> Result<(), ApiError> {
     save_token(disk, token_id(config));
-    disk::delete(&path(disk, REJECTED_FILE))
+    data_dir::delete(&path(disk, REJECTED_FILE))
 }
 
 /// Stops the replicas of a rejected node, whose replacements run elsewhere, and deletes the saved secrets.
@@ -231,7 +231,7 @@ fn path(disk: &Disk, file: &str) -> PathBuf {
 }
 
 fn load<T: serde::de::DeserializeOwned>(disk: &Disk, file: &str) -> Option<T> {
-    disk::read(&path(disk, file)).unwrap_or_else(|error| {
+    data_dir::read(&path(disk, file)).unwrap_or_else(|error| {
         tracing::warn!(%error, "ignoring an unreadable file");
         None
     })
@@ -239,7 +239,7 @@ fn load<T: serde::de::DeserializeOwned>(disk: &Disk, file: &str) -> Option<T> {
 
 /// A failure is only logged: the agent must keep running on a full disk.
 fn save(disk: &Disk, file: &str, value: &impl Serialize) {
-    if let Err(error) = disk::write(&path(disk, file), value) {
+    if let Err(error) = data_dir::write(&path(disk, file), value) {
         tracing::warn!(%error, "failed to save the membership state");
     }
 }

@@ -11,7 +11,7 @@ use gantry_model::{DurationMs, NodeId, ReplicaId, ServiceId, Timestamp};
 use serde_json::json;
 
 use super::harness::{Fixture, item, wanted};
-use crate::outbox::StatusUpdate;
+use crate::node::outbox::StatusUpdate;
 use crate::testing::{replica, until};
 use gantry_lifecycle::Update;
 

@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::config::AgentConfig;
-use crate::disk::Disk;
+use crate::data_dir::Disk;
 use crate::drivers::blocking;
-use crate::membership;
+use crate::session::membership;
 
 /// Range of the delay between attempts to ask the servers whether they know this node.
 const PROBE_DELAY_MIN: Duration = Duration::from_millis(500);

@@ -11,11 +11,11 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, HealthTest, ProbeAction};
 use gantry_model::{ApiError, DurationMs, ReplicaId, signal};
 
-use crate::clock::Clock;
-use crate::disk::ImageMetadata;
+use crate::container::probe;
+use crate::data_dir::ImageMetadata;
 use crate::drivers::Runtime;
+use crate::host::clock::Clock;
 use crate::limits::{FROZEN_CHECK_RETRIES, RELEASE_ATTEMPTS, RELEASE_RETRY, WORKER_RECOVERY_WAIT};
-use crate::probe;
 
 /// One attempt of a container.
 pub(crate) struct Process {

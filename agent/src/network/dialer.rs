@@ -8,7 +8,7 @@ use gantry_datapath::LocalNetwork;
 use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_rpc::ServerPool;
 
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Returns a dialer that follows the node's assignments. `local_run_dir` is that of the network of standalone containers.
 pub(crate) fn restricted(shared: Arc<Shared>, servers: ServerPool, local_run_dir: PathBuf) -> Dialer {

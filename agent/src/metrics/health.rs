@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use axum::Router;
 use gantry_rpc::limiter::Accounts;
 
-use crate::shared::Shared;
+use crate::node::context::Shared;
 
 /// Lets the listener's limits grow with the cluster, all of whose nodes may fetch an image at once.
 pub(crate) struct Peers(pub(crate) Arc<Shared>);

@@ -16,6 +16,8 @@
 //!
 //! Secrets are stored only in `run_dir`, readable only by the owner. They survive an agent restart but not a reboot.
 
+pub(crate) mod retained_logs;
+
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
@@ -36,7 +38,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::retained_logs::RetainedLogs;
+use crate::data_dir::retained_logs::RetainedLogs;
 
 const VERSIONS_FILE: &str = "CLUSTER_VERSIONS";
 

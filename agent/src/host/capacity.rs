@@ -48,7 +48,7 @@ pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
         generic: generic(config),
         labels: config.labels.clone(),
         runs_server: config.runs_server,
-        instance: crate::membership::instance(&config.data_dir),
+        instance: crate::session::membership::instance(&config.data_dir),
         fences: true,
         listen_port: Some(config.listen.port()).filter(|port| ![0, AGENT_PORT].contains(port)),
         ingress: [config.ingress.http, config.ingress.https]

@@ -15,16 +15,16 @@ use gantry_model::{DataId, NodeId, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use tokio::sync::watch;
 
-use crate::clock::Clock;
-use crate::disk::Disk;
+use crate::data_dir::Disk;
 use crate::drivers::Drivers;
 use crate::drivers::volumes::gate::MoveGate;
-use crate::dynamic_info::NodeDynamicInfo;
-use crate::ingress::NodeIngress;
-use crate::lease::Lease;
-use crate::one_off::OneOffs;
-use crate::outbox::StatusOutbox;
-use crate::pod_tokens::PodTokens;
+use crate::host::clock::Clock;
+use crate::node::ingress::NodeIngress;
+use crate::node::lease::Lease;
+use crate::node::one_off::OneOffs;
+use crate::node::outbox::StatusOutbox;
+use crate::node::pod_tokens::PodTokens;
+use crate::node::report::NodeDynamicInfo;
 use crate::usage::ReplicaKey;
 use gantry_lifecycle::AssignmentSet;
 

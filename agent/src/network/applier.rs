@@ -10,12 +10,12 @@ use gantry_model::{DurationMs, Timestamp};
 use gantry_netplan::{NodeNetwork, Plan};
 use tokio::sync::watch;
 
-use crate::host_ports::HostPorts;
 use crate::limits::{
     DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL, INGRESS_RESTART,
     INGRESS_RESUME_DELAY, INGRESS_STABLE_PERIOD, REKEY_CHECK,
 };
-use crate::shared::Shared;
+use crate::network::host_ports::HostPorts;
+use crate::node::context::Shared;
 
 /// The latest desired network.
 #[derive(Debug, Clone, Default)]

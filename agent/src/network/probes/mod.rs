@@ -25,7 +25,7 @@ use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_rpc::{Channels, Remote};
 use tokio::time::{sleep, timeout};
 
-use crate::shared::Shared;
+use crate::node::context::Shared;
 use hysteresis::{Hysteresis, Observation};
 
 /// The pause between two checks. A check of a healthy node sends four packets.

@@ -1,0 +1,4 @@
+//! The container driver: what the replica workers and the standalone engine both do to a container.
+
+pub(crate) mod probe;
+pub(crate) mod process;

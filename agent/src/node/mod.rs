@@ -1,0 +1,9 @@
+//! The state in memory that the tasks of an agent share: what the cluster has assigned to the node, and what the node reports back.
+
+pub(crate) mod context;
+pub(crate) mod ingress;
+pub(crate) mod lease;
+pub(crate) mod one_off;
+pub(crate) mod outbox;
+pub(crate) mod pod_tokens;
+pub(crate) mod report;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::selector::{FieldSelector, LabelSelector};
+use gantry_kube_objects::selector::{FieldSelector, parse_labels};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::operations;
 use gantry_kube_translate::workloads::pods::replica_named;
@@ -84,7 +84,7 @@ fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
     let target = &request.target;
     let is_pod = request.resource().is_namespaced;
     let resource = ResourceType::named(if is_pod { "Pod" } else { "Node" });
-    let labels = LabelSelector::parse(request.query.text("labelSelector"))?;
+    let labels = parse_labels(request.query.text("labelSelector"))?;
     let fields = FieldSelector::parse(resource, request.query.text("fieldSelector"))?;
     let namespace = Some(target.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let mut entries = operations::list(state, resource, namespace);

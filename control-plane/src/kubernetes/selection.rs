@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_kube_objects::Status;
-use gantry_kube_objects::selector::{FieldSelector, LabelSelector};
+use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
 use gantry_kube_translate::{Entry, Object, ObjectKey, handler, operations};
 use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
@@ -41,7 +41,7 @@ impl Selection {
     pub fn of(request: &Request) -> Result<Self, Status> {
         Ok(Self {
             served: request.served.clone(),
-            labels: LabelSelector::parse(request.query.text("labelSelector"))?,
+            labels: parse_labels(request.query.text("labelSelector"))?,
             fields: FieldSelector::parse(request.resource(), request.query.text("fieldSelector"))?,
             scope: request.target.key(),
         })

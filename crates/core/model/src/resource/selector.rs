@@ -1,7 +1,12 @@
-//! Label selectors: comma-separated requirements of the forms `key=value`, `key!=value`, `key in (a,b)`, `key notin (a,b)`, `key`
-//! and `!key`.
+//! Label selectors in their text form (`app=web,tier in (a,b)`) and their object form (`matchLabels`, `matchExpressions`).
+//!
+//! Native labels may contain any text. The functions for the Kubernetes API also apply its rules for keys and values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{ApiError, ErrorCode};
 
@@ -11,52 +16,172 @@ const REQUIREMENTS_MAX: usize = 64;
 /// The forms of a requirement, for errors.
 const FORMS: &str = "KEY=VALUE, KEY!=VALUE, KEY in (VALUES), KEY notin (VALUES), KEY or !KEY";
 
-/// Requirements that must all hold. The empty selector matches everything.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LabelSelector(Vec<Requirement>);
+/// Requirements on labels that must all hold. The default selects everything.
+///
+/// ```
+/// use gantry_model::resource::LabelSelector;
+///
+/// let selector = LabelSelector::parse("app=db,role notin (standby)")?;
+/// assert!(selector.matches(&[("app".to_string(), "db".to_string())].into()));
+/// # Ok::<(), gantry_model::ApiError>(())
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LabelSelector {
+    /// Sorted by key.
+    requirements: Vec<Requirement>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    selects_nothing: bool,
+}
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Requirement {
     key: String,
-    /// `None` matches any value.
-    values: Option<BTreeSet<String>>,
-    is_negated: bool,
+    operator: Operator,
+    /// Empty for `Exists` and `DoesNotExist`.
+    values: BTreeSet<String>,
+}
+
+/// `NotEquals` and `NotIn` also hold if the label is missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Operator {
+    Equals,
+    NotEquals,
+    In,
+    NotIn,
+    Exists,
+    DoesNotExist,
+    GreaterThan,
+    LessThan,
 }
 
 impl LabelSelector {
-    /// Parses a selector.
+    /// The selector that matches no labels.
+    pub const NOTHING: Self = Self {
+        requirements: Vec::new(),
+        selects_nothing: true,
+    };
+
+    /// Parses the text form. An empty text selects everything.
     ///
     /// # Errors
     /// Fails if a requirement is malformed or there are too many.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
         let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, "label selector", reason);
-        if text.trim().is_empty() {
-            return Ok(Self::default());
-        }
         let mut requirements = Vec::new();
-        for part in split_requirements(text) {
+        for term in split_requirements(text) {
             if requirements.len() == REQUIREMENTS_MAX {
                 return Err(invalid(format!("has more than {REQUIREMENTS_MAX} requirements")));
             }
-            let reason = || format!("invalid requirement '{part}': expected {FORMS}");
-            requirements.push(Requirement::parse(part.trim()).ok_or_else(|| invalid(reason()))?);
+            let requirement = Requirement::parse(term.trim()).ok().filter(Requirement::has_plain_key);
+            let reason = || format!("invalid requirement '{term}': expected {FORMS}");
+            requirements.push(requirement.ok_or_else(|| invalid(reason()))?);
         }
-        Ok(Self(requirements))
+        Ok(Self::of(requirements))
     }
 
-    /// Returns whether the labels meet every requirement. As in Kubernetes, `!=` and `notin` hold if the key is absent.
+    /// Parses the text form, and accepts only the keys and values that Kubernetes does.
+    ///
+    /// # Errors
+    /// Returns the reason as kube-apiserver words it.
+    pub fn parse_strict(text: &str) -> Result<Self, String> {
+        let requirements = split_requirements(text).map(|term| Requirement::parse(term.trim())?.checked());
+        requirements.collect::<Result<_, _>>().map(Self::of)
+    }
+
+    /// Reads an object with `matchLabels` and `matchExpressions`. An empty object selects everything, and null nothing.
+    ///
+    /// # Errors
+    /// Returns the reason if an operator, a key or a value is invalid.
+    pub fn from_json(selector: &Value) -> Result<Self, String> {
+        if selector.is_null() {
+            return Ok(Self::NOTHING);
+        }
+        let labels = selector["matchLabels"].as_object().into_iter().flatten();
+        let labels = labels.map(|(key, value)| Requirement::new(key, Operator::Equals, [text_of(value)]).checked());
+        let expressions = selector["matchExpressions"].as_array().into_iter().flatten();
+        let requirements = labels.chain(expressions.map(Requirement::from_json));
+        requirements.collect::<Result<_, _>>().map(Self::of)
+    }
+
+    /// Selects the objects that have all of `labels`; an empty map selects everything.
+    #[must_use]
+    pub fn from_map(labels: &BTreeMap<String, String>) -> Self {
+        let equals = |(key, value): (&String, &String)| Requirement::new(key, Operator::Equals, [value.as_str()]);
+        Self::of(labels.iter().map(equals).collect())
+    }
+
+    fn of(mut requirements: Vec<Requirement>) -> Self {
+        requirements.sort_by(|left, right| left.key.cmp(&right.key));
+        Self {
+            requirements,
+            selects_nothing: false,
+        }
+    }
+
+    /// Returns whether a set of labels is selected.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.0.iter().all(|requirement| {
-            let has_value = |actual: &String| requirement.values.as_ref().is_none_or(|values| values.contains(actual));
-            labels.get(&requirement.key).is_some_and(has_value) != requirement.is_negated
+        self.matches_with(|key| labels.get(key).map(String::as_str))
+    }
+
+    /// Returns whether the value of `metadata.labels`, which may be null, is selected.
+    #[must_use]
+    pub fn matches_json(&self, labels: &Value) -> bool {
+        self.matches_with(|key| labels[key].as_str())
+    }
+
+    /// Returns whether the labels that `label` looks up are selected.
+    pub fn matches_with<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
+        !self.selects_nothing
+            && self
+                .requirements
+                .iter()
+                .all(|requirement| requirement.holds_for(label(&requirement.key)))
+    }
+
+    /// Returns whether it selects every object.
+    #[must_use]
+    pub fn is_everything(&self) -> bool {
+        !self.selects_nothing && self.requirements.is_empty()
+    }
+
+    /// Returns whether it is [`Self::NOTHING`].
+    #[must_use]
+    pub const fn is_nothing(&self) -> bool {
+        self.selects_nothing
+    }
+
+    /// Iterates over the keys that it refers to.
+    pub fn keys(&self) -> impl Iterator<Item = &str> {
+        self.requirements.iter().map(|requirement| requirement.key.as_str())
+    }
+
+    /// Iterates over the labels that everything it selects has. An index can look up the candidates by any of them.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.requirements.iter().filter_map(|requirement| {
+            let is_exact = matches!(requirement.operator, Operator::Equals | Operator::In);
+            let value = requirement.values.first()?;
+            (is_exact && requirement.values.len() == 1).then_some((requirement.key.as_str(), value.as_str()))
         })
+    }
+
+    /// Returns the number of its requirements and of the values in their sets, which is the cost of evaluating it.
+    #[must_use]
+    pub fn terms(&self) -> usize {
+        let terms = self.requirements.iter().map(|requirement| match requirement.operator {
+            Operator::In | Operator::NotIn => 1 + requirement.values.len(),
+            _ => 1,
+        });
+        terms.sum()
     }
 }
 
 /// Splits a selector at the commas that are not in a set. A parenthesis after `=` is part of a value.
 fn split_requirements(text: &str) -> impl Iterator<Item = &str> {
-    let mut rest = Some(text);
+    let mut rest = Some(text).filter(|text| !text.trim().is_empty());
     std::iter::from_fn(move || {
         let text = rest?;
         let set = text.find([',', '=', '(']).filter(|at| text[*at..].starts_with('('));
@@ -67,43 +192,141 @@ fn split_requirements(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+fn text_of(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
 impl Requirement {
-    fn parse(text: &str) -> Option<Self> {
-        if let Some((head, list)) = text.split_once('(').filter(|(head, _)| !head.contains('=')) {
-            return Self::parse_set(head, list.strip_suffix(')')?);
+    fn new<'a>(key: &str, operator: Operator, values: impl IntoIterator<Item = &'a str>) -> Self {
+        Self {
+            key: key.trim().to_string(),
+            operator,
+            values: values.into_iter().map(String::from).collect(),
         }
-        let (key, value, negated_key) = match text.split_once('=') {
-            Some((key, value)) => (
-                key,
-                Some(value.strip_prefix('=').unwrap_or(value)),
-                key.strip_suffix('!'),
-            ),
-            None => (text, None, text.strip_prefix('!')),
-        };
-        Some(Self {
-            key: parse_key(negated_key.unwrap_or(key))?,
-            values: value.map(|value| BTreeSet::from([value.trim().to_string()])),
-            is_negated: negated_key.is_some(),
-        })
     }
 
-    /// Parses `KEY in` or `KEY notin`, and the comma-separated values of the set.
-    fn parse_set(head: &str, list: &str) -> Option<Self> {
-        let (key, operator) = head.trim_end().rsplit_once(' ')?;
-        if !matches!(operator, "in" | "notin") || list.trim().is_empty() || list.contains(['(', ')']) {
-            return None;
+    fn parse(term: &str) -> Result<Self, String> {
+        if let Some(key) = term.strip_prefix('!') {
+            return Ok(Self::new(key, Operator::DoesNotExist, []));
         }
-        Some(Self {
-            key: parse_key(key)?,
-            values: Some(list.split(',').map(|value| value.trim().to_string()).collect()),
-            is_negated: operator == "notin",
-        })
+        let key_end = term.find(|character: char| character.is_whitespace() || "=!<>(".contains(character));
+        let (key, rest) = term.split_at(key_end.unwrap_or(term.len()));
+        let rest = rest.trim_start();
+        if rest.is_empty() {
+            return Ok(Self::new(key, Operator::Exists, []));
+        }
+        let symbols = [
+            ("==", Operator::Equals),
+            ("=", Operator::Equals),
+            ("!=", Operator::NotEquals),
+            (">", Operator::GreaterThan),
+            ("<", Operator::LessThan),
+            ("in", Operator::In),
+            ("notin", Operator::NotIn),
+        ];
+        let split = |(symbol, operator): (&str, Operator)| Some((operator, rest.strip_prefix(symbol)?.trim_start()));
+        let unknown = || format!("found '{rest:.64}', expected: in, notin, =, ==, !=, gt, lt");
+        let (operator, operand) = symbols.into_iter().find_map(split).ok_or_else(unknown)?;
+        if !matches!(operator, Operator::In | Operator::NotIn) {
+            return Ok(Self::new(key, operator, [operand]));
+        }
+        let set = operand.strip_prefix('(').and_then(|set| set.strip_suffix(')'));
+        let set = set.ok_or_else(|| format!("found '{operand:.64}', expected: values in parentheses"))?;
+        Ok(Self::new(key, operator, set.split(',').map(str::trim)))
+    }
+
+    fn has_plain_key(&self) -> bool {
+        !self.key.is_empty() && !self.key.contains(['!', ' ', '='])
+    }
+
+    fn from_json(expression: &Value) -> Result<Self, String> {
+        let values = expression["values"].as_array().map_or(&[][..], Vec::as_slice);
+        let operator = match (text_of(&expression["operator"]), values.is_empty()) {
+            ("In", false) => Operator::In,
+            ("NotIn", false) => Operator::NotIn,
+            ("Exists", true) => Operator::Exists,
+            ("DoesNotExist", true) => Operator::DoesNotExist,
+            ("In" | "NotIn", true) => return Err("for 'in', 'notin' operators, values set can't be empty".into()),
+            ("Exists" | "DoesNotExist", false) => {
+                return Err("values set must be empty for exists and does not exist".into());
+            }
+            (other, _) => return Err(format!("{other:?} is not a valid label selector operator")),
+        };
+        Self::new(text_of(&expression["key"]), operator, values.iter().map(text_of)).checked()
+    }
+
+    fn checked(self) -> Result<Self, String> {
+        let (prefix, name) = self.key.split_once('/').unwrap_or(("a", &self.key));
+        let is_dns_label = |part: &str| is_word(part, |byte| !byte.is_ascii_uppercase() && byte != b'_');
+        if name.is_empty() || !is_label_value(name) || prefix.len() > 253 || !prefix.split('.').all(is_dns_label) {
+            return Err(format!(
+                "key: Invalid value: \"{:.320}\": not a valid label key",
+                self.key
+            ));
+        }
+        let is_ordering = matches!(self.operator, Operator::GreaterThan | Operator::LessThan);
+        for value in &self.values {
+            if !is_label_value(value) {
+                return Err(format!(
+                    "values: Invalid value: \"{value:.64}\": not a valid label value"
+                ));
+            }
+            if is_ordering && value.parse::<i64>().is_err() {
+                return Err(format!("values: Invalid value: {value:?}: must be an integer"));
+            }
+        }
+        Ok(self)
+    }
+
+    fn holds_for(&self, label: Option<&str>) -> bool {
+        let is_listed = label.is_some_and(|label| self.values.contains(label));
+        let order = || Some(label?.parse::<i64>().ok()?.cmp(&self.values.first()?.parse().ok()?));
+        match self.operator {
+            Operator::Equals | Operator::In => is_listed,
+            Operator::NotEquals | Operator::NotIn => !is_listed,
+            Operator::Exists => label.is_some(),
+            Operator::DoesNotExist => label.is_none(),
+            Operator::GreaterThan => order().is_some_and(std::cmp::Ordering::is_gt),
+            Operator::LessThan => order().is_some_and(std::cmp::Ordering::is_lt),
+        }
     }
 }
 
-fn parse_key(text: &str) -> Option<String> {
-    let key = text.trim();
-    (!key.is_empty() && !key.contains(['!', ' '])).then(|| key.to_string())
+fn is_label_value(text: &str) -> bool {
+    text.is_empty() || (text.len() <= 63 && is_word(text, |_| true))
+}
+
+/// Returns whether `text` consists of allowed letters, digits and `-_.`, and starts and ends with a letter or digit.
+fn is_word(text: &str, is_allowed: impl Fn(u8) -> bool) -> bool {
+    let is_inner = |byte: u8| (byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) && is_allowed(byte);
+    let is_edge = |character: char| character.is_ascii_alphanumeric();
+    text.starts_with(is_edge) && text.ends_with(is_edge) && text.bytes().all(is_inner)
+}
+
+/// The text form. It is empty both for a selector of everything and for one of nothing.
+impl fmt::Display for LabelSelector {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let terms: Vec<String> = self.requirements.iter().map(ToString::to_string).collect();
+        formatter.write_str(&terms.join(","))
+    }
+}
+
+impl fmt::Display for Requirement {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let values: Vec<&str> = self.values.iter().map(String::as_str).collect();
+        let key = &self.key;
+        let values = values.join(",");
+        match self.operator {
+            Operator::Equals => write!(formatter, "{key}={values}"),
+            Operator::NotEquals => write!(formatter, "{key}!={values}"),
+            Operator::In => write!(formatter, "{key} in ({values})"),
+            Operator::NotIn => write!(formatter, "{key} notin ({values})"),
+            Operator::Exists => write!(formatter, "{key}"),
+            Operator::DoesNotExist => write!(formatter, "!{key}"),
+            Operator::GreaterThan => write!(formatter, "{key}>{values}"),
+            Operator::LessThan => write!(formatter, "{key}<{values}"),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -138,7 +361,7 @@ mod tests {
             ("zone!=(a,tier", Some(true)),
             ("tier notin (db,web)", Some(false)),
             ("tier in (web),zone in (a,b)", Some(false)),
-            ("tier in ()", None),
+            ("tier in ()", Some(false)),
             ("tier in (web", None),
             ("tier in (web) x", None),
             ("tier of (web)", None),
@@ -148,5 +371,23 @@ mod tests {
             let selector = LabelSelector::parse(text).ok();
             assert_eq!(selector.map(|selector| selector.matches(&labels)), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn only_the_strict_form_restricts_keys_and_values() {
+        assert!(LabelSelector::parse("path=/a b").is_ok());
+        let error = LabelSelector::parse_strict("path=/a b").expect_err("not a label value");
+        assert_eq!(error, "values: Invalid value: \"/a b\": not a valid label value");
+    }
+
+    #[test]
+    fn the_object_form_equals_the_text_form() {
+        let expression = serde_json::json!({"key": "tier", "operator": "In", "values": ["b", "a"]});
+        let object = serde_json::json!({"matchLabels": {"app": "web"}, "matchExpressions": [expression]});
+        let selector = LabelSelector::from_json(&object).expect("valid selector");
+        assert_eq!(selector.to_string(), "app=web,tier in (a,b)");
+        assert_eq!(LabelSelector::parse_strict(&selector.to_string()), Ok(selector.clone()));
+        assert_eq!(selector.required_labels().collect::<Vec<_>>(), [("app", "web")]);
+        assert_eq!(LabelSelector::from_json(&Value::Null), Ok(LabelSelector::NOTHING));
     }
 }

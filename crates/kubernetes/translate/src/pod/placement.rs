@@ -230,7 +230,7 @@ impl Rules<'_> {
             self.warn(path, "only pods of the same namespace are selected");
         }
         let selector = match LabelSelector::from_json(&self.with_label_keys(term)) {
-            Ok(selector) if selector.requirements().is_some() => selector.to_string(),
+            Ok(selector) if !selector.is_nothing() => selector.to_string(),
             Ok(_) if rule != ServiceAffinityRule::Affinity => return,
             Ok(_) => return self.reject(path, term, "it selects no pod, so no node can match it"),
             Err(why) => return self.reject(path, term, &why),

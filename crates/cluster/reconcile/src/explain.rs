@@ -19,7 +19,7 @@ use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
 use crate::names::{auxiliary_exit, display_name, last_exit, pod_name, replica_object};
 use crate::names::{not_serving_reason, warning};
-use crate::{budget, depends, desired, fence, job_end, relocate, rollout, strategy, volumes};
+use crate::{budget, depends, desired, exposure, fence, job_end, relocate, rollout, strategy, volumes};
 
 /// What to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +131,7 @@ fn explain_service(state: &State, service: &Service) -> Diagnosis {
         }
     }
     diagnosis.reasons.extend(scaling(state, service));
+    diagnosis.reasons.extend(exposure::describe_retained(state, service));
     if let Some(other) = job_end::retained_for(state, service) {
         let reason = format!("is retained beyond its TTL while {} depends on it", other.object());
         diagnosis.reasons.push(reason);

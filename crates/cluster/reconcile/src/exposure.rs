@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use gantry_model::object::{Exposure, Replica, Rollout, Service, ServiceNetwork};
+use gantry_model::spec::NetworkAttachment;
 use gantry_model::{DurationMs, Timestamp};
 use gantry_state::State;
 
@@ -40,7 +41,9 @@ fn retain_ports(state: &State, before: &Service, after: &mut Service) {
             ingress: before.spec.ingress.clone(),
         });
     }
-    rollout.retained.retain(|replica| outgoing.contains(&replica.revision));
+    rollout
+        .retained
+        .retain(|exposure| outgoing.contains(&exposure.revision));
 }
 
 fn retain_networks(before: &Service, after: &mut Service) {
@@ -65,46 +68,81 @@ fn retain_networks(before: &Service, after: &mut Service) {
 /// Removes the networks and aliases that the spec no longer has, once no rollout needs them.
 pub(crate) fn release_networks(builder: &mut PlanBuilder<'_>) {
     let service = builder.service;
-    let is_in_spec = |network: &str, name: &String| {
-        let mut attachments = service.spec.networks.values();
-        let attachment = attachments.find(|attachment| attachment.network == network);
-        attachment.is_some_and(|attachment| name == service.name.as_str() || attachment.aliases.contains(name))
-    };
-    let outdated: Vec<&String> = service
-        .networks
-        .iter()
-        .filter(|(network, attached)| !attached.names.iter().all(|name| is_in_spec(network, name)))
-        .map(|(network, _)| network)
-        .collect();
-    if outdated.is_empty() || service.spec.mode.is_job() {
+    let state = builder.view.state;
+    if outdated_networks(service).next().is_none() {
         return;
     }
+    follow_declarations(builder);
     // This plan may have completed the rollout, or started a rollback.
     let rollout = builder.edit_service().rollout.as_deref();
     if rollout.is_some_and(Rollout::is_open) {
         return;
     }
     let since = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
-    let state = builder.view.state;
-    if outdated
-        .iter()
-        .any(|network| has_outgoing_clients(state, service, network, since))
-    {
+    if outdated_networks(service).any(|network| outgoing_client(state, service, network, since).is_some()) {
         builder.requeue_at(builder.view.now.after(CLIENT_POLL_INTERVAL));
         return;
     }
     let networks = &mut builder.edit_service().networks;
     for (network, attached) in networks.iter_mut() {
-        attached.names.retain(|name| is_in_spec(network, name));
+        attached.names.retain(|name| is_in_spec(service, network, name));
     }
     networks.retain(|_, attached| !attached.names.is_empty());
 }
 
-/// Whether a rollout that has started since `since` has yet to replace replicas of another service on the network. Only the service's own
+/// Describes the former networks and aliases that a service keeps for the rollouts of other services.
+pub(crate) fn describe_retained(state: &State, service: &Service) -> Vec<String> {
+    let since = service.rollout.as_deref().map(|rollout| rollout.started_at);
+    let describe = |network: &String| {
+        let client = outgoing_client(state, service, network, since.unwrap_or_default())?.object();
+        Some(format!(
+            "keeps its former names on network {network} until the rollout of {client} has replaced the old replicas"
+        ))
+    };
+    outdated_networks(service).filter_map(describe).collect()
+}
+
+/// Gives each network that the service has left the settings that the namespace now declares for it. Nodes combine the settings of all
+/// members, so the earlier ones would restrict the new replicas of the others, whose rollouts this service may be waiting for.
+fn follow_declarations(builder: &mut PlanBuilder<'_>) {
+    let service = builder.service;
+    let state = builder.view.state;
+    for network in outdated_networks(service).filter(|network| attachment(service, network).is_none()) {
+        let mut members = state.services_in(&service.namespace);
+        let Some(declared) = members.find_map(|member| attachment(member, network)) else {
+            continue;
+        };
+        if let Some(retained) = builder.edit_service().networks.get_mut(network) {
+            retained.internal = declared.internal;
+            retained.attachable = declared.attachable;
+            retained.policy.clone_from(&declared.policy);
+        }
+    }
+}
+
+/// Iterates over the networks on which a service has a name that its spec does not have.
+fn outdated_networks(service: &Service) -> impl Iterator<Item = &String> {
+    let networks = service.networks.iter().filter(move |(network, attached)| {
+        !service.spec.mode.is_job() && !attached.names.iter().all(|name| is_in_spec(service, network, name))
+    });
+    networks.map(|(network, _)| network)
+}
+
+fn is_in_spec(service: &Service, network: &str, name: &String) -> bool {
+    attachment(service, network)
+        .is_some_and(|attachment| name == service.name.as_str() || attachment.aliases.contains(name))
+}
+
+fn attachment<'a>(service: &'a Service, network: &str) -> Option<&'a NetworkAttachment> {
+    let mut attachments = service.spec.networks.values();
+    attachments.find(|attachment| attachment.network == network)
+}
+
+/// Returns another service on the network whose rollout has started since `since`, and has yet to replace replicas. Only the service's own
 /// namespace counts, so that no other tenant can keep it on a network.
-fn has_outgoing_clients(state: &State, service: &Service, network: &str, since: Timestamp) -> bool {
+fn outgoing_client<'a>(state: &'a State, service: &'a Service, network: &str, since: Timestamp) -> Option<&'a Service> {
     let is_updated = |rollout: &Rollout| rollout.is_open() && rollout.started_at >= since;
-    state.services_in(&service.namespace).any(|client| {
+    state.services_in(&service.namespace).find(|client| {
         let is_outgoing = |replica: &Replica| replica.revision != client.revision && replica.holds_resources();
         client.id != service.id
             && client.networks.contains_key(network)

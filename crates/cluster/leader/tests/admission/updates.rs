@@ -386,6 +386,30 @@ fn former_networks_and_aliases_last_until_the_old_clients_are_replaced() {
 }
 
 #[test]
+fn a_retained_network_follows_the_manifest_and_is_explained() {
+    let internal = |alias| {
+        let mut spec = on_network("a", alias, 1);
+        spec.networks.get_mut(&name("a")).expect("it is attached").internal = true;
+        spec
+    };
+    let mut site = Site::new(&internal("www"));
+    site.cluster.apply(&application(&[("client", internal("client"))]));
+    site.settle_service("client", |_| {});
+    assert!(site.assignment().networks["shop_a"].internal);
+
+    let client = on_network("a", "client", 2);
+    let web = on_network("b", "www", 2);
+    site.cluster.apply(&application(&[("client", client), ("web", web)]));
+    site.settle(|_| {});
+    let assignment = site.assignment();
+    assert!(!assignment.networks["shop_a"].internal);
+    let target = gantry_reconcile::Target::Service(assignment.id);
+    let diagnosis = gantry_reconcile::explain(&site.cluster.state, target).expect("the service exists");
+    let expected = "on network shop_a until the rollout of service shop/client";
+    assert!(diagnosis.reasons.concat().contains(expected), "{diagnosis:?}");
+}
+
+#[test]
 fn an_earlier_rollout_of_a_client_keeps_no_service_on_a_network() {
     let mut site = Site::new(&on_network("a", "www", 1));
     let client = |version| application(&[("client", on_network("a", "client", version))]);

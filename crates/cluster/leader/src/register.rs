@@ -184,7 +184,7 @@ impl<'a> Registration<'a> {
         let routed = stored
             .chain(&self.joined_routes)
             .chain(&node_info.facts.routed_networks);
-        let ranges = pools::allocatable(&cluster.config.replica_pools, routed);
+        let ranges = pools::allocatable(&cluster.config.replica_pools, routed, cluster.config.node_prefix);
         let subnet = free_subnet(cluster, &ranges, self.state, &self.joined).ok_or_else(|| {
             let reason = format!(
                 "no /{} is left in {} outside the networks that nodes route",

@@ -58,19 +58,19 @@ pub fn virtual_ip_block(pool: Ipv4Net) -> Ipv4Net {
     Ipv4Net::new(pool.base(), pool.prefix().max(VIRTUAL_IP_BLOCK_PREFIX))
 }
 
-/// Returns the parts of the pools that are outside the nodes' `routed` networks.
+/// Returns the parts of the pools that are outside the nodes' `routed` networks, for allocations with the prefix length `prefix`.
 ///
 /// If those cover every pool, returns the whole pools: a summary route such as 10.0.0.0/8, or the report of a single node, must not stop
 /// the cluster from growing.
 #[must_use]
-pub fn allocatable<'a>(pools: &[Ipv4Net], routed: impl IntoIterator<Item = &'a Ipv4Net>) -> Vec<Ipv4Net> {
+pub fn allocatable<'a>(pools: &[Ipv4Net], routed: impl IntoIterator<Item = &'a Ipv4Net>, prefix: u8) -> Vec<Ipv4Net> {
     let is_relevant = |route: &Ipv4Net| pools.iter().any(|pool| pool.overlaps(*route));
     let routed: BTreeSet<Ipv4Net> = routed.into_iter().copied().filter(is_relevant).collect();
     let routed = Vec::from_iter(routed);
     let mut ranges = Vec::new();
     for pool in pools {
         let free = pool.without(&routed);
-        if count(&free, 32) * FREE_DIVISOR_MAX >= pool.size() {
+        if count(&free, prefix) * FREE_DIVISOR_MAX >= count(&[*pool], prefix) {
             ranges.extend(free);
         }
     }
@@ -121,9 +121,16 @@ mod tests {
                 "10.0.0.0/22",
             ),
         ] {
-            let ranges = allocatable(&networks(pools), &networks(routed));
+            let ranges = allocatable(&networks(pools), &networks(routed), 32);
             assert_eq!(list(&ranges), expected, "{pools} without {routed}");
         }
+    }
+
+    #[test]
+    fn small_routes_in_every_subnet_cover_the_pool() {
+        let pool = networks("10.0.0.0/23");
+        let ranges = allocatable(&pool, &networks("10.0.0.9/32 10.0.1.9/32"), 24);
+        assert_eq!(ranges, pool);
     }
 
     #[test]

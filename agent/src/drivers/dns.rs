@@ -29,6 +29,8 @@ const ARGUMENTS: &[&str] = &["--quiet", "--exact", "tests::real::dns_daemon", "-
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 /// The delay starts over if the previous restart is older than this.
 const RESTART_BACKOFF_RESET: DurationMs = DurationMs::secs(10);
+/// Interval at which the process is checked. Without that, a hang would be noticed only at the next change of the zone.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Manages one DNS process.
 pub(crate) struct DnsProcess {
@@ -50,7 +52,7 @@ struct State {
 
 impl DnsProcess {
     /// Creates the manager of the process with the control socket `socket`, whose clients have their network namespaces in
-    /// `namespaces`. Until `shutdown`, the process is restarted whenever it exits.
+    /// `namespaces`. Until `shutdown`, the process is restarted whenever it exits or hangs.
     pub(crate) fn new(socket: PathBuf, namespaces: PathBuf, shutdown: CancellationToken) -> Arc<Self> {
         let manager = Arc::new(Self {
             launcher: Launcher {
@@ -138,12 +140,27 @@ impl DnsProcess {
             tokio::select! {
                 () = self.replaced.notified() => continue,
                 () = process.exited() => {}
+                () = tokio::time::sleep(LIVENESS_INTERVAL) => {
+                    if !process.is_responsive().await {
+                        self.recover().await;
+                    }
+                    continue;
+                }
             }
             if System.monotonic() > restarted_at + RESTART_BACKOFF_RESET {
                 backoff.reset();
             }
             self.restart(&mut backoff).await;
             restarted_at = System.monotonic();
+        }
+    }
+
+    /// Sends the whole zone again, which replaces a process that still does not respond.
+    async fn recover(&self) {
+        let mut state = self.state.lock().await;
+        state.applied = None;
+        if let Err(error) = self.reconcile(&mut state).await {
+            tracing::error!(%error, "failed to replace the unresponsive DNS process, retrying");
         }
     }
 

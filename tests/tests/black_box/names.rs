@@ -80,6 +80,12 @@ fn musl_resolves_names_as_in_docker_with_and_without_an_agent() {
     let cluster = &start(&["musl-gcc", "-static"]);
     assert_docker_semantics(cluster);
     assert_no_lookup_fails_without_an_agent(cluster);
+
+    // No name changes, so only the agent's own check finds the hang.
+    let before = dns_processes(cluster);
+    let _ = shell(cluster, &format!("kill -STOP {}", before.join(" ")));
+    until_replaced(cluster, &before);
+    assert_eq!(lookup(cluster, "own.1", "new.private.test"), EXTERNAL);
 }
 
 /// Starts the clients on a node whose resolver is on its loopback and knows `corp.test`. A server on h1 knows `private.test`.

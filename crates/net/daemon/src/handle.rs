@@ -104,6 +104,12 @@ impl<Config: Serialize + DeserializeOwned + PartialEq> Handle<Config> {
         !matches!(self.liveness.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
+    /// Returns whether the process answers on its control socket within 10 s.
+    pub async fn is_responsive(&self) -> bool {
+        let identity = exchange::<Identity<Config>>(&self.launcher.socket, &Request::<()>::Identify).await;
+        identity.is_ok()
+    }
+
     /// Sends a request to the [`Service`](crate::Service) and returns its response.
     ///
     /// # Errors

@@ -38,6 +38,8 @@ pub struct Call {
     pub authenticated: String,
     /// The id of the identity or token that was presented.
     pub credential: String,
+    /// The caller's IP address.
+    pub source: String,
     /// The decision that admitted the call.
     pub authorization: Arc<dyn Authorization>,
     /// Whether the caller may `use hostaccess`.

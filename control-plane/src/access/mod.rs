@@ -299,6 +299,7 @@ impl Layer {
             principal: admission.requirement.acting(principal).clone(),
             authenticated: principal.name.clone(),
             credential: admission.credential.id(),
+            source: auditor.record.source.clone(),
             authorization: admission.clone(),
             has_host_access: grant.has_host_access,
             is_shared_only: grant.is_shared_only,

@@ -18,7 +18,7 @@ pub struct Watches {
 
 /// A watch on this server. It counts until it is dropped.
 pub struct OpenWatch {
-    /// The ID of the client's credential.
+    /// The client's user, address and credential ID.
     pub client: String,
     /// The namespace that it covers; empty for all.
     pub namespace: String,

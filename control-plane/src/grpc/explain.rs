@@ -124,10 +124,15 @@ fn describe_pending_drain(context: &Context, state: &State, replica: &Replica) -
         .join(", ");
     let namespace = &replica.namespace;
     let name = replica_name(state, replica);
+    let watchers = context.watches.cluster.load();
     match names.len() {
-        0 if context.watches.cluster.load().status(state, replica) == WatchStatus::Pending => Some(format!(
-            "{namespace}/{name}: waiting until the clients that watch its endpoints, such as proxies, have been sent its removal"
-        )),
+        0 if watchers.status(state, replica) == WatchStatus::Pending => {
+            let clients = watchers.pending_clients(state, replica).into_iter();
+            let clients = Vec::from_iter(clients.take(NODES_LISTED_MAX)).join(", ");
+            Some(format!(
+                "{namespace}/{name}: waiting until the clients that watch its endpoints have been sent its removal: {clients}"
+            ))
+        }
         0 => Some(format!("{namespace}/{name}: removed from the routing of all nodes")),
         count if count > NODES_LISTED_MAX => Some(format!(
             "{namespace}/{name}: waiting for {named} and {} to stop routing to it",

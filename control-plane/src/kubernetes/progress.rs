@@ -39,8 +39,9 @@ impl Progress {
             let mark = *position.borrow();
             log.borrow().skip_empty(mark).completed_revision()
         };
+        let call = &request.call;
         let registration = request.context.watches.register(OpenWatch {
-            client: request.call.credential.clone(),
+            client: format!("{} at {} ({})", call.authenticated, call.source, call.credential),
             namespace,
             revision: Box::new(revision),
         });

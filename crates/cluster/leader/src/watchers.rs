@@ -25,7 +25,7 @@ const UNREACHABLE_RETENTION: DurationMs = DurationMs::secs(60);
 pub struct Watch {
     /// The server that serves it.
     pub server: ServerId,
-    /// The ID of the client's credential, by which it is recognized on another server.
+    /// The client's user, address and credential ID, by which it is recognized on another server.
     pub client: String,
     /// The namespace that it covers; empty for all.
     pub namespace: String,
@@ -88,6 +88,15 @@ impl Watchers {
             Some(revision) if revision < state.modified(&Key::Replica(replica.id)) => WatchStatus::Pending,
             Some(_) => WatchStatus::Sent,
         }
+    }
+
+    /// Returns the clients that have not been sent the removal of a draining replica.
+    #[must_use]
+    pub fn pending_clients(&self, state: &State, replica: &Replica) -> BTreeSet<&str> {
+        let removal = state.modified(&Key::Replica(replica.id));
+        let covers = |watch: &&Watch| watch.namespace.is_empty() || watch.namespace == replica.namespace.as_str();
+        let pending = self.watches().filter(covers).filter(|watch| watch.revision < removal);
+        pending.map(|watch| watch.client.as_str()).collect()
     }
 
     /// Returns the revision that all watchers of a namespace have been sent, if it has any.

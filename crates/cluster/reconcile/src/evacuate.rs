@@ -54,7 +54,7 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
         let (reason, hint) = pinned.unwrap_or_else(|| match replica.desired {
             _ if down => ("its node is down and cannot stop it".to_string(), String::new()),
             Desired::Run => waits_for(state, replica),
-            Desired::Drain => ("waiting until no node routes to it".to_string(), String::new()),
+            Desired::Drain => ("waiting until no node or proxy routes to it".to_string(), String::new()),
             Desired::Stop | Desired::Remove => (stopping(replica), String::new()),
         });
         RemainingReplica {

@@ -40,6 +40,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::EvictUnreachable { .. }
         | Op::EnableTraffic { .. }
         | Op::MarkWatched { .. }
+        | Op::SetMetadata { .. }
         | Op::Relocate { .. }
         | Op::Observe { .. }
         | Op::Explain { .. }
@@ -63,6 +64,7 @@ pub fn estimated_size(op: &Op) -> usize {
         Op::Record(event) => 384 + event.message.len(),
         Op::Audit(record) => serde_json::to_vec(record).map_or(0, |json| json.len()),
         Op::Put(object) => serde_json::to_vec(object).map_or(0, |json| json.len()),
+        Op::SetMetadata { metadata, .. } => 384 + serde_json::to_vec(metadata).map_or(0, |json| json.len()),
         Op::RemoveImageLocation { digest, .. } => 384 + digest.len(),
         Op::Delete(_)
         | Op::Assign { .. }

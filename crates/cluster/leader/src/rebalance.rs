@@ -82,7 +82,7 @@ impl Rebalancer {
     pub(crate) fn begin(state: &State) -> Self {
         let moves = state
             .replicas_in_transition()
-            .filter_map(|replica| Some(replica.relocation.as_ref()?.since));
+            .filter_map(|replica| Some(replica.extra.relocation.as_ref()?.since));
         Self {
             needs_rescan: true,
             arrived_at: DurationMs::ZERO,
@@ -227,7 +227,7 @@ fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
         *count += 1;
         let revision = state.revision_of(service, replica.revision);
         let is_movable = revision.is_some_and(|revision| !is_immovable(&revision.spec));
-        if is_movable && replica.relocation.is_none() && !state.is_pinned_by_file(replica) {
+        if is_movable && replica.extra.relocation.is_none() && !state.is_pinned_by_file(replica) {
             // The highest slot is the most dispensable.
             let higher = chosen.is_none_or(|known| known.slot < replica.slot);
             *chosen = if higher { Some(replica) } else { *chosen };

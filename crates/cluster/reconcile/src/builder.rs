@@ -190,7 +190,7 @@ impl<'a> PlanBuilder<'a> {
             desired_since: Default::default(),
             held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), revision),
             is_watched: false,
-            relocation: None,
+            extra: Default::default(),
         };
         if replica.explanation.is_none() && !self.awaits_predecessor(&replica) {
             self.place(&replica);

@@ -53,7 +53,7 @@ fn has_successor_failed(successor: &Replica) -> bool {
 
 /// Describes why a replica is relocating, or the relocation that created it.
 pub(crate) fn explain(state: &State, replica: &Replica) -> Option<String> {
-    if let Some(relocation) = &replica.relocation {
+    if let Some(relocation) = &replica.extra.relocation {
         let reason = &relocation.reason;
         return Some(match relocation.cancelled {
             false => format!("is being relocated to a better node: {reason}"),

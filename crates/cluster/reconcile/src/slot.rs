@@ -357,7 +357,7 @@ mod tests {
             desired_since: Default::default(),
             held: false,
             is_watched: false,
-            relocation: None,
+            extra: Default::default(),
         }
     }
 

@@ -104,6 +104,11 @@ impl State {
                 Some(stored) if stored.modified != *modified => Some(PreconditionFailure::Changed(key.clone())),
                 Some(_) => None,
             },
+            Precondition::MetadataUnchanged { replica, version } => match self.replica(*replica) {
+                None => Some(PreconditionFailure::Gone(Key::Replica(*replica))),
+                Some(found) if found.metadata().version == *version => None,
+                Some(_) => Some(PreconditionFailure::Changed(Key::Replica(*replica))),
+            },
             Precondition::Term(expected) => (*expected != term).then_some(PreconditionFailure::Term {
                 expected: *expected,
                 actual: term,
@@ -231,6 +236,14 @@ impl State {
             Op::MarkWatched { replica } => {
                 let mark = |edited: &mut Replica| !std::mem::replace(&mut edited.is_watched, true);
                 self.edit_replica(*replica, at, changes, mark);
+            }
+            Op::SetMetadata { replica, metadata } => {
+                let version = self.revision;
+                self.edit_replica(*replica, at, changes, |edited| {
+                    edited.extra.metadata.clone_from(metadata);
+                    edited.extra.metadata.version = version;
+                    true
+                });
             }
             Op::Relocate { replica, reason } => {
                 self.edit_replica(*replica, at, changes, |edited| relocate(edited, reason.as_deref(), at));
@@ -501,13 +514,13 @@ fn place(
 
 /// Starts or cancels a relocation. Returns whether the replica changed.
 fn relocate(replica: &mut Replica, reason: Option<&str>, at: Timestamp) -> bool {
-    match (&mut replica.relocation, reason) {
-        (None, Some(reason)) if replica.desired == Desired::Run => {
-            replica.relocation = Some(Box::new(Relocation {
+    match (&mut replica.extra.relocation, reason) {
+        (absent @ None, Some(reason)) if replica.desired == Desired::Run => {
+            *absent = Some(Relocation {
                 since: at,
                 reason: reason.to_string(),
                 cancelled: false,
-            }));
+            });
             true
         }
         (Some(relocation), None) => !std::mem::replace(&mut relocation.cancelled, true),
@@ -605,7 +618,7 @@ mod tests {
             desired_reason: Default::default(),
             held: false,
             is_watched: false,
-            relocation: None,
+            extra: Default::default(),
             observed: Observed::default(),
             explanation: None,
             created_at: Timestamp(1),

@@ -12,6 +12,7 @@ use crate::allocation_index::AllocationIndex;
 use crate::frontends::{Claimant, FrontendIndex};
 use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
+use crate::replica_labels::ReplicaLabelIndex;
 use crate::trie::reserve_size_class;
 use crate::{ClusterCounts, Object, Trie};
 
@@ -43,6 +44,7 @@ pub(crate) struct Indexes {
     /// The keys of the volume records that are being renamed, or may have to be.
     pub(crate) renamable_volumes: OrdSet<String>,
     pub(crate) owners: OwnerIndex,
+    pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
     /// The nodes that have unverified copies.
     pub(crate) nodes_unverified: OrdSet<NodeId>,
@@ -230,8 +232,10 @@ impl Indexes {
 
     /// Updates the replica indexes. Most changes are status reports, which affect none of them.
     fn replace_replica(&mut self, before: Option<&Replica>, after: Option<&Replica>) {
+        self.replica_labels.replace(before, after);
         let both = [before, after];
-        let is_in_transition = |replica: &Replica| replica.desired == Desired::Drain || replica.relocation.is_some();
+        let is_in_transition =
+            |replica: &Replica| replica.desired == Desired::Drain || replica.extra.relocation.is_some();
         update_entry(&mut self.unclustered, both, |replica| {
             (replica.id.with_service_bits(replica.service) != replica.id).then_some((replica.service, replica.id))
         });

@@ -31,6 +31,7 @@ mod owner_index;
 mod pending_inserts;
 mod recoverable_volumes;
 mod registry;
+mod replica_labels;
 mod resources;
 mod rewind;
 mod snapshot;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{ImageRecord, StopReason};
+use gantry_model::object::{ImageRecord, ReplicaMetadata, StopReason};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,13 @@ pub enum Precondition {
         key: Key,
         /// [`crate::Stored::modified`] of the view that the proposer decided on.
         modified: u64,
+    },
+    /// The replica exists and its metadata has this version. Unlike [`Self::Unchanged`], this ignores status reports.
+    MetadataUnchanged {
+        /// The replica.
+        replica: ReplicaId,
+        /// [`ReplicaMetadata::version`] of the view that the proposer decided on.
+        version: u64,
     },
     /// The entry is committed in this Raft term. Rejects writes of a leader that has since been deposed.
     Term(u64),
@@ -108,6 +115,13 @@ pub enum Op {
         /// The replica.
         replica: ReplicaId,
     },
+    /// Replaces a replica's metadata and nothing else, so it cannot undo a status report.
+    SetMetadata {
+        /// The replica.
+        replica: ReplicaId,
+        /// The metadata. Its version is set when it is applied.
+        metadata: Box<ReplicaMetadata>,
+    },
     /// Requests that a replica be replaced on a better node, at most once per replica, or cancels that request.
     Relocate {
         /// The replica.
@@ -168,6 +182,7 @@ impl Op {
             | Self::EvictUnreachable { replica, .. }
             | Self::EnableTraffic { replica }
             | Self::MarkWatched { replica }
+            | Self::SetMetadata { replica, .. }
             | Self::Relocate { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),

@@ -47,8 +47,15 @@ message! { object::RevisionRecord => api::RevisionRecord { service, number, spec
 message! { object::Replica => api::Replica {
     id, service, namespace, service_name, slot, revision, node, address, desired, desired_reason, held, is_watched,
     observed, explanation, created_at as created_at_ms, assigned_at as assigned_at_ms,
-    desired_since as desired_since_ms, relocation,
+    desired_since as desired_since_ms, extra,
 } }
+
+message! { object::ReplicaExtra => api::ReplicaExtra { relocation, metadata } }
+message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
+    annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), uid: None, document: Default::default(), version: 0,
+} }
+message! { object::MapDiff => api::MapDiff { set, removed } }
+message! { object::ReplicaCondition => api::ReplicaCondition { kind, status, reason, message, since as since_ms } }
 
 oneof! { object::Slot => api::Slot, kind: api::slot::Kind { Index(index), Node(node) } }
 

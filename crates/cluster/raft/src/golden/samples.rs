@@ -443,6 +443,16 @@ fn operations() -> Vec<Op> {
         observe(2),
         Op::EnableTraffic { replica },
         Op::MarkWatched { replica },
+        Op::SetMetadata {
+            replica,
+            metadata: Box::new(gantry_model::object::ReplicaMetadata {
+                labels: gantry_model::object::MapDiff {
+                    set: [("role".to_string(), "primary".to_string())].into(),
+                    removed: ["app".to_string()].into(),
+                },
+                ..Default::default()
+            }),
+        },
         Op::Relocate {
             replica,
             reason: Some("rebalanced".to_string()),

@@ -123,7 +123,7 @@ pub fn replica(id: u64, service: u64, node: &Node, phase: Phase) -> Replica {
         desired_since: Default::default(),
         held: false,
         is_watched: false,
-        relocation: None,
+        extra: Default::default(),
     }
 }
 

@@ -170,7 +170,7 @@ fn replica() -> impl Strategy<Value = Object> {
             desired_since: Default::default(),
             held: false,
             is_watched: false,
-            relocation: None,
+            extra: Default::default(),
         })
     })
 }

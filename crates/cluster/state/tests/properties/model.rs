@@ -105,7 +105,7 @@ fn check_counts(state: &State) -> Result<(), TestCaseError> {
     prop_assert_eq!(cluster_counts.replicas_desired(), wanted.sum::<u64>());
     let in_transition = state
         .replicas()
-        .filter(|replica| replica.desired == Desired::Drain || replica.relocation.is_some());
+        .filter(|replica| replica.desired == Desired::Drain || replica.extra.relocation.is_some());
     prop_assert!(state.replicas_in_transition().eq(in_transition));
     prop_assert!(
         state.claimants_with_routes().eq(state

@@ -12,6 +12,7 @@ mod pull;
 mod recovery;
 mod registry;
 mod replica;
+mod replica_metadata;
 mod rollout;
 mod service;
 mod status;
@@ -35,7 +36,8 @@ pub use node::{
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
-pub use replica::{Relocation, Replica, Slot};
+pub use replica::{Relocation, Replica, ReplicaExtra, Slot};
+pub use replica_metadata::{MapDiff, ReplicaCondition, ReplicaMetadata};
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{
     CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork, Suspension,

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::StopReason;
+use super::{ReplicaMetadata, StopReason};
+use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
-use crate::{MaybeTime, Name, NodeId, ReplicaId, ServiceId, Timestamp};
+use crate::{BoxedOrDefault, MaybeTime, Name, NodeId, ReplicaId, ServiceId, Timestamp};
 
 /// The stable position that successive replicas fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -91,13 +92,26 @@ pub struct Replica {
     /// When `desired` was last raised.
     #[serde(default, skip_serializing_if = "MaybeTime::is_none")]
     pub desired_since: MaybeTime,
-    /// Set if rebalancing found a better node.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub relocation: Option<Box<Relocation>>,
+    /// The fields that most replicas leave at their defaults.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub extra: BoxedOrDefault<ReplicaExtra>,
 }
 
 // With the `Arc` reference counts, a replica fills a 192-byte allocation; the next size class is 224.
 const _: () = assert!(size_of::<Replica>() <= 176);
+
+/// The fields of a replica that share one pointer, because few replicas have them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ReplicaExtra {
+    /// Set if rebalancing found a better node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relocation: Option<Relocation>,
+    /// What clients have written.
+    pub metadata: ReplicaMetadata,
+}
+
+static_default!(ReplicaExtra);
 
 /// A pending move of a replica's slot to a better node. The replica serves until its replacement does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -135,6 +149,18 @@ impl Replica {
         format!("replica {}/{}", self.namespace, self.name())
     }
 
+    /// Returns its own metadata.
+    #[must_use]
+    pub fn metadata(&self) -> &ReplicaMetadata {
+        &self.extra.metadata
+    }
+
+    /// Returns whether its labels differ from those of its template.
+    #[must_use]
+    pub fn is_relabeled(&self) -> bool {
+        !self.metadata().labels.is_empty()
+    }
+
     /// Returns whether the replica is desired to run and has not terminated.
     #[must_use]
     pub fn is_active(&self) -> bool {
@@ -144,7 +170,11 @@ impl Replica {
     /// Returns the reason for the replica's relocation, if one is in progress.
     #[must_use]
     pub fn relocation_reason(&self) -> Option<&str> {
-        let relocation = self.relocation.as_ref().filter(|relocation| !relocation.cancelled)?;
+        let relocation = self
+            .extra
+            .relocation
+            .as_ref()
+            .filter(|relocation| !relocation.cancelled)?;
         Some(&relocation.reason)
     }
 

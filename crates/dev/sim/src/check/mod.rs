@@ -181,7 +181,7 @@ impl Checker {
             let newest = self.served.entry((after.service, after.slot)).or_default();
             *newest = after.created_at.max(*newest);
         }
-        if before.relocation.is_none() && after.relocation.is_some() {
+        if before.extra.relocation.is_none() && after.extra.relocation.is_some() {
             self.check_move(now, after);
         }
         if before.is_endpoint() && after.desired_reason.is(StopCause::Relocated) {

@@ -111,7 +111,7 @@ fn should_relocate(state: &State, service: &Service, replica: &Replica) -> bool 
     may_move
         && is_cordoned
         && replica.is_endpoint()
-        && replica.relocation.is_none()
+        && replica.extra.relocation.is_none()
         && state.nodes().any(Node::is_schedulable)
         && !state.replicas_of(service.id).any(stays)
 }

@@ -184,10 +184,7 @@ impl EnrollmentService {
             let reports = join.map(|join| report_enrollment(&record, join.audit));
             transaction.ops.push(Op::put(record));
             transaction.ops.extend(reports.unwrap_or_default());
-            Ok(Decision {
-                transaction,
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(transaction))
         };
         self.context.commit(decide).await.map(drop)
     }
@@ -263,10 +260,7 @@ impl EnrollmentService {
                 record.renewed_by = Some(issuer.to_string());
                 transaction.ops.push(Op::put(record));
             }
-            Ok(Decision {
-                transaction,
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(transaction))
         };
         self.context.commit(decide).await?;
         Ok(reply)

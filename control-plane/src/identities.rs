@@ -7,9 +7,9 @@ use gantry_pki::CA_LIFETIME;
 use gantry_proto::api::RevokeIdentityRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
-use crate::call::Call;
 use crate::config::host_of;
 use crate::context::Context;
+use crate::current_call::Call;
 
 /// Minimum length of an identity ID prefix.
 const PREFIX_MIN: usize = 3;
@@ -153,10 +153,7 @@ fn edit(
 }
 
 fn decision(transaction: Transaction) -> Decision {
-    Decision {
-        transaction,
-        changes: Vec::new(),
-    }
+    Decision::from(transaction)
 }
 
 fn object(record: &IdentityRecord) -> String {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gantry_image_spec::Platform;
-use gantry_leader::admission::pulls::Pull;
+use gantry_leader::tasks::pulls::Pull;
 use gantry_model::build::RegistryAuth;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{LABEL_TRUSTED_FOR_IMAGES, ManifestKind, Node};
@@ -22,8 +22,8 @@ use gantry_registry_client::{Client, FetchedManifest, Keychain, Options};
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
 
-use crate::call::Call;
 use crate::context::Context;
+use crate::current_call::Call;
 
 /// Maximum nesting depth of indexes, as in the registry client.
 const INDEX_DEPTH_MAX: usize = 4;

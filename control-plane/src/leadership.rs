@@ -13,13 +13,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
-use crate::recovery;
-use crate::registry::replicate_images;
-use crate::term::{
+use crate::leader_state::TermHandle;
+use crate::leader_tasks::{
     Standby, back_up_volumes, collect_garbage, collect_watches, complete_deletions, expire_previous_lease,
     fan_out_changes, lead, publish_servers, pull_images, remove_volumes, renew_certificates, rotate_tunnel_keys,
 };
-use crate::term_state::TermHandle;
+use crate::recovery;
+use crate::registry::replicate_images;
 
 /// Maximum time that sessions survive without a quorum. Another leader has usually been elected by then.
 const GRACE_MAX: DurationMs = DurationMs::secs(2);

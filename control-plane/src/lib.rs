@@ -1,11 +1,12 @@
 //! The control plane: the server process and the leader's tasks.
 //!
-//! A thin driver of the pure crates. `grpc` and `session` translate client and agent requests, and `term` runs the
+//! A thin driver of the pure crates. `grpc` and `session` translate client and agent requests, and `leader_tasks` runs the
 //! leader's controller; the `leader` crate decides what they write and send. All writes go through `raft`, and all
 //! components follow its change feed.
 //!
-//! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `call`, `find`, `term_state` and `context`;
-//! `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `term`; `session`; `grpc`; `kubernetes`; `server`.
+//! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`;
+//! `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`;
+//! `operations`; `grpc` and `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!
@@ -17,13 +18,12 @@ mod address;
 mod agent_client;
 mod audit;
 pub mod backup;
-mod call;
 mod config;
 mod console;
 mod console_session;
 mod context;
+mod current_call;
 mod enrollment;
-mod find;
 mod grpc;
 mod http;
 mod identities;
@@ -32,11 +32,15 @@ mod init;
 mod join;
 mod keys;
 mod kubernetes;
+mod leader_state;
+mod leader_tasks;
 mod leadership;
+mod lookup;
 mod memory;
 mod metrics;
 mod node_images;
 mod node_volumes;
+mod operations;
 mod peer;
 mod recovery;
 mod registry;
@@ -47,8 +51,6 @@ mod reverse_tunnel;
 mod revocation;
 mod server;
 mod session;
-mod term;
-mod term_state;
 mod volume_backups;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};

@@ -62,10 +62,7 @@ pub(crate) async fn images(context: &Context, node: NodeId, images: &[ImageInfo]
             quota.hold(record)?;
             add_location(state, record.clone(), node, &mut transaction);
         }
-        Ok(Decision {
-            transaction,
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(transaction))
     });
     committed.await.map(drop)
 }

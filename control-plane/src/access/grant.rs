@@ -14,8 +14,8 @@ use tonic::Status;
 use super::denied;
 use super::identity::{Credential, Identity};
 use super::requests::Requirement;
-use crate::call::Authorization;
 use crate::context::Context;
+use crate::current_call::Authorization;
 
 /// The objects that authentication and authorization read.
 const ACCESS_TOPICS: &[Topic] = &[

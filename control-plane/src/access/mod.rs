@@ -42,9 +42,9 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 use tracing::{Instrument, Span, field};
 
-use crate::call::Call;
 use crate::context::{Context, Instruments};
-use crate::find;
+use crate::current_call::Call;
+use crate::lookup;
 use crate::recovery::lost_nodes;
 use grant::{Admission, Grant, OpenCall};
 use identity::Identity;
@@ -265,12 +265,12 @@ impl Layer {
             true => self.linearizable().await?,
             false => self.context.raft.state(),
         };
-        if let Ok(service) = find::service(&state, &record.namespace, &record.name) {
+        if let Ok(service) = lookup::service(&state, &record.namespace, &record.name) {
             record.namespace = service.namespace.to_string();
             record.name = service.name.to_string();
         } else if [REPLICAS_EXEC, REPLICAS_PORT_FORWARD].contains(&record.resource.as_str())
-            && let Ok(replicas) = find::replicas(&state, &record.namespace, &record.name)
-            && let Some(replica) = find::current(&replicas)
+            && let Ok(replicas) = lookup::replicas(&state, &record.namespace, &record.name)
+            && let Some(replica) = lookup::current(&replicas)
         {
             record.namespace = replica.namespace.to_string();
             record.name = gantry_reconcile::replica_name(&state, replica);

@@ -23,7 +23,7 @@ use gantry_proto::api;
 use prost::Message;
 
 use super::identity::Identity;
-use crate::find::qualify;
+use crate::lookup::qualify;
 
 /// What a call needs.
 #[derive(Debug, Clone, Default)]

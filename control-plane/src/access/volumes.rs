@@ -9,7 +9,7 @@ use gantry_proto::api;
 
 use super::identity::Identity;
 use super::requests::{Derived, Requirement, decode};
-use crate::find::qualify;
+use crate::lookup::qualify;
 
 pub fn move_volume(message: Bytes, _: &Identity) -> Derived {
     let request: api::MoveVolumeRequest = decode(message)?;

@@ -1,11 +1,9 @@
 //! State shared by the services of a server.
 //!
-//! **Invariant:** it holds only data (see `term_state`) and imports none of the services and tasks that use it.
+//! **Invariant:** it holds only data (see `leader_state`) and imports none of the services and tasks that use it.
 
 mod audit;
-mod commit;
 mod dialer;
-mod editors;
 mod instruments;
 mod isolation;
 mod peer_addresses;
@@ -34,7 +32,7 @@ pub use self::peer_addresses::PeerAddresses;
 pub use self::peer_builds::{Build, PeerBuilds};
 use self::pending_tunnels::PendingTunnels;
 pub use self::watches::{OpenWatch, Watches};
-use crate::term_state::{TermHandle, Warmup};
+use crate::leader_state::{TermHandle, Warmup};
 
 /// Shared by all services of one server.
 ///

@@ -11,14 +11,17 @@ use gantry_model::object::Role;
 use gantry_model::resource::{API_GROUP, AccessTokenSpec, Kind};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{AccessSecret, CertificateAuthority, Token};
-use gantry_proto::api::{self, access_server::Access};
+use gantry_proto::api;
+use gantry_proto::api::access_server::Access;
 use gantry_state::State;
 use tonic::{Request, Response, Status};
 
-use super::users::select_users;
-use super::wire::{caller, invalid_page_token, page_size, respond};
+use super::respond;
 use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
+use crate::current_call::Call;
+use crate::operations::messages::{invalid_page_token, page_size};
+use crate::operations::users::select_users;
 
 /// How long a question about the caller waits for a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +63,7 @@ impl AccessService {
     }
 
     async fn issue_token(&self, request: api::CreateTokenRequest) -> Result<api::CreateTokenResponse, ApiError> {
-        caller()?;
+        Call::required()?;
         let mut response = api::CreateTokenResponse::default();
         let decide = |state: &State| -> Result<Decision, ApiError> {
             let ttl = token_ttl(request.ttl_ms, self.context.cluster(state)?.config.max_token_ttl)?;
@@ -95,10 +98,7 @@ impl AccessService {
                 id: id.to_string(),
                 expires_at_ms: expires_at.millis(),
             };
-            Ok(Decision {
-                transaction,
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(transaction))
         };
         self.context.commit(decide).await?;
         Ok(response)
@@ -114,7 +114,7 @@ impl AccessService {
     }
 
     async fn describe_caller(&self) -> Result<api::WhoAmIResponse, ApiError> {
-        let call = caller()?;
+        let call = Call::required()?;
         let state = self.latest_known().await;
         let namespaces = Authorizer::new(state.rbac()).namespaces(&call.principal);
         Ok(api::WhoAmIResponse {
@@ -126,7 +126,7 @@ impl AccessService {
     }
 
     async fn review(&self, request: api::ReviewAccessRequest) -> Result<api::ReviewAccessResponse, ApiError> {
-        let call = caller()?;
+        let call = Call::required()?;
         let attributes = attributes(&request)?;
         let is_caller = request.user.is_empty() || request.user == call.principal.name;
         // An admin's permissions do not depend on the state, so its deployments skip the read-index round.

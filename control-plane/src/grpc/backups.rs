@@ -10,10 +10,10 @@ use gantry_rpc::status::from_error;
 use sha2::{Digest, Sha256};
 use tonic::{Request, Response, Status};
 
-use super::proxy::ResponseStream;
-use super::wire::respond;
+use super::respond;
 use crate::backup::{self, Protection};
 use crate::context::Context;
+use crate::operations::ResponseStream;
 use crate::recovery;
 
 /// Bytes of a backup in one message.

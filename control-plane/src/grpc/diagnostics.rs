@@ -27,8 +27,9 @@ use gantry_rpc::{Credentials, Remote, diagnostics};
 use gantry_state::State;
 use tonic::{Code, Request, Response, Status};
 
-use super::{members, wire};
+use super::respond;
 use crate::context::Context;
+use crate::operations::members;
 use crate::volume_backups;
 
 /// Timeout of one probe. An agent's own connection attempts are part of it.
@@ -109,7 +110,7 @@ impl Diagnostics for DiagnosticsService {
     }
 
     async fn get_findings(&self, request: Request<GetFindingsRequest>) -> Result<Response<GetFindingsReply>, Status> {
-        wire::respond(findings::get(self, request.into_inner()).await)
+        respond(findings::get(self, request.into_inner()).await)
     }
 }
 
@@ -202,7 +203,7 @@ fn workloads(state: &State) -> (Vec<ServiceDiagnosis>, Vec<ReplicaDiagnosis>) {
 }
 
 fn volume_findings(state: &State) -> Vec<VolumeFinding> {
-    let mut findings = gantry_leader::retention::findings(state);
+    let mut findings = gantry_leader::volumes::retention::findings(state);
     findings.sort_by_key(|finding| !finding.is_blocking);
     let encoded = findings.into_iter().take(WORKLOADS_MAX).map(|finding| VolumeFinding {
         object: finding.object,

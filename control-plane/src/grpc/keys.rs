@@ -17,11 +17,11 @@ use gantry_rpc::{CONNECT_TIMEOUT, Remote, require, status};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 use tonic::{Request, Response, Status};
 
-use super::ca;
-use super::wire::respond;
+use super::respond;
 use crate::context::Context;
 use crate::enrollment::EnrollmentService;
 use crate::keys::LocalKeys;
+use crate::operations::ca;
 
 /// The key service of one server.
 pub struct KeysService {

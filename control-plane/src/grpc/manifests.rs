@@ -27,7 +27,8 @@ use tonic::{Request, Response, Status};
 
 use self::loopback::Loopback;
 pub use self::trial::run_manifest_trial_if_invoked;
-use super::wire;
+use super::respond;
+use crate::current_call::Call;
 
 /// Maximum size of the text. The largest Compose files in public repositories have a tenth of it.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -81,7 +82,7 @@ impl ManifestsService {
         let api = Loopback::for_caller(self.api.clone(), &request)?;
         let request = request.into_inner();
         check_size(&request)?;
-        let call = wire::caller()?;
+        let call = Call::required()?;
         let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
             let error = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
             return Err(error.hint("try again"));
@@ -102,15 +103,15 @@ impl ManifestsService {
 #[tonic::async_trait]
 impl Manifests for ManifestsService {
     async fn check(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
-        wire::respond(self.serve(Goal::Check, request).await)
+        respond(self.serve(Goal::Check, request).await)
     }
 
     async fn plan(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
-        wire::respond(self.serve(Goal::Plan, request).await)
+        respond(self.serve(Goal::Plan, request).await)
     }
 
     async fn apply(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
-        wire::respond(self.serve(Goal::Apply, request).await)
+        respond(self.serve(Goal::Apply, request).await)
     }
 }
 

@@ -1,59 +1,36 @@
-//! The client-facing gRPC API. Each call is authenticated, evaluated against a linearizable view, and committed or
-//! rejected.
+//! The client-facing gRPC API. Its services translate between tonic and `operations`.
 
 mod access;
-mod actions;
-mod applications;
 mod backups;
-mod ca;
-mod conditions;
-mod deletion;
+mod cluster;
 mod diagnostics;
 mod discovery;
-mod events;
-mod explain;
 mod keys;
-mod lists;
-mod logs;
 mod manifests;
-mod members;
-mod nodes;
-mod outbox;
-mod plan;
-mod proxy;
 mod relay;
-mod removal;
-mod resource_list;
-mod resource_watch;
 mod resources;
-mod selection;
-mod service;
-mod service_writes;
-mod settings;
 mod summaries;
-mod suspension;
-mod tags;
-mod tokens;
 mod upgrade;
 mod usage;
-mod users;
-mod version;
-mod views;
-mod volume_backups;
-mod volume_moves;
-mod wire;
+
+use gantry_model::ApiError;
+use gantry_rpc::status::from_error;
+use tonic::{Response, Status};
 
 pub use access::AccessService;
 pub use backups::BackupService;
+pub use cluster::ClusterService;
 pub use diagnostics::DiagnosticsService;
 pub use discovery::with_discovery;
 pub use keys::KeysService;
-pub(crate) use logs::open_log;
 pub use manifests::{ManifestsService, run_manifest_trial_if_invoked};
-pub(crate) use proxy::{ResponseStream, node_of};
 pub use relay::EngineRelay;
 pub use resources::ResourcesService;
-pub use service::ClusterService;
 pub use summaries::SummariesService;
 pub use upgrade::UpgradeService;
 pub use usage::UsageService;
+
+/// Converts the result of a handler.
+fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+    result.map(Response::new).map_err(|error| from_error(&error))
+}

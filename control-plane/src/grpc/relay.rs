@@ -22,9 +22,10 @@ use tonic::codegen::http;
 use tonic::server::NamedService;
 use tower::ServiceExt;
 
-use super::{proxy, wire};
 use crate::context::Context;
-use crate::find;
+use crate::current_call::Call;
+use crate::lookup;
+use crate::operations::{exec, image_transfer};
 
 /// Header that selects the node by name or ID. If it is absent, the server picks a node for calls that any node can
 /// serve.
@@ -61,7 +62,7 @@ impl EngineRelay {
             .linearizable()
             .await
             .map_err(|error| from_error(&error.into()))?;
-        let call = wire::caller().map_err(|error| from_error(&error))?;
+        let call = Call::required().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
             Some(replica) => node_of_replica(&state, replica, &method, call.has_host_access),
             None => select_node(&state, &requested, &method),
@@ -104,17 +105,17 @@ fn node_of_replica<'a>(
         };
         check_exec(state, replica, options, has_host_access)?;
     }
-    proxy::node_of(state, replica)
+    exec::node_of(state, replica)
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {
     if !requested.is_empty() || ANY_NODE.contains(&method) {
-        return proxy::select_storage_node(state, requested, None);
+        return image_transfer::select_storage_node(state, requested, None);
     }
     let mut ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
     match (ready.next(), ready.next()) {
         (Some(only), None) => Ok(only),
-        (None, _) => find::node(state, requested),
+        (None, _) => lookup::node(state, requested),
         (Some(_), Some(_)) => {
             Err(
                 ApiError::new(ErrorCode::Invalid, "node", "must be specified in a multi-node cluster")

@@ -11,19 +11,19 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::upgrade_client::UpgradeClient;
 use gantry_proto::api::upgrade_server::Upgrade;
 use gantry_proto::api::{Empty, StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
-use gantry_rpc::Remote;
 use gantry_rpc::status::to_error;
-use gantry_rpc::task;
+use gantry_rpc::{Remote, task};
 use gantry_upgrade::{RUNNING_BINARY, Upgrader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{members, wire};
+use super::respond;
 use crate::context::Context;
-use crate::find;
 use crate::keys::LocalKeys;
+use crate::lookup;
+use crate::operations::members;
 
 /// How long a readiness check waits for a quorum.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl UpgradeService {
             }
             Some(("node", name)) => {
                 let state = self.context.raft.state();
-                let node = find::node(&state, name)?;
+                let node = lookup::node(&state, name)?;
                 (node.address.clone(), Remote::Agent(node.id))
             }
             Some(_) | None => {
@@ -224,10 +224,10 @@ impl Upgrade for UpgradeService {
         &self,
         request: Request<UpgradeStatusRequest>,
     ) -> Result<Response<UpgradeStatus>, Status> {
-        wire::respond(self.status(request.into_inner()).await)
+        respond(self.status(request.into_inner()).await)
     }
 
     async fn start_upgrade(&self, request: Request<Streaming<StartUpgradeRequest>>) -> Result<Response<Empty>, Status> {
-        wire::respond(self.start(request.into_inner()).await)
+        respond(self.start(request.into_inner()).await)
     }
 }

@@ -20,8 +20,8 @@ use super::permissions::{forbidden, permission};
 use super::response::cluster_error;
 use super::route::{Query, Target};
 use super::webhooks::Webhooks;
-use crate::call::Call;
 use crate::context::{Context, Cost};
+use crate::current_call::Call;
 
 /// A write has about this many copies of its object: the body, the old and the new one.
 const COPIES: usize = 3;

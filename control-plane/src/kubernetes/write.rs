@@ -19,8 +19,8 @@ use super::request::{Request, cost_of, read_body};
 use super::route::Verb;
 use super::scale;
 use super::webhooks::Admission;
-use crate::call::Call;
 use crate::context::Cost;
+use crate::current_call::Call;
 
 /// The characters of a generated name: no vowels, and no digits that resemble them.
 const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";

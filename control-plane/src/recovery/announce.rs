@@ -15,7 +15,7 @@ use gantry_state::State;
 use tonic::transport::Channel;
 
 use crate::context::Context;
-use crate::term_state::TermHandle;
+use crate::leader_state::TermHandle;
 
 /// Timeout of one announcement, including its connection.
 const TIMEOUT: Duration = Duration::from_secs(5);

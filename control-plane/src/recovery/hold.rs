@@ -20,7 +20,7 @@ use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
 
 use super::{announce, liveness};
 use crate::context::Context;
-use crate::term_state::TermHandle;
+use crate::leader_state::TermHandle;
 
 /// Delay between two comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -149,10 +149,7 @@ async fn update(
                 transaction.ops = vec![Op::put(cluster), Op::Record(event)];
             }
         }
-        Ok(Decision {
-            transaction,
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(transaction))
     };
     context.commit(decide).await.map(drop)
 }

@@ -9,7 +9,7 @@ use axum::http::Extensions;
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use gantry_auth::{Attributes, Authorizer, Scope, resource, verb};
-use gantry_leader::image_access::privileged_tags;
+use gantry_leader::admission::policy::privileged_tags;
 use gantry_model::object::{RegistryAction, RegistryToken, Role, RootCertificate};
 use gantry_model::{ApiError, DurationMs, ImageReference, Timestamp, TokenId};
 use gantry_pki::RegistrySecret;

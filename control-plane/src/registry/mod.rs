@@ -91,10 +91,7 @@ impl Registry {
     /// Returns the decision to commit a transaction together with the request's audit record.
     fn decision(&self, mut transaction: Transaction) -> Decision {
         transaction.ops.extend(self.record.clone().map(Box::new).map(Op::Audit));
-        Decision {
-            transaction,
-            changes: Vec::new(),
-        }
+        Decision::from(transaction)
     }
 
     /// Returns a linearizable view of the state, or the local state on timeout.

@@ -23,7 +23,7 @@ use super::task::{self, Admitted};
 use super::udp_heartbeat::UdpHeartbeats;
 use super::{origin, registration, report};
 use crate::context::Context;
-use crate::term_state::TermHandle;
+use crate::leader_state::TermHandle;
 
 /// Maximum time that an agent's request waits for an election. Elections usually take one or two seconds, and agents time out after
 /// five.

@@ -9,7 +9,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::origin;
 use crate::context::Context;
-use crate::term_state::{RegistrationBatcher, TermHandle};
+use crate::leader_state::{RegistrationBatcher, TermHandle};
 
 /// Registers the node as ready and returns the revision of the write.
 pub(super) async fn register(
@@ -32,10 +32,7 @@ pub(super) async fn register(
     drop(state);
     let registered = context.commit(|state| {
         let transaction = gantry_leader::register(state, now, node_info)?;
-        Ok(Decision {
-            transaction,
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(transaction))
     });
     Ok(registered.await?.revision)
 }
@@ -69,10 +66,7 @@ async fn commit_batch(context: &Context, batcher: &RegistrationBatcher) {
     let committed = context.commit(|state| {
         let (transaction, each) = register_all(state, now, &node_infos);
         results = each;
-        Ok(Decision {
-            transaction,
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(transaction))
     });
     let revision = committed.await.map(|committed| committed.revision);
     let results = results.into_iter().map(Some).chain(std::iter::repeat(None));

@@ -27,9 +27,9 @@ use super::stream::Incoming;
 use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
 use crate::context::{Context, Timing};
+use crate::leader_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
 use crate::node_images;
 use crate::recovery;
-use crate::term_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
 
 /// Maximum number of queued messages per agent. When the queue is full, the session task blocks and changes coalesce.
 const OUTGOING_MAX: usize = 16;

@@ -1,7 +1,7 @@
 //! Calls agents to back volumes up and to find and check their snapshots, and describes how well a volume is protected.
 //!
 //! **Invariant:** a backup has no deadline. The keep-alive of its connection ends the call to a dead or hung agent.
-//! Out of scope: when a backup is due (`gantry_leader::backups`).
+//! Out of scope: when a backup is due (`gantry_leader::volumes::backups`).
 
 mod credentials;
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::policy::check_repository;
-use gantry_leader::backups::{self, Outcome};
+use gantry_leader::volumes::backups::{self, Outcome};
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, Node, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, DataKind};
@@ -26,8 +26,8 @@ use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
 use tonic::{Response, Status};
 
 use crate::agent_client::agent;
-use crate::call::Call;
 use crate::context::Context;
+use crate::current_call::Call;
 use crate::node_volumes;
 
 /// Time for opening a repository and reading its snapshot files.
@@ -259,10 +259,7 @@ async fn store_result(
             let may_replace = backup.is_some_and(|options| options.new_repository);
             transaction.ops.extend(other_writes(state, series, reply, may_replace));
         }
-        Ok(Decision {
-            transaction,
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(transaction))
     };
     context.commit_unchecked(decide).await.map(drop)
 }

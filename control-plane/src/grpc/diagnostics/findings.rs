@@ -12,12 +12,11 @@ use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::{DiagnoseRequest, DoctorStatus, GetFindingsReply, GetFindingsRequest};
 use gantry_raft::Member;
-use gantry_rpc::Remote;
-use gantry_rpc::task;
+use gantry_rpc::{Remote, task};
 use tokio::sync::Mutex;
 
 use super::{DiagnosticsService, MemberTarget, PROBE_TIMEOUT, node_target, probe_nodes};
-use crate::grpc::wire;
+use crate::current_call::Call;
 
 /// Maximum number of nodes that a run probes.
 const SAMPLE_MAX: usize = 64;
@@ -46,7 +45,7 @@ pub(super) async fn get(
     service: &DiagnosticsService,
     request: GetFindingsRequest,
 ) -> Result<GetFindingsReply, ApiError> {
-    let principal = wire::caller()?.principal.clone();
+    let principal = Call::required()?.principal.clone();
     let state = service.context.raft.state();
     let list_keys = Attributes::new(verb::LIST, resource::KEYS, Scope::Cluster);
     let may_see_ca = principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&principal, &list_keys);

@@ -8,7 +8,7 @@ use gantry_proto::api::{EventSummaries, EventSummariesRequest, EventSummary, Sum
 
 use super::reader::Reader;
 use super::window::Window;
-use crate::grpc::events::namespace_of;
+use crate::operations::events::namespace_of;
 
 pub fn list(reader: &Reader<'_>, request: &EventSummariesRequest) -> Result<EventSummaries, ApiError> {
     let window = Window::new(request.window.as_ref())?;

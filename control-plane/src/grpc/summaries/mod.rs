@@ -29,9 +29,9 @@ use std::sync::Arc;
 use gantry_proto::api::{self, summaries_server::Summaries};
 use tonic::{Request, Response, Status};
 
-use super::proxy::ResponseStream;
-use super::wire::respond;
+use super::respond;
 use crate::context::Context;
+use crate::operations::ResponseStream;
 use stream::Streams;
 
 /// The summaries service of one server.

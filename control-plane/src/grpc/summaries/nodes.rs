@@ -15,8 +15,9 @@ use super::reader::{Namespaces, Reader};
 use super::status::{Status, add_amount, problems_first, reservation, tally};
 use super::volumes;
 use super::window::{Window, count};
-use crate::find;
-use crate::grpc::{conditions, views};
+use crate::grpc::resources::views;
+use crate::lookup;
+use crate::operations::conditions;
 
 /// The number of services that are named for each node of a list, and for a single node.
 const SHARES_IN_LIST_MAX: usize = 8;
@@ -41,7 +42,7 @@ pub fn list(reader: &Reader<'_>, request: &api::NodesRequest) -> Result<NodeSumm
 }
 
 pub fn detail(reader: &Reader<'_>, request: &api::NodeDetailRequest) -> Result<NodeDetail, ApiError> {
-    let node = find::node(reader.state, &request.node)?;
+    let node = lookup::node(reader.state, &request.node)?;
     let namespaces = reader.namespaces(&[SERVICES, REPLICAS], "");
     let (volumes, volumes_total) = volumes::on_node(reader, node.id);
     let mut message: api::Node = node.to_proto();

@@ -14,7 +14,7 @@ use super::nodes::capacity;
 use super::reader::Reader;
 use super::status::{Status, add_amount, add_replicas, is_problem, severity, tally};
 use super::window::count;
-use crate::grpc::conditions;
+use crate::operations::conditions;
 
 const PROBLEMS_MAX: usize = 20;
 const EVENTS_MAX: usize = 20;

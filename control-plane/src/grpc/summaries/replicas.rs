@@ -13,13 +13,13 @@ use super::reader::Reader;
 use super::services;
 use super::status::{Status, problems_first};
 use super::window::Window;
-use crate::find;
+use crate::lookup;
 
 pub fn list(reader: &Reader<'_>, request: &api::ReplicasRequest) -> Result<ReplicaSummaries, ApiError> {
     let state = reader.state;
     let window = Window::new(request.window.as_ref())?;
     let mut replicas: Vec<&Replica> = match (request.service.as_str(), request.node.as_str()) {
-        ("", node) if !node.is_empty() => state.replicas_on(find::node(state, node)?.id).collect(),
+        ("", node) if !node.is_empty() => state.replicas_on(lookup::node(state, node)?.id).collect(),
         (service, "") if !service.is_empty() => {
             let service = services::named(state, &request.namespace, service)?;
             state.replicas_of(service.id).collect()

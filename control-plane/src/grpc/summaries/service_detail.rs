@@ -19,7 +19,7 @@ use super::exposure::{Exposure, frontend_summary};
 use super::reader::Reader;
 use super::window::Window;
 use super::{replicas, routes, services};
-use crate::grpc::actions;
+use crate::operations::actions;
 
 const ROLLOUT_ACTIONS: [Action; 5] = [
     Action::Pause,

@@ -17,7 +17,7 @@ use super::index::{Application, replica_counts};
 use super::reader::Reader;
 use super::status::{Status, problems_first, reservation, tally};
 use super::window::Window;
-use crate::find;
+use crate::lookup;
 
 pub fn applications(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ApplicationSummaries, ApiError> {
     let window = Window::new(request.window.as_ref())?;
@@ -58,7 +58,7 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ServiceSu
 /// # Errors
 /// Fails if a name is invalid or the service does not exist.
 pub fn named<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a Service, ApiError> {
-    let service = state.service_named(&find::name(namespace, "namespace")?, &find::name(name, "service")?);
+    let service = state.service_named(&lookup::name(namespace, "namespace")?, &lookup::name(name, "service")?);
     service.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found"))
 }
 

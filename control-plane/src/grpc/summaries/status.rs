@@ -14,7 +14,7 @@ use gantry_proto::api::SummaryCondition::{self, Degraded, Failed, Healthy, Inact
 use gantry_proto::api::{self, ComputeAmount, ConditionCounts};
 use gantry_state::State;
 
-use crate::grpc::conditions;
+use crate::operations::conditions;
 
 /// The state of an object, for display.
 #[derive(Debug, Clone)]

@@ -16,11 +16,11 @@ use tonic::{Response, Status};
 
 use super::index::Index;
 use super::reader::Reader;
-use crate::call::Call;
 use crate::context::Context;
-use crate::grpc::outbox::Outbox;
-use crate::grpc::proxy::ResponseStream;
-use crate::grpc::{members, wire};
+use crate::current_call::Call;
+use crate::operations::ResponseStream;
+use crate::operations::members;
+use crate::operations::outbox::Outbox;
 
 /// Interval at which a stream checks the quorum and repeats its result.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -113,7 +113,7 @@ impl Streams {
         request: R,
         query: fn(&Reader<'_>, &R) -> Result<T, ApiError>,
     ) -> Result<Response<ResponseStream<T>>, Status> {
-        let call = wire::caller().map_err(|error| from_error(&error))?;
+        let call = Call::required().map_err(|error| from_error(&error))?;
         let mut stream = Stream {
             shared: self.clone(),
             call,

@@ -1,6 +1,6 @@
 //! The volumes of services.
 
-use gantry_leader::admission::volume_deletion::is_left_behind;
+use gantry_leader::volumes::deletion::is_left_behind;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{Kind, Spec};
 use gantry_model::spec::LocalKind;

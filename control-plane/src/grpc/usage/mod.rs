@@ -10,6 +10,8 @@ mod selection;
 
 use std::sync::Arc;
 
+use agents::Agents;
+use expiring::Expiring;
 use futures::future::join_all;
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::usage_server::Usage;
@@ -19,16 +21,15 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::UsageQuery;
 use gantry_rpc::turns::Turns;
+use merge::Merged;
 use prost::Message;
+use selection::Selection;
 use tokio::sync::OnceCell;
 use tonic::{Request, Response, Status};
 
-use super::wire::{caller, respond};
+use super::respond;
 use crate::context::Context;
-use agents::Agents;
-use expiring::Expiring;
-use merge::Merged;
-use selection::Selection;
+use crate::current_call::Call;
 
 /// Maximum number of nodes that one request calls, as `usage.proto` states it.
 const NODES_MAX: usize = 64;
@@ -154,7 +155,7 @@ impl UsageService {
             let id: NodeId = text.parse().map_err(invalid)?;
             measuring.push(self.reuse(&self.nodes, id, self.measure(id)));
         }
-        let _turn = self.collections.acquire(&caller()?.authenticated).await;
+        let _turn = self.collections.acquire(&Call::required()?.authenticated).await;
         let mut reply = ListNodeUsageReply::default();
         for measured in join_all(measuring).await {
             let (node, refresh_after_ms) = measured?;
@@ -186,7 +187,7 @@ impl UsageService {
         window_seconds: u32,
         step_ms: u32,
     ) -> Result<(Merged, Timestamp), ApiError> {
-        let _turn = self.collections.acquire(&caller()?.authenticated).await;
+        let _turn = self.collections.acquire(&Call::required()?.authenticated).await;
         let now = self.context.env.now();
         let count = (window_seconds * 1000).div_ceil(step_ms);
         let next = next_interval(now, step_ms);

@@ -12,7 +12,7 @@ use gantry_proto::internal::UsageQuery;
 use gantry_state::State;
 
 use super::NODES_MAX;
-use crate::find;
+use crate::lookup;
 
 /// Replicas that are visited to find the nodes of a selection in a large cluster.
 const REPLICAS_MAX: usize = 1000;
@@ -43,7 +43,7 @@ impl Selection {
                 ));
             }
             return Ok(Self::among(
-                vec![find::node(state, &request.node)?],
+                vec![lookup::node(state, &request.node)?],
                 UsageQuery::default(),
             ));
         }
@@ -177,10 +177,10 @@ fn resolve<'a>(
     match (namespace, service) {
         ("", "") => Ok((None, None)),
         ("", _) => Err(invalid("service", "requires a namespace")),
-        (_, "") => Ok((Some(find::name(namespace, "namespace")?), None)),
+        (_, "") => Ok((Some(lookup::name(namespace, "namespace")?), None)),
         (_, _) => {
-            let namespace = find::name(namespace, "namespace")?;
-            let name = find::name(service, "service")?;
+            let namespace = lookup::name(namespace, "namespace")?;
+            let name = lookup::name(service, "service")?;
             let missing = || ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found");
             let service = state.service_named(&namespace, &name).ok_or_else(missing)?;
             Ok((Some(namespace), Some(service)))

@@ -22,8 +22,9 @@ use hyper::header::CONTENT_TYPE;
 use super::upgrade::CHUNK_BYTES;
 use super::{Denied, Pod, agent_failure};
 use crate::context::Context;
-use crate::grpc::{ResponseStream, open_log};
 use crate::kubernetes::response::unserved_type;
+use crate::operations::ResponseStream;
+use crate::operations::logs::open_log;
 
 /// A container can write this many milliseconds before its reported start. It is less than the delay before a restart.
 const START_MARGIN_MS: u64 = 500;

@@ -28,7 +28,7 @@ pub use self::upgrade::Sessions;
 use super::request::Request;
 use super::response::cluster_error;
 use super::webhooks::Admission;
-use crate::grpc::node_of;
+use crate::operations::exec::node_of;
 
 /// Completes when the caller loses access or the server stops.
 type Denied = BoxFuture<'static, ApiError>;

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::QUEUE_MAX;
 use super::channels::{Connection, Framing};
-use crate::call::Call;
+use crate::current_call::Call;
 use crate::kubernetes::response::retryable;
 
 /// Upgraded connections of one server. Each holds two file descriptors, and the listener no longer counts it.

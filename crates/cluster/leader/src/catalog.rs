@@ -10,8 +10,8 @@ use gantry_model::spec::ContainerSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
 
-use crate::admission::pulls::Pull;
 use crate::admission::{Decision, unchanged};
+use crate::tasks::pulls::Pull;
 
 /// Resolves an image reference or digest to a digest.
 pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {

@@ -8,7 +8,9 @@
 //! **Invariant:** nothing here outlives the term, and all essential state is stored.
 
 mod fast_path;
+mod op_effects;
 mod quarantine;
+mod queue;
 mod statuses;
 
 use std::cell::{LazyCell, OnceCell};
@@ -24,16 +26,16 @@ use gantry_model::{DurationMs, MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, InvariantViolation, View, WatchStatus, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
-
-use crate::autoscale::{Autoscaler, MetricSample};
-use crate::moves::Mover;
-use crate::operations::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
-use crate::rebalance::Rebalancer;
-use crate::watchers::Watchers;
-use crate::work::Work;
-pub use quarantine::EVENT_QUARANTINED;
 use quarantine::Quarantine;
 use statuses::StatusWriter;
+
+use self::op_effects::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
+use self::queue::Work;
+use crate::moves::Mover;
+use crate::tasks::autoscale::{Autoscaler, MetricSample};
+use crate::tasks::rebalance::Rebalancer;
+use crate::watchers::Watchers;
+use crate::{Clocks, EVENT_QUARANTINED};
 
 /// Backoff after a failed write, so that a cluster without quorum is not hammered.
 const FAILURE_BACKOFF: DurationMs = DurationMs(100);
@@ -55,15 +57,6 @@ const ADJUSTMENT_BYTES_MAX: usize = 2 << 20;
 
 /// Queued reports at which sessions have to wait, so that no agent can fill the leader's memory.
 const REPORTS_PENDING_MAX: usize = 100_000;
-
-/// The leader's two clocks.
-#[derive(Debug, Clone, Copy)]
-pub struct Clocks {
-    /// Wall-clock time, for records and display. It may jump.
-    pub now: Timestamp,
-    /// Monotonic time.
-    pub monotonic: DurationMs,
-}
 
 /// The leader's unreplicated knowledge of nodes.
 #[derive(Clone, Copy)]

@@ -7,15 +7,13 @@
 //! **Invariant:** no shared tag changes the meaning of a name that a namespace has a private tag for.
 //! Out of scope: the permissions of callers, and the grants that nodes present to each other (`control-plane`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
-use gantry_state::{Key, Object, Op, State, Transaction};
-
-use crate::admission::policy;
+use gantry_state::{Object, Op, State, Transaction};
 
 /// Maximum nesting depth of image indexes, as in the built-in registry.
 const INDEX_DEPTH_MAX: usize = 4;
@@ -35,7 +33,7 @@ pub fn private_tag(namespace: &Name, reference: &ImageReference) -> Option<Strin
 
 /// Returns the private tags that a reference can mean in `namespace`: the [`private_tag`], and for a name without a registry the one
 /// that the namespace's editors build it as.
-fn own_names(namespace: &Name, reference: &ImageReference) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn own_names(namespace: &Name, reference: &ImageReference) -> impl Iterator<Item = String> + use<> {
     let is_short_tag = reference.registry() == REGISTRY_DEFAULT && reference.digest().is_none();
     let built = is_short_tag.then(|| format!("{NAMESPACE_IMAGE_PREFIX}{namespace}/{}", reference.familiar()));
     private_tag(namespace, reference).into_iter().chain(built)
@@ -141,51 +139,6 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
                     "ask an administrator to tag it outside {NAMESPACE_IMAGE_PREFIX} or under {NAMESPACE_IMAGE_PREFIX}{namespace}/"
                 )));
             }
-        }
-    }
-    Ok(())
-}
-
-/// Returns the tags that services with host access refer to, each with one such service. They need not exist.
-#[must_use]
-pub fn privileged_tags(state: &State) -> BTreeMap<String, &Service> {
-    let mut tags = BTreeMap::new();
-    for service in state
-        .services()
-        .filter(|service| policy::has_host_access(state, service))
-    {
-        let references = service
-            .spec
-            .images()
-            .filter_map(|(image, _)| image.parse::<ImageReference>().ok());
-        for reference in references.filter(|reference| reference.digest().is_none()) {
-            let names = own_names(&service.namespace, &reference).chain([reference.to_string()]);
-            tags.extend(names.map(|tag| (tag, service)));
-        }
-    }
-    tags
-}
-
-/// Checks that a transaction sets and deletes none of the [`privileged_tags`].
-///
-/// # Errors
-/// [`ErrorCode::Denied`] if it does.
-pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
-    let mut privileged = None;
-    for op in &transaction.ops {
-        let reference = if let Op::Delete(Key::Tag(reference)) = op {
-            reference
-        } else if let Op::Put(object) = op
-            && let Object::Tag(tag) = object.as_ref()
-        {
-            &tag.reference
-        } else {
-            continue;
-        };
-        if let Some(service) = privileged.get_or_insert_with(|| privileged_tags(state)).get(reference) {
-            let reason = format!("is used by {}, which has access to its nodes", service.object());
-            return Err(ApiError::new(ErrorCode::Denied, format!("image {reference}"), reason)
-                .hint("use another tag, or ask an administrator"));
         }
     }
     Ok(())

@@ -2,18 +2,15 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `account_token` | signs and verifies the tokens of service accounts |
 //! | `admission` | turns API requests into transactions |
-//! | `catalog` | records image locations, tags and removals |
 //! | `controller` | reconciles the stored state, one transaction at a time |
-//! | `autoscale` | scales services by load |
-//! | `rebalance` | moves replicas to new nodes |
-//! | `moves` | moves and restores volumes, and keeps their standby copies |
-//! | `backups` | schedules the backups of volumes |
-//! | `rotation` | rotates the nodes' tunnel keys |
+//! | `tasks` | autoscaling, rebalancing, image pulls, ACME certificates, garbage collection and the rotation of tunnel keys |
+//! | `volumes`, `moves` | back up, delete, move and restore volumes, and keep their standby copies |
+//! | `nodes`, `session` | node liveness, registration and status reports |
 //! | `dispatch` | computes node assignments and tracks acknowledgements |
 //! | `watchers` | tracks what the clients that watch endpoints have been sent |
-//! | `session`, `lease`, `register`, `report` | node liveness, registration and status reports |
+//! | `catalog`, `image_access` | record image locations, tags and removals, and who may use an image |
+//! | `account_token` | signs and verifies the tokens of service accounts |
 //!
 //! `control-plane` drives it with Raft, gRPC and a real clock; the simulator drives the same code with seeded fakes.
 //!
@@ -22,34 +19,25 @@
 
 pub mod account_token;
 pub mod admission;
-mod autoscale;
-pub mod backups;
 pub mod catalog;
+mod clocks;
 mod controller;
-mod declared;
 pub mod dispatch;
-pub mod duplicate;
 pub mod image_access;
-mod lease;
 mod moves;
-mod operations;
-mod rebalance;
+mod nodes;
 pub mod refused_nodes;
-mod register;
-mod report;
-pub mod retention;
-mod rotation;
 mod session;
-mod static_addresses;
+pub mod tasks;
+pub mod volumes;
 pub mod watchers;
-mod work;
+mod writes;
 
-pub use autoscale::{AUTOSCALE_INTERVAL, MetricSample};
-pub use controller::{Clocks, Controller, EVENT_QUARANTINED, OutcomeUnknown, TermStatus, VolatileState};
-pub use declared::record_once;
-pub use lease::Leases;
+pub use clocks::Clocks;
+pub use controller::{Controller, OutcomeUnknown, TermStatus, VolatileState};
 pub use moves::suspend_volumes;
-pub use register::{NodeInfo, is_valid_name, register, register_all};
-pub use report::{Report, report};
-pub use rotation::rotate_tunnels;
+pub use nodes::{Leases, NodeInfo, Report, duplicate, is_valid_name, register, register_all, report};
 pub use session::{Session, SessionUpdate};
+pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};
+pub use tasks::tunnel_keys::rotate_tunnels;
+pub use writes::{EVENT_QUARANTINED, record_once};

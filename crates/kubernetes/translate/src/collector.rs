@@ -8,7 +8,8 @@
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::{ResourceType, Status};
-use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, resources};
+use gantry_leader::admission::{self, DeleteScope, leftovers, policy, resources};
+use gantry_leader::tasks::garbage;
 use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
@@ -24,7 +25,7 @@ pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.
 /// The transaction of one pass.
 pub(crate) struct Batch<'a> {
     write: Write<'a>,
-    size: owners::BatchSize,
+    size: garbage::BatchSize,
 }
 
 impl Batch<'_> {
@@ -50,7 +51,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     let principal = Principal::task("garbage-collector");
     let mut batch = Batch {
         write: Write::new(state, env, &principal, &[]),
-        size: owners::BatchSize::default(),
+        size: garbage::BatchSize::default(),
     };
     let kinds = [Kind::Namespace, Kind::Generic, Kind::Config, Kind::Secret];
     let all = kinds.into_iter().flat_map(|kind| state.resources(kind));
@@ -92,7 +93,7 @@ fn ownerless_settings(state: &State) -> impl Iterator<Item = &Key> {
     let is_ownerless = |found: &Resource| !found.metadata.owners.iter().any(|owner| state.has_uid(owner.uid));
     let dependents = state.dependents_of_missing((Uid(0), Key::Cluster)).map(|(_, key)| key);
     dependents.filter(move |key| {
-        matches!(key, Key::Resource(key) if owners::has_settings(key) && state.resource(key).is_some_and(is_ownerless))
+        matches!(key, Key::Resource(key) if garbage::has_settings(key) && state.resource(key).is_some_and(is_ownerless))
     })
 }
 

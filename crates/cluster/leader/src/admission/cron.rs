@@ -7,7 +7,7 @@ use gantry_model::{ApiError, ErrorCode, NAME_LENGTH_MAX, Name, Timestamp};
 use gantry_reconcile::{cron_run, run_name};
 use gantry_state::State;
 
-use super::apply::update_service;
+use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Decision, TransactionBuilder, validate};
 

@@ -10,9 +10,9 @@ use gantry_model::spec::{Application, DataKind, DataSpec, MountedSize, ServiceSp
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
 use gantry_state::{Claimant, Key, Object, Op, State};
 
-use super::apply::update_service;
+use super::services::{live_specs, update_service};
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, policy, resources, unchanged, volume_policies};
+use super::{Action, Change, TransactionBuilder, lifecycle, unchanged, volume_policies};
 
 /// The annotation of a config or secret that was written for a manifest, and is therefore deleted with it.
 const ANNOTATION_APPLIED: &str = "gantry.applied";
@@ -137,12 +137,12 @@ fn change(action: Action, kind: DataKind, name: &Name) -> Change {
 }
 
 /// Returns the current version of a config or secret.
-pub(super) fn version(resource: &Resource) -> Option<DataId> {
+pub(crate) fn version(resource: &Resource) -> Option<DataId> {
     resource.data()?.1.version
 }
 
 /// Returns the resource for content that belongs to a manifest. It keeps the type and the other metadata of a stored one.
-pub(super) fn applied(
+pub(crate) fn applied(
     builder: &TransactionBuilder<'_>,
     (kind, namespace, name): (DataKind, &Name, &Name),
     data: DataEntries,
@@ -163,7 +163,7 @@ pub(super) fn applied(
     if let Some(object) = resource.data_mut() {
         object.data = data;
     }
-    resources::succeeding(stored, resource, builder.env)
+    lifecycle::succeeding(stored, resource, builder.env)
 }
 
 /// Stores a config or secret. With new content, it also deletes the earlier versions that no service or retained revision refers to.
@@ -216,7 +216,7 @@ pub(super) fn users(state: &State, resource: &Resource) -> Vec<String> {
     let versions = state.versions_of(kind, namespace, &resource.metadata.name);
     let ids: BTreeSet<DataId> = versions.map(|record| record.id).collect();
     let is_user = |service: &&Service| {
-        let specs = policy::live_specs(state, service);
+        let specs = live_specs(state, service);
         let uses = |spec: &ServiceSpec| {
             let mut of_backups = volume_policies::secrets(spec).filter(|_| kind == DataKind::Secret);
             referred_to(spec).any(|id| ids.contains(&id)) || of_backups.any(|name| *name == resource.metadata.name)
@@ -312,20 +312,6 @@ pub(super) fn rotate(
     Ok(())
 }
 
-/// Points a spec at the versions that `stored` mounts, unless its replicas would be replaced anyway.
-pub(super) fn keep_versions(stored: &ServiceSpec, spec: &mut ServiceSpec) {
-    let mut kept = spec.clone();
-    for (container, before) in kept.containers_mut().zip(stored.containers()) {
-        let mounts = container.configs.iter_mut().chain(&mut container.secrets);
-        for (mount, earlier) in mounts.zip(before.configs.iter().chain(&before.secrets)) {
-            mount.id = earlier.id;
-        }
-    }
-    if !stored.replaces_replicas(&kept) {
-        *spec = kept;
-    }
-}
-
 /// Points a spec at newer versions of its configs and secrets. Returns whether any changed.
 fn renew(state: &State, spec: &mut ServiceSpec, newest: &BTreeMap<(DataKind, Name), DataId>) -> bool {
     let mut any = false;
@@ -357,7 +343,7 @@ pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name, is_sel
     for kind in [DataKind::Config, DataKind::Secret] {
         for resource in state.resources_in(kind.into(), namespace.as_str()) {
             if is_selected(resource)
-                && let Some(op) = resources::deletion(&mut resource.clone(), builder.env.now())
+                && let Some(op) = lifecycle::deletion(&mut resource.clone(), builder.env.now())
             {
                 builder
                     .changes

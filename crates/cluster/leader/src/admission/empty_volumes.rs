@@ -20,8 +20,8 @@ use gantry_reconcile::copies::Located;
 use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State};
 
 use super::Decision;
-use super::volume_deletion::matches_pattern;
 use crate::refused_nodes;
+use crate::volumes::deletion::matches_pattern;
 
 /// The number of volumes that a warning lists for each kind of alternative. A per-slot volume may have hundreds.
 const LISTED_MAX: usize = 3;

@@ -2,51 +2,53 @@
 //!
 //! **Invariant:** admission is pure and reads one view of the state. Preconditions make the transaction fail if its
 //! inputs have changed, and the caller then retries on a newer view.
+//! Out of scope: what the leader does without a request (`tasks`, `volumes`, `moves`).
 
 mod apply;
-pub mod certificate;
 mod cron;
-mod data;
+pub(crate) mod data;
+pub(crate) mod deletion;
 mod diff;
 pub mod empty_volumes;
 mod external;
 pub mod frontends;
-mod images;
+pub(crate) mod images;
 pub mod leftovers;
+mod lifecycle;
 mod network_policies;
 pub mod networks;
 mod operate;
 pub mod owners;
 pub mod policy;
 pub mod pools;
-pub mod pulls;
 pub mod resources;
 mod rollout;
+pub(crate) mod services;
 mod single;
 pub mod suspend;
-mod update_cause;
+pub(crate) mod update_cause;
 mod validate;
 pub mod volume_adoption;
 pub mod volume_deletion;
 pub mod volume_moves;
 mod volume_policies;
-pub mod volume_renaming;
-mod volumes;
+pub(crate) mod volumes;
 mod workload;
 
 use std::collections::BTreeMap;
 
+pub use crate::writes::unchanged;
+pub use apply::{apply, apply_request, apply_workload};
+pub use cron::{CronAction, control_cron};
+pub use deletion::{DeleteScope, delete, delete_and_forget_directories};
+pub use external::lacks_volume;
 use gantry_env::Env;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
 use gantry_model::{Name, Timestamp};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
-use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
-
-pub use apply::{DeleteScope, apply, apply_request, apply_workload, delete, delete_and_forget_directories};
-pub use cron::{CronAction, control_cron};
-pub use external::lacks_volume;
+use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
 pub use images::require_project_files;
 pub use operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
 pub use rollout::{RolloutAction, rollout_action};
@@ -92,7 +94,14 @@ pub struct Decision {
 }
 
 /// Marks a line of [`Change::details`] as a warning.
-const WARNING: &str = "warning: ";
+pub(crate) const WARNING: &str = "warning: ";
+
+impl From<Transaction> for Decision {
+    fn from(transaction: Transaction) -> Self {
+        let changes = Vec::new();
+        Self { transaction, changes }
+    }
+}
 
 impl Decision {
     /// Returns the warnings among the details of the changes.
@@ -138,7 +147,7 @@ impl Decision {
 }
 
 /// Returns the position of each service's first change, by name.
-fn service_positions(changes: &[Change]) -> BTreeMap<String, usize> {
+pub(crate) fn service_positions(changes: &[Change]) -> BTreeMap<String, usize> {
     let services = changes
         .iter()
         .enumerate()
@@ -234,14 +243,5 @@ impl<'a> TransactionBuilder<'a> {
             },
             changes: self.changes,
         }
-    }
-}
-
-/// Returns a precondition that the object is unchanged since `state`.
-#[must_use]
-pub fn unchanged(state: &State, key: Key) -> Precondition {
-    match state.modified(&key) {
-        0 => Precondition::Absent(key),
-        modified => Precondition::Unchanged { key, modified },
     }
 }

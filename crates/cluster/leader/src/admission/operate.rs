@@ -7,7 +7,7 @@ use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig}
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::{Key, Op, Precondition, State};
 
-use super::apply::update_service;
+use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Decision, TransactionBuilder, validate, volumes};
 

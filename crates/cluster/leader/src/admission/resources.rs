@@ -3,7 +3,7 @@
 //! **Invariant:** deleting a user removes its credentials and its grants in the same transaction.
 //! Out of scope: permissions and privilege escalation, which the caller checks against the same view.
 
-use gantry_env::{Env, FreshIds};
+use gantry_env::Env;
 use gantry_model::object::TokenRecord;
 use gantry_model::resource::{
     AccessTokenSpec, BUILT_IN_ROLES, Kind, OwnerKind, Resource, ResourceKey, Spec, Subject, UserRef, entries_size,
@@ -12,6 +12,7 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, Name, Timestamp, TokenId, Uid}
 use gantry_reconcile::claims::unclaimed;
 use gantry_state::{Claimant, Key, Object, Op, Precondition, State, Transaction};
 
+use super::lifecycle::{deletion, succeeding};
 use super::{TransactionBuilder, data, frontends, network_policies, networks, owners, unchanged, volume_deletion};
 
 /// Maximum number of cluster-scoped resources of one kind, and of generic resources in a namespace.
@@ -189,19 +190,6 @@ fn remove_unused(state: &State, env: &dyn Env, mut resource: Resource) -> Result
     Ok(Admitted { resource, transaction })
 }
 
-/// Returns the operation that deletes a resource or, if it has finalizers, sets its deletion time; `None` if that is already set.
-pub(super) fn deletion(resource: &mut Resource, now: Timestamp) -> Option<Op> {
-    if resource.metadata.finalizers.is_empty() {
-        return Some(Op::Delete(Key::Resource(resource.key())));
-    }
-    if resource.metadata.deleted_at.is_some() {
-        return None;
-    }
-    resource.metadata.deleted_at = Some(now);
-    resource.metadata.generation += 1;
-    Some(Op::put(resource.clone()))
-}
-
 /// Returns a stored resource.
 ///
 /// # Errors
@@ -275,30 +263,6 @@ fn validate(resource: &Resource) -> Result<(), ApiError> {
         return Err(ApiError::new(ErrorCode::Invalid, object, reason));
     }
     resource.validate().map_err(|violations| violations.into_error(object))
-}
-
-/// Sets the fields that belong to the server in a resource that is new or replaces `stored`.
-pub(super) fn succeeding(stored: Option<&Resource>, mut resource: Resource, env: &dyn Env) -> Resource {
-    if let Spec::Network(network) = &mut resource.spec {
-        network.status = None;
-    }
-    if let Some(object) = resource.data_mut() {
-        let same = stored
-            .and_then(Resource::data)
-            .filter(|(_, old)| old.data == object.data);
-        object.version = same.and_then(|(_, old)| old.version).or_else(|| Some(env.data_id()));
-    }
-    let is_changed = stored.is_none_or(|stored| stored.spec != resource.spec);
-    let old = stored.map(|stored| &stored.metadata);
-    let new = &mut resource.metadata;
-    new.uid = old.map_or_else(|| env.uid(), |old| old.uid);
-    new.generation = old.map_or(0, |old| old.generation) + u64::from(is_changed);
-    new.created_at = old.map_or_else(|| env.now(), |old| old.created_at);
-    new.deleted_at = old.and_then(|old| old.deleted_at);
-    if let Some(old) = old.filter(|_| new.document.is_empty()) {
-        new.document.clone_from(&old.document);
-    }
-    resource
 }
 
 fn find_version<'a>(state: &'a State, key: &ResourceKey, version: u64) -> Result<&'a Resource, ApiError> {
@@ -436,6 +400,8 @@ fn remove_from_bindings(state: &State, user: &Name, transaction: &mut Transactio
 
 #[cfg(test)]
 mod tests {
+    use gantry_env::FreshIds;
+
     use gantry_env::Seeded;
     use gantry_model::DurationMs;
     use gantry_model::object::{IdentityRecord, Role};

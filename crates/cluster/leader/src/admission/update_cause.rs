@@ -4,7 +4,7 @@ use std::fmt;
 
 /// Why a service is updated. Its text appears in the revision history and in events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UpdateCause {
+pub(crate) enum UpdateCause {
     Apply,
     Update,
     /// An update that sets the image.

@@ -5,10 +5,9 @@ use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::volume_move::VolumeMove;
 use gantry_model::{ApiError, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
-use gantry_reconcile::moves::{MoveGroup, describe};
+use gantry_reconcile::moves::{MoveGroup, describe, unfenced_user};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
-use super::volume_moves::{check_fenced, decision, find_volume};
 use super::{Decision, unchanged};
 use crate::moves::{adoption, writes};
 
@@ -170,7 +169,7 @@ fn excluded(record: &VolumeRecord, reason: &str) -> ApiError {
 fn start(state: &State, record: &VolumeRecord, mut started: VolumeMove, is_forced: bool) -> Result<Decision, ApiError> {
     started.is_forced = is_forced;
     check_fenced(state, record, &started)?;
-    Ok(decision(writes::create(state, started)))
+    Ok(Decision::from(writes::create(state, started)))
 }
 
 /// Ends a dispute without a copy, so that the next replica creates the volume. The known copies are kept.
@@ -202,7 +201,7 @@ pub fn start_empty(state: &State, now: Timestamp, key: &str) -> Result<Decision,
     let mut transaction = adoption::settle(state, now, emptied);
     let event = adoption::warning(record, "continues empty, as an operator has chosen");
     transaction.ops.push(Op::Record(event));
-    Ok(decision(transaction))
+    Ok(Decision::from(transaction))
 }
 
 /// Binds one of the [`gantry_reconcile::unconfirmed_volumes`] to a node, so that its replicas start there.
@@ -225,7 +224,9 @@ pub fn confirm(state: &State, now: Timestamp, record: &VolumeRecord, node: &Node
     };
     let transaction = Transaction::new(now, vec![Op::put(Object::Volume(Box::new(confirmed)))]);
     let transaction = transaction.requiring(unchanged(state, Key::Volume(record.key.clone())));
-    Ok(decision(transaction.requiring(unchanged(state, Key::Node(node.id)))))
+    Ok(Decision::from(
+        transaction.requiring(unchanged(state, Key::Node(node.id))),
+    ))
 }
 
 fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
@@ -253,4 +254,24 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
 fn refused(record: &VolumeRecord, reason: &str) -> ApiError {
     ApiError::new(ErrorCode::Conflict, record.describe(), reason)
         .hint(format!("`{}` lists the copies", copies::list_command(record)))
+}
+
+pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
+    let source = record.transfer.source;
+    let running = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced);
+    running.zip(state.node(source)).map_or(Ok(()), |(replica, node)| {
+        let reason = format!(
+            "{} may still be running on node {}, which is unreachable",
+            replica.object(),
+            node.name
+        );
+        Err(ApiError::new(ErrorCode::Conflict, volume.describe(), reason)
+            .hint("make sure that the machine is off, and add --force"))
+    })
+}
+
+pub(super) fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
+    state
+        .volume(key)
+        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found"))
 }

@@ -1,20 +1,16 @@
-//! Deletion of volumes. A deletion is a time on a [`VolumeRecord`], which remains until its node has removed the data.
-//!
-//! **Invariant:** data is removed only while no remaining service mounts it. A service that starts to mount it cancels the deletion,
-//! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
-//! Out of scope: calling the nodes (`control-plane`).
+//! Selects the volumes that a user deletes, and marks their records. `volumes::deletion` takes the steps that follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::container::{LABEL_SEEDED, Volume};
-use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
+use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{Resource, ResourceKey};
-use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
+use gantry_model::spec::{LocalKind, anonymous_service_prefix, is_anonymous_volume};
 use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, Timestamp};
-use gantry_reconcile::copies::Located;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::{DeleteScope, unchanged};
+use crate::volumes::deletion::{anonymous_owner, copy_key, has_container, matches_pattern, name_or_prefix, users};
 
 /// The volumes that belong to services being deleted.
 #[derive(Debug)]
@@ -39,19 +35,6 @@ pub enum Disposition {
     Deferred,
     /// Another service or a standalone container uses it.
     Kept,
-}
-
-/// The next step of a deletion.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
-    /// The node is down, or replicas are still stopping.
-    Wait,
-    /// The node must remove the data.
-    Remove,
-    /// The volume is in use again.
-    Cancel,
-    /// Nothing is left to remove.
-    Finish,
 }
 
 impl Selection {
@@ -235,29 +218,6 @@ pub(super) fn delete_one(
     Ok((resource, transaction))
 }
 
-/// Replaces the record of a deleted claim's volume by one under `key`, a [released key](gantry_model::claim_volumes::released_key).
-/// With `is_deleted`, its data is then removed.
-#[must_use]
-pub fn release(state: &State, now: Timestamp, record: &VolumeRecord, key: String, is_deleted: bool) -> Transaction {
-    let namespace = &record.user.namespace;
-    let released = VolumeRecord {
-        key,
-        user: QualifiedName {
-            namespace: namespace.clone(),
-            name: namespace.clone(),
-        },
-        deleted_at: record.deleted_at.or(is_deleted.then_some(now)),
-        // Only a recovery of the deleted volume puts it in force again.
-        backup: record.backup.clone().filter(|_| is_deleted),
-        ..record.clone()
-    };
-    let ops = vec![
-        Op::Delete(Key::Volume(record.key.clone())),
-        Op::put(Object::Volume(Box::new(released))),
-    ];
-    replace(state, now, record, ops)
-}
-
 fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) {
     if record.deleted_at.is_none() {
         record.deleted_at = Some(transaction.at);
@@ -265,173 +225,5 @@ fn mark(state: &State, mut record: VolumeRecord, transaction: &mut Transaction) 
             .require
             .push(unchanged(state, Key::Volume(record.key.clone())));
         transaction.ops.push(Op::put(Object::Volume(Box::new(record))));
-    }
-}
-
-/// Returns the next step for a record of [`State::deleted_volumes`].
-#[must_use]
-pub fn next_step(state: &State, record: &VolumeRecord) -> Step {
-    if !record.is_released() && !users(state, name_or_prefix(record)).is_empty() {
-        return Step::Cancel;
-    }
-    let Some(node) = state.node(record.node).filter(|_| record.lost.is_none()) else {
-        return Step::Finish;
-    };
-    if record.renamed_from.is_some() {
-        return Step::Wait;
-    }
-    if record.is_released() && has_namesake(node, record) {
-        return Step::Finish;
-    }
-    if record.is_released() && is_name_mounted(state, record) {
-        return Step::Wait;
-    }
-    // A replica that has not stopped yet could create the volume again.
-    let own = state
-        .replicas_on(node.id)
-        .filter(|replica| replica.namespace == record.user.namespace);
-    let mut services = own
-        .filter(|replica| replica.holds_resources())
-        .filter_map(|replica| state.service(replica.service));
-    match node.status == NodeStatus::Ready && !services.any(|service| is_leaving(state, service)) {
-        true => Step::Remove,
-        false => Step::Wait,
-    }
-}
-
-/// Returns whether another volume has the name of a released one. A later claim may have created it, in a history that a recovery has lost.
-pub(super) fn has_namesake(node: &Node, record: &VolumeRecord) -> bool {
-    Located::on(node).any(|located| located.is_bound(record) && !located.is_owned_by(record))
-}
-
-/// Returns whether a pod mounts a released volume. It outlives its claim if a user removes the claim's finalizer.
-pub(super) fn is_name_mounted(state: &State, record: &VolumeRecord) -> bool {
-    let mut running = state
-        .replicas_on(record.node)
-        .filter(|replica| replica.holds_resources());
-    running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name))
-}
-
-/// Returns whether a standalone container mounts the volume. Only the names of replicas have a namespace.
-#[must_use]
-pub fn has_container(volume: &Volume) -> bool {
-    volume.users.iter().any(|user| !user.contains('/'))
-}
-
-/// Ends a deletion whose data is gone. Does nothing if the record has changed since.
-#[must_use]
-pub fn finish(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
-    replace(state, now, record, vec![Op::Delete(Key::Volume(record.key.clone()))])
-}
-
-/// Ends a deletion and keeps the data. Does nothing if the record has changed since.
-#[must_use]
-pub fn cancel(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
-    let object = format!("volume {}/{}", record.user.namespace, name_or_prefix(record));
-    let warning = NewEvent::new(object, EVENT_WARNING, "was not removed, because it is in use again");
-    replace(state, now, record, vec![keep(record), Op::Record(warning)])
-}
-
-/// Returns the write that ends a deletion without removing the data. A record that remained only for the deletion ends with it.
-pub(crate) fn keep(record: &VolumeRecord) -> Op {
-    let kept = VolumeRecord {
-        deleted_at: None,
-        ..record.clone()
-    };
-    match record.kind == LocalKind::Anonymous || record.key == copy_key(&record.name, record.node) {
-        true => Op::Delete(Key::Volume(kept.key)),
-        false => Op::put(Object::Volume(Box::new(kept))),
-    }
-}
-
-/// Returns a transaction of `ops`, or of none if the record has changed since.
-pub(super) fn replace(state: &State, now: Timestamp, record: &VolumeRecord, mut ops: Vec<Op>) -> Transaction {
-    if state.volume(&record.key) != Some(record) {
-        ops.clear();
-    }
-    Transaction::new(now, ops).requiring(unchanged(state, Key::Volume(record.key.clone())))
-}
-
-fn copy_key(name: &str, node: NodeId) -> String {
-    format!("{name}@{node}")
-}
-
-fn name_or_prefix(record: &VolumeRecord) -> &str {
-    if record.kind == LocalKind::Anonymous {
-        &record.key
-    } else {
-        &record.name
-    }
-}
-
-/// Returns whether the service that last used a named volume has been changed not to mount it, and nothing else mounts it.
-#[must_use]
-pub fn is_left_behind(state: &State, record: &VolumeRecord) -> bool {
-    let last = state.service_named(&record.user.namespace, &record.user.name);
-    record.kind.is_named()
-        && !is_anonymous_volume(&record.name)
-        && last.is_some_and(|service| service.spec.template.pod.is_none())
-        && users(state, &record.name).is_empty()
-        && !state.is_mounted(record)
-}
-
-/// Returns the remaining services of all namespaces that mount a volume: as itself, as the volume of one slot, or through a join.
-pub(crate) fn users<'a>(state: &'a State, volume: &str) -> Vec<&'a Service> {
-    let template = volume.rsplit_once('.').map(|(base, _)| format!("{base}.{VOLUME_SLOT}"));
-    let of_slots = template.filter(|template| matches_pattern(volume, template));
-    let mut users: Vec<&Service> = state.volume_users(volume).collect();
-    users.extend(of_slots.iter().flat_map(|template| state.volume_users(template)));
-    if let Some(owner) = anonymous_owner(state, volume) {
-        let inherits = |join: &Join| {
-            join.kind.is_volumes()
-                && matches!(&join.source, JoinSource::Service { service, .. } if *service == owner.name)
-        };
-        let joiners = state.joiners_of(&owner.namespace, &owner.name);
-        users.extend(joiners.filter(|other| other.spec.external_joins().any(inherits)));
-    }
-    users.retain(|service| !is_leaving(state, service));
-    users
-}
-
-/// Returns the service that an anonymous volume, or a prefix of such volumes, belongs to.
-fn anonymous_owner<'a>(state: &'a State, volume: &str) -> Option<&'a Service> {
-    let id: ServiceId = volume.split('.').nth(1)?.parse().ok()?;
-    state
-        .service(id)
-        .filter(|_| volume.starts_with(&anonymous_service_prefix(id)))
-}
-
-/// The runs of a cron job are deleted some time after it.
-fn is_leaving(state: &State, service: &Service) -> bool {
-    service.deleting
-        || service
-            .owner
-            .is_some_and(|id| state.service(id).is_none_or(|cron_job| cron_job.deleting))
-}
-
-pub(super) fn matches_pattern(volume: &str, pattern: &str) -> bool {
-    if let Some(prefix) = pattern.strip_suffix('*') {
-        return volume.starts_with(prefix);
-    }
-    match pattern.split_once(VOLUME_SLOT) {
-        Some((before, after)) => {
-            let slot = volume.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
-            slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
-        }
-        None => volume == pattern,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_template_matches_the_volumes_of_slots() {
-        assert!(matches_pattern("shop_data", "shop_data") && !matches_pattern("shop_data_2", "shop_data"));
-        assert!(matches_pattern("shop_data.12", "shop_data.{{.Task.Slot}}"));
-        for other in ["shop_data", "shop_data.", "shop_data.x", "shop_data.1.2"] {
-            assert!(!matches_pattern(other, "shop_data.{{.Task.Slot}}"), "{other}");
-        }
     }
 }

@@ -6,10 +6,11 @@ use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
-use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating, unfenced_user};
+use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating};
 use gantry_state::{State, Transaction};
 
-use super::{Decision, volume_adoption};
+use super::Decision;
+use super::volume_adoption::{self, check_fenced, find_volume};
 use crate::moves::{standby, writes};
 
 /// Maximum number of unfinished moves off one node. It leaves room among the node's reports for incoming and ended moves.
@@ -40,7 +41,7 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
     let group = MoveGroup::of(state, volume).map_err(refused)?;
     match group.current_move(state) {
         Some(current) if (current.transfer.origin, current.transfer.target) == (Origin::Source, target.id) => {
-            return Ok((current.id(), decision(Transaction::new(now, Vec::new()))));
+            return Ok((current.id(), Decision::from(Transaction::new(now, Vec::new()))));
         }
         Some(current) => {
             return Err(conflict(format!("is already part of the {}", describe(state, current)))
@@ -53,7 +54,7 @@ pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -
     let mut record = writes::new_move(state, now, id, (volume, group), target.id);
     record.rate_limit = request.rate_limit;
     let transaction = writes::create(state, record);
-    Ok((id, decision(transaction)))
+    Ok((id, Decision::from(transaction)))
 }
 
 fn check_source(state: &State, id: NodeId) -> Result<(), String> {
@@ -97,7 +98,7 @@ pub fn promote(
         .filter(|volume_move| !volume_move.phase.has_outcome())
     {
         return match current.transfer.origin {
-            Origin::Standby => Ok((current.id(), decision(Transaction::new(now, Vec::new())))),
+            Origin::Standby => Ok((current.id(), Decision::from(Transaction::new(now, Vec::new())))),
             Origin::Source | Origin::Backup | Origin::Adopted => {
                 Err(refused(format!("it is part of the {}", describe(state, current))))
             }
@@ -126,7 +127,7 @@ pub fn promote(
         ..record.clone()
     };
     check_fenced(state, volume, &record)?;
-    Ok((record.id(), decision(standby::promote(state, now, record))))
+    Ok((record.id(), Decision::from(standby::promote(state, now, record))))
 }
 
 /// A user's request to replace a volume with a backup.
@@ -180,7 +181,7 @@ pub fn restore(
     let mut record = new_restore(state, now, id, request)?;
     record.taken_at = Some(taken_at);
     let transaction = writes::create(state, record);
-    Ok((id, decision(transaction)))
+    Ok((id, Decision::from(transaction)))
 }
 
 fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreRequest) -> Result<VolumeMove, ApiError> {
@@ -238,26 +239,6 @@ fn check_backed_up(state: &State, group: &MoveGroup) -> Result<(), String> {
     })
 }
 
-pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
-    let source = record.transfer.source;
-    let running = unfenced_user(state, source, &record.keys).filter(|_| !record.is_forced);
-    running.zip(state.node(source)).map_or(Ok(()), |(replica, node)| {
-        let reason = format!(
-            "{} may still be running on node {}, which is unreachable",
-            replica.object(),
-            node.name
-        );
-        Err(ApiError::new(ErrorCode::Conflict, volume.describe(), reason)
-            .hint("make sure that the machine is off, and add --force"))
-    })
-}
-
-pub(super) fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
-    state
-        .volume(key)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found"))
-}
-
 /// Aborts a move. Does nothing if it is already aborted.
 ///
 /// # Errors
@@ -267,7 +248,7 @@ pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, Api
     let record = state.volume_move(id).ok_or_else(missing)?;
     let conflict = |reason: String| ApiError::new(ErrorCode::Conflict, record.transfer.to_string(), reason);
     if record.phase == MovePhase::Aborted {
-        return Ok(decision(Transaction::new(now, Vec::new())));
+        return Ok(Decision::from(Transaction::new(now, Vec::new())));
     }
     if !record.phase.is_cancellable() {
         return Err(
@@ -280,12 +261,5 @@ pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, Api
         return Err(conflict(format!("is moved by the drain of node {}", node.name))
             .hint(format!("run `gantry node drain {} --keep-volumes`", node.name)));
     }
-    Ok(decision(writes::fail(state, now, record, "it was cancelled")))
-}
-
-pub(super) const fn decision(transaction: Transaction) -> Decision {
-    Decision {
-        transaction,
-        changes: Vec::new(),
-    }
+    Ok(Decision::from(writes::fail(state, now, record, "it was cancelled")))
 }

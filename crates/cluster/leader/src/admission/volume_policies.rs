@@ -9,7 +9,7 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
 
 use super::TransactionBuilder;
-use crate::backups;
+use crate::volumes::backups;
 
 /// Iterates over the secrets that the backups of a service's volumes use.
 pub(super) fn secrets(spec: &ServiceSpec) -> impl Iterator<Item = &Name> {

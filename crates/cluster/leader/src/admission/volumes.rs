@@ -47,7 +47,7 @@ pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError
 ///
 /// # Errors
 /// See [`check_volumes`].
-pub(super) fn check_conflicts(builder: &TransactionBuilder<'_>) -> Result<(), ApiError> {
+pub(crate) fn check_conflicts(builder: &TransactionBuilder<'_>) -> Result<(), ApiError> {
     let services: Vec<&Service> = builder.services().filter(has_data).collect();
     if services.is_empty() {
         return Ok(());

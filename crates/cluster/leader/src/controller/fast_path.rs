@@ -14,8 +14,8 @@ use gantry_reconcile::{View, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Object, Op, Outcome, Precondition, State, Transaction};
 
+use super::op_effects::{assumed_replica, service_record};
 use super::{Clocks, Controller, LiveAcks, OPS_PER_PASS, VolatileState};
-use crate::operations::{assumed_replica, service_record};
 
 impl Controller {
     /// Whether the controller has seen all of its own writes and has no pending work.

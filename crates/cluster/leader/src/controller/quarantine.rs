@@ -16,8 +16,7 @@ use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{ServicePlan, View, reconcile};
 use gantry_state::{Key, NewEvent, Op, Precondition, State};
 
-/// Kind of the event that is recorded when an object or report is quarantined.
-pub const EVENT_QUARANTINED: &str = "quarantined";
+use crate::EVENT_QUARANTINED;
 
 /// Time until a quarantined service is retried. The cause may be elsewhere, such as in a node's record, and may be gone
 /// by then.

@@ -14,7 +14,7 @@ use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::assess;
 use gantry_state::State;
 
-use crate::work::RequeueTimers;
+use super::queue::RequeueTimers;
 
 /// How long a busy controller postpones a status.
 const DELAY_MAX: DurationMs = DurationMs::secs(1);

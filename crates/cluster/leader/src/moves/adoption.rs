@@ -17,8 +17,9 @@ use gantry_scheduler::meets_constraints;
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
 use super::writes;
-use crate::admission::{unchanged, volume_deletion};
 use crate::record_once;
+use crate::volumes::deletion;
+use crate::writes::unchanged;
 
 /// Delay before an automatic adoption is repeated.
 const RETRY_DELAY: DurationMs = DurationMs::secs(30);
@@ -255,7 +256,7 @@ pub(crate) fn check_target(state: &State, record: &VolumeRecord, node: &Node) ->
 
 /// Explains that the constraints of a service that mounts the record's volumes exclude the node.
 pub(crate) fn exclusion(state: &State, record: &VolumeRecord, node: &Node) -> Option<String> {
-    let mut services = volume_deletion::users(state, &record.name);
+    let mut services = deletion::users(state, &record.name);
     if record.kind == LocalKind::Anonymous {
         services.extend(state.service_named(&record.user.namespace, &record.user.name));
     }

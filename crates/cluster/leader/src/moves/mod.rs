@@ -19,9 +19,9 @@ use gantry_model::{DurationMs, MoveId, NodeId, ServiceId, Timestamp};
 use gantry_reconcile::View;
 use gantry_state::{Change, Key, Object, Op, State, Transaction};
 
-use crate::admission::unchanged;
-use crate::backups;
-use crate::controller::Clocks;
+use crate::Clocks;
+use crate::volumes::backups;
+use crate::writes::unchanged;
 pub use recovery::suspend_volumes;
 
 /// Minimum interval between searches for work that no report triggers: timeouts, drains and expired records.

@@ -10,7 +10,7 @@ use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
 
 use super::phases::reported;
 use super::writes;
-use crate::admission::volume_deletion;
+use crate::volumes::deletion;
 
 const INTERRUPTED: &str = "it was interrupted by a recovery of the cluster";
 
@@ -35,7 +35,7 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
     // The lost history may have deleted such a volume and then created another of the same name.
     for record in state.deleted_volumes() {
         let message = format!("cancelled the pending deletion of {}", record.describe());
-        ops.push(volume_deletion::keep(record));
+        ops.push(deletion::keep(record));
         ops.push(Op::Record(NewEvent::new("cluster", EVENT_WARNING, message)));
     }
     for mut node in state.nodes().cloned() {

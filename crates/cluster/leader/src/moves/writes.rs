@@ -14,7 +14,7 @@ use gantry_reconcile::copies;
 use gantry_reconcile::moves::{MoveGroup, describe};
 use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
 
-use crate::admission::unchanged;
+use crate::writes::unchanged;
 
 /// The kind of the events for the start and the end of a move.
 const EVENT_MOVE: &str = "move";

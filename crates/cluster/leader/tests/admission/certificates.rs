@@ -1,7 +1,7 @@
 //! The limits on what an ACME CA can store, and the turns of orders.
 
 use gantry_env::Env;
-use gantry_leader::admission::certificate::{DueCertificate, OrderQueue};
+use gantry_leader::tasks::certificate::{DueCertificate, OrderQueue};
 
 use super::*;
 

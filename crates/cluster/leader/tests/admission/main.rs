@@ -20,7 +20,8 @@ mod updates;
 use std::collections::BTreeMap;
 
 use gantry_env::Seeded;
-use gantry_leader::admission::{self, Action, CronAction, Decision, DeleteScope, RolloutAction, certificate};
+use gantry_leader::admission::{self, Action, CronAction, Decision, DeleteScope, RolloutAction};
+use gantry_leader::tasks::certificate;
 use gantry_model::object::{
     Availability, ClusterConfig, ClusterRecord, ImageRecord, Node, NodeFacts, NodeStatus, Rollout, RolloutKind,
     RolloutState, RootCertificate, Service, TagRecord,

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use gantry_leader::admission::volume_deletion::{self, Disposition, Selection, Step};
-use gantry_leader::admission::{owners, resources};
+use gantry_leader::admission::resources;
+use gantry_leader::admission::volume_deletion::{Disposition, Selection};
+use gantry_leader::tasks::garbage;
+use gantry_leader::volumes::deletion::{self, Step};
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::{DataObject, OwnerKind, OwnerReference, Resource, RoleSpec, Spec, UserSpec};
 use gantry_model::spec::DataItems;
@@ -73,12 +75,12 @@ impl Cluster {
     }
 
     fn collect_garbage(&mut self) {
-        let start = owners::Cursor::default();
+        let start = garbage::Cursor::default();
         for _ in 0..4 {
-            let (transaction, _) = owners::collect_garbage(&self.state, &self.env, &start);
+            let (transaction, _) = garbage::collect_garbage(&self.state, &self.env, &start);
             self.commit(&transaction);
         }
-        assert_eq!(owners::collect_garbage(&self.state, &self.env, &start).0.ops, []);
+        assert_eq!(garbage::collect_garbage(&self.state, &self.env, &start).0.ops, []);
     }
 }
 
@@ -209,9 +211,9 @@ fn the_collector_examines_a_limited_number_of_objects_and_reaches_all_in_turn() 
         cluster.remove(&held).expect("it exists");
     }
     let last = cluster.create(&config("last", &[gone(3)]));
-    let mut cursor = owners::Cursor::default();
+    let mut cursor = garbage::Cursor::default();
     let mut pass = |cluster: &mut Cluster| {
-        let (transaction, next) = owners::collect_garbage(&cluster.state, &cluster.env, &cursor);
+        let (transaction, next) = garbage::collect_garbage(&cluster.state, &cluster.env, &cursor);
         cursor = next;
         cluster.commit(&transaction);
     };
@@ -361,17 +363,17 @@ fn a_deleted_volume_waits_for_its_node_and_is_kept_if_it_is_mounted_again() {
     let [record] = deleted.as_slice() else {
         panic!("{deleted:?}")
     };
-    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Remove);
+    assert_eq!(deletion::next_step(&cluster.state, record), Step::Remove);
     let down = Op::MarkNodeDown {
         node: NodeId(1),
         ready_since: Timestamp(1),
     };
     cluster.commit(&Transaction::new(Timestamp(2), vec![down]));
-    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Wait);
+    assert_eq!(deletion::next_step(&cluster.state, record), Step::Wait);
 
     cluster.apply(&application(&[("restored", with_volumes(&["own"]))]));
-    assert_eq!(volume_deletion::next_step(&cluster.state, record), Step::Cancel);
-    let cancellation = volume_deletion::cancel(&cluster.state, Timestamp(3), record);
+    assert_eq!(deletion::next_step(&cluster.state, record), Step::Cancel);
+    let cancellation = deletion::cancel(&cluster.state, Timestamp(3), record);
     cluster.commit(&cancellation);
     assert_eq!(cluster.state.deleted_volumes().count(), 0);
 }

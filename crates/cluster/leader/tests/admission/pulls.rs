@@ -1,9 +1,10 @@
 //! The pull phase of a revision, from admission to the stored result.
 
 use gantry_env::Env;
-use gantry_leader::admission::pulls::{Pull, keep_tags};
+use gantry_leader::admission::policy::check_tag_changes;
 use gantry_leader::catalog::{point_tag, record_pull};
-use gantry_leader::image_access::{check_tag_changes, check_use, may_fetch};
+use gantry_leader::image_access::{check_use, may_fetch};
+use gantry_leader::tasks::pulls::{Pull, keep_tags};
 use gantry_model::build::RegistryAuth;
 use gantry_model::container::PullPolicy;
 use gantry_model::object::{ConditionReason, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, Node};

@@ -1,8 +1,9 @@
 //! Volumes whose history a recovery of the cluster has lost.
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
-use gantry_leader::admission::volume_renaming::{self, Step};
-use gantry_leader::{refused_nodes, retention};
+use gantry_leader::refused_nodes;
+use gantry_leader::volumes::renaming::{self, Step};
+use gantry_leader::volumes::retention;
 use gantry_model::Uid;
 use gantry_model::object::{Recovery, Replica, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
@@ -126,7 +127,7 @@ fn a_restored_rename_spares_a_later_volume_with_the_former_name() {
     let step = |volumes: &[(&str, u64)]| {
         let mut cluster = recovered();
         report(&mut cluster, NodeId(1), volumes);
-        volume_renaming::next_step(&cluster.state, &record)
+        renaming::next_step(&cluster.state, &record)
     };
     assert_eq!(step(&[(CLAIM, 1)]), Some(Step::Rename));
     assert_eq!(step(&[(CLAIM, 2), (RELEASED, 1)]), Some(Step::Finish));

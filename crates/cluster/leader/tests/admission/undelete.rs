@@ -1,7 +1,7 @@
 //! A recovered volume gets its backup policy back.
 
-use gantry_leader::admission::{leftovers, volume_deletion};
-use gantry_leader::backups;
+use gantry_leader::admission::leftovers;
+use gantry_leader::volumes::{backups, deletion};
 use gantry_model::object::{BackupStatus, VolumeRecord};
 use gantry_model::volume_copy::{COPY_RETENTION, CopyKind, Lineage, VolumeCopy};
 use gantry_model::{MoveId, QualifiedName, Uid};
@@ -49,7 +49,7 @@ fn with_deleted_volume(is_ordered: bool) -> Cluster {
     report(&mut cluster, at, Some((CopyKind::Current, Uid(1))));
     if is_ordered {
         let record = cluster.state.volume(DATA).expect("a record");
-        let finished = volume_deletion::finish(&cluster.state, at, record);
+        let finished = deletion::finish(&cluster.state, at, record);
         cluster.commit(&finished);
         // The report of the removal comes later.
         report(&mut cluster, at, Some((CopyKind::Current, Uid(1))));

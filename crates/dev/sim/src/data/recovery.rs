@@ -1,7 +1,8 @@
 //! Restores of the cluster as the manual describes them, and the end of a run, in which the project must run again.
 
 use gantry_env::Env;
-use gantry_leader::{admission, retention};
+use gantry_leader::admission;
+use gantry_leader::volumes::retention;
 use gantry_model::DurationMs;
 use gantry_model::object::{Recovery, RecoveryHold, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};

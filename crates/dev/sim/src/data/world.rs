@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::{Env, FreshIds, Seeded};
-use gantry_leader::admission::volume_deletion::{self, Step};
-use gantry_leader::{Clocks, Controller, NodeInfo, Report, VolatileState, retention};
+use gantry_leader::volumes::deletion::{self, Step};
+use gantry_leader::volumes::retention;
+use gantry_leader::{Clocks, Controller, NodeInfo, Report, VolatileState};
 use gantry_model::object::{NodeCondition, NodeFacts};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::volume_move::{MoveAction, Transfer};
@@ -392,16 +393,16 @@ impl World {
         for record in self.state.deleted_volumes().cloned().collect::<Vec<_>>() {
             let node = Self::index(record.node);
             let now = self.env.now();
-            let transaction = match volume_deletion::next_step(&self.state, &record) {
-                Step::Cancel => volume_deletion::cancel(&self.state, now, &record),
-                Step::Finish => volume_deletion::finish(&self.state, now, &record),
+            let transaction = match deletion::next_step(&self.state, &record) {
+                Step::Cancel => deletion::cancel(&self.state, now, &record),
+                Step::Finish => deletion::finish(&self.state, now, &record),
                 Step::Remove if self.machines[node].agent.is_some() && self.is_on_time() => {
                     let names = self.machines[node].disk.copies.keys();
                     let names: Vec<String> = names.filter(|name| record.covers(name)).cloned().collect();
                     if !names.iter().all(|name| self.delete(node, name).is_some()) {
                         continue;
                     }
-                    volume_deletion::finish(&self.state, now, &record)
+                    deletion::finish(&self.state, now, &record)
                 }
                 Step::Remove | Step::Wait => continue,
             };

@@ -3,7 +3,7 @@
 //! A PersistentVolume is a view, so what Kubernetes stores in it is in the status of the claim's document, which no client sees.
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_leader::admission::volume_deletion;
+use gantry_leader::volumes::deletion;
 use gantry_model::claim_volumes::{claim_of, released_key, volume_of, volume_of_resource};
 use gantry_model::object::VolumeRecord;
 use gantry_model::plural;
@@ -71,7 +71,7 @@ pub(crate) fn release_volumes(write: &mut Write<'_>, removed: &Resource) -> Resu
     let is_deleted = policy(&state, &claim) == DELETE;
     for record in records(&state, &volume) {
         let key = key_after_release(&claim, record);
-        write.add(volume_deletion::release(&state, now, record, key, is_deleted))?;
+        write.add(deletion::release(&state, now, record, key, is_deleted))?;
     }
     Ok(())
 }

@@ -16,7 +16,8 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
-use super::{live_specs, new_violations, writes_by_namespace};
+use super::{new_violations, writes_by_namespace};
+use crate::admission::services::live_specs;
 use crate::admission::{Decision, resources};
 
 /// Maximum length of the value of [`ANNOTATION_PRIVILEGED_FOR`], which can contain a path.

@@ -9,6 +9,7 @@ mod ownership;
 mod pod_security;
 mod quota;
 mod reserved;
+mod tags;
 mod termination;
 
 use std::collections::BTreeMap;
@@ -16,16 +17,16 @@ use std::collections::BTreeMap;
 use gantry_model::limits::DURATION_MAX;
 use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{PodSecurityLevel, Resource, image_namespace};
-use gantry_model::spec::{Application, ServiceSpec};
+use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name};
-use gantry_reconcile::runnable_revisions;
 use gantry_state::{Claimant, Key, Object, Op, State, Transaction};
+use level::{configured_level, namespace_key};
+use pod_security::violations;
 
 use super::unchanged;
-use level::{configured_level, namespace_key};
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
-use pod_security::violations;
 pub use quota::{RESERVATION_FIELDS, quota_usage, reservation_usage};
+pub use tags::{check_tag_changes, privileged_tags};
 pub use termination::is_terminating;
 
 /// Maximum number of items that a message lists.
@@ -167,18 +168,6 @@ pub fn check_exec(
         return Err(denied(replica.object(), level, &["exec --user or cp".to_string()]));
     }
     Ok(())
-}
-
-/// Returns the specs that the service runs or can return to without another write.
-pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
-    let mut numbers = runnable_revisions(service, state.replicas_of(service.id));
-    numbers.remove(&service.revision);
-    let earlier = numbers
-        .into_iter()
-        .filter_map(|number| state.revision_of(service.id, number));
-    std::iter::once(&*service.spec)
-        .chain(earlier.map(|record| &*record.spec))
-        .collect()
 }
 
 /// Checks that a node may open the backup repository at `location` for a namespace. Its record outlives the policy that was checked.

@@ -6,8 +6,8 @@ use gantry_model::resource::Kind;
 use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
 use gantry_state::{Claimant, Source, State};
 
-use super::live_specs;
 use crate::admission::leftovers;
+use crate::admission::services::live_specs;
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {

@@ -12,7 +12,7 @@ use gantry_reconcile::resource_quotas;
 use gantry_state::{Claimant, Key, Op, State};
 use serde_json::Value;
 
-use super::live_specs;
+use crate::admission::services::live_specs;
 use crate::admission::{data, resources};
 
 /// Maximum total size of the stored versions of a namespace's configs and secrets, which every server keeps in memory.

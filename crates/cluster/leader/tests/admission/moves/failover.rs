@@ -1,7 +1,7 @@
 //! Standby copies and restores: replicas never run on two nodes, and always on a state that the volumes once had.
 
 use gantry_leader::admission::volume_moves::{self, RestoreRequest};
-use gantry_leader::backups::{self, Outcome};
+use gantry_leader::volumes::backups::{self, Outcome};
 use gantry_model::object::{BackupObstacle, IdentityRecord, Role};
 use gantry_model::spec::{BackupPolicy, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::MovePhase;

@@ -8,11 +8,14 @@ mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use client::{assert_refused, condition};
 use gantry_auth::Principal;
 use gantry_env::{Env, FreshIds, Seeded};
 use gantry_kube_translate::workloads::pods::{name_of, replica_named};
-use gantry_leader::admission::volume_deletion::{self, Step};
-use gantry_leader::admission::{self, owners, policy, volume_renaming};
+use gantry_leader::admission::{self, policy};
+use gantry_leader::tasks::garbage;
+use gantry_leader::volumes::deletion::{self, Step};
+use gantry_leader::volumes::renaming;
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
@@ -21,8 +24,6 @@ use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
 use gantry_state::{Object, Op, Outcome, State, Transaction};
 use serde_json::json;
-
-pub use client::{assert_refused, condition};
 
 /// Monday, 2026-11-23 15:00:30 UTC.
 const START: Timestamp = Timestamp(1_795_446_030_000);
@@ -284,7 +285,7 @@ impl Cluster {
 
     /// Runs the native garbage collector, and that of the Kubernetes API once the former has nothing to do.
     fn collect(&mut self) -> bool {
-        let (mut transaction, _) = owners::collect_garbage(&self.state, &self.env, &owners::Cursor::default());
+        let (mut transaction, _) = garbage::collect_garbage(&self.state, &self.env, &garbage::Cursor::default());
         if transaction.ops.is_empty() {
             transaction = gantry_kube_translate::collect(&self.state, &self.env);
         }
@@ -297,10 +298,10 @@ impl Cluster {
     /// Completes the deletion of one volume, if any is due.
     fn remove_volume(&mut self) -> bool {
         let mut deleted = self.state.deleted_volumes();
-        let due = deleted.find_map(|record| match volume_deletion::next_step(&self.state, record) {
+        let due = deleted.find_map(|record| match deletion::next_step(&self.state, record) {
             Step::Wait => None,
-            Step::Cancel => Some(volume_deletion::cancel(&self.state, self.env.now(), record)),
-            Step::Remove | Step::Finish => Some(volume_deletion::finish(&self.state, self.env.now(), record)),
+            Step::Cancel => Some(deletion::cancel(&self.state, self.env.now(), record)),
+            Step::Remove | Step::Finish => Some(deletion::finish(&self.state, self.env.now(), record)),
         });
         drop(deleted);
         due.map(|transaction| self.commit(&transaction)).is_some()
@@ -310,18 +311,16 @@ impl Cluster {
     fn rename_volume(&mut self) -> bool {
         let now = self.env.now();
         let due = self.state.renamable_volumes().find_map(|record| {
-            Some(match volume_renaming::next_step(&self.state, record)? {
-                volume_renaming::Step::Begin => volume_renaming::begin(&self.state, now, record),
-                volume_renaming::Step::Rename | volume_renaming::Step::Finish => {
-                    volume_renaming::finish(&self.state, now, record)
-                }
+            Some(match renaming::next_step(&self.state, record)? {
+                renaming::Step::Begin => renaming::begin(&self.state, now, record),
+                renaming::Step::Rename | renaming::Step::Finish => renaming::finish(&self.state, now, record),
             })
         });
         due.map(|transaction| self.commit(&transaction)).is_some()
     }
 
     fn commit(&mut self, transaction: &Transaction) -> Outcome {
-        assert!(owners::encoded_size(transaction) <= 3 << 20, "Raft would reject it");
+        assert!(garbage::encoded_size(transaction) <= 3 << 20, "Raft would reject it");
         let (outcome, changes) = self.state.apply(self.state.revision() + 1, TERM, transaction);
         assert!(matches!(outcome, Outcome::Committed { .. }), "{outcome:?}");
         self.controller.changed(self.state.clone(), &changes);

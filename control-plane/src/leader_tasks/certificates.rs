@@ -1,0 +1,234 @@
+//! Obtains certificates for ingress hosts from ACME CAs (RFC 8555) with the HTTP-01 challenge.
+//!
+//! The CA may validate against any node, so a challenge is marked ready only after the ingress of every ready node
+//! serves the response. CAs are verified against the system trust store.
+//!
+//! Out of scope: which certificates are due and how they are stored (`gantry_leader::tasks::certificate`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use gantry_leader::tasks::certificate::{self, DueCertificate, OrderQueue};
+use gantry_model::object::NodeStatus;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_pki::Validity;
+use instant_acme::{
+    Account, AuthorizationStatus, ChallengeType, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+};
+
+use super::acme_client::AcmeClient;
+use crate::context::Context;
+use crate::leader_state::TermHandle;
+
+/// Interval between checks for due certificates.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of an order. Issuance normally takes seconds.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between checks that all nodes serve the challenge response.
+const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which validation starts even if a node has not acknowledged the response. The CA will most likely reach
+/// another node.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Issues and renews certificates until the term ends.
+pub async fn renew_certificates(context: Arc<Context>, term: Arc<TermHandle>) {
+    term.ended.run_until_cancelled(run(&context, &term)).await;
+}
+
+async fn run(context: &Context, term: &TermHandle) {
+    // Nodes first need sessions with this leader to serve a challenge.
+    tokio::time::sleep(POLL_INTERVAL).await;
+    let mut queue = OrderQueue::default();
+    let mut orders = FuturesUnordered::new();
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            Some(due) = orders.next() => queue.finish(&due),
+            _ = poll.tick() => {
+                let started = queue.start(&context.raft.state(), context.env.now());
+                orders.extend(started.into_iter().map(|due| place_order(context, term, due)));
+            }
+        }
+    }
+}
+
+/// Orders a certificate and stores the result. Returns `due`.
+async fn place_order(context: &Context, term: &TermHandle, due: DueCertificate) -> DueCertificate {
+    AcmeOrder {
+        context,
+        term,
+        due: &due,
+    }
+    .renew()
+    .await;
+    due
+}
+
+/// One ACME order.
+struct AcmeOrder<'a> {
+    context: &'a Context,
+    term: &'a TermHandle,
+    due: &'a DueCertificate,
+}
+
+impl AcmeOrder<'_> {
+    async fn renew(&self) {
+        let timed_out = |_| Err(self.problem(&format!("order timed out after {} s", ORDER_TIMEOUT.as_secs())));
+        let result = tokio::time::timeout(ORDER_TIMEOUT, self.obtain())
+            .await
+            .unwrap_or_else(timed_out);
+        let host = &self.due.host;
+        let written = match result {
+            Ok(()) => {
+                tracing::info!(host, "certificate issued");
+                return;
+            }
+            Err(error) => {
+                tracing::warn!(host, %error, "failed to obtain a certificate");
+                let env = self.context.env.as_ref();
+                let store_failure = |state: &_| certificate::record_failure(state, env, self.due, &error.reason);
+                self.context.commit_unchecked(store_failure).await
+            }
+        };
+        if let Err(error) = written {
+            tracing::warn!(host, %error, "failed to record a failed certificate order");
+        }
+    }
+
+    async fn obtain(&self) -> Result<(), ApiError> {
+        let env = self.context.env.as_ref();
+        certificate::check_room(&self.context.raft.state(), env, self.due)?;
+        let account = self.account().await?;
+        let hosts = [Identifier::Dns(self.due.host.clone())];
+        let order = account.new_order(&NewOrder::new(&hosts)).await;
+        let mut order = order.map_err(|error| self.failed("create an order", &error))?;
+        self.solve_challenge(&mut order).await?;
+        let retry_policy = RetryPolicy::default();
+        let status = order.poll_ready(&retry_policy).await;
+        match status.map_err(|error| self.failed("validate the host", &error))? {
+            OrderStatus::Ready | OrderStatus::Valid | OrderStatus::Processing => {}
+            OrderStatus::Pending | OrderStatus::Invalid => {
+                return Err(self.problem(&self.validation_error(&mut order).await));
+            }
+        }
+        let key = order.finalize().await;
+        let key = key.map_err(|error| self.failed("finalize the order", &error))?;
+        let chain = order.poll_certificate(&retry_policy).await;
+        let chain = chain.map_err(|error| self.failed("fetch the certificate", &error))?;
+        let validity = Validity::from_pem(&chain)?;
+        let renew_at = gantry_pki::renew_at(validity.not_before, validity.not_after, env.random_u64());
+        let pem = (chain + &key).into_bytes();
+        let store_issued = |state: &_| certificate::store_issued(state, env, self.due, pem.clone(), renew_at);
+        self.context.commit_unchecked(store_issued).await.map(drop)
+    }
+
+    /// Returns the namespace's ACME account, creating it if necessary.
+    async fn account(&self) -> Result<Account, ApiError> {
+        let client = AcmeClient::new(self.context.dialer()).map_err(|error| self.failed("create a client", &error))?;
+        let builder = Account::builder_with_http(Box::new(client));
+        let stored = certificate::account(&self.context.raft.state(), self.due).map(<[u8]>::to_vec);
+        if let Some(stored) = stored {
+            let credentials = serde_json::from_slice(&stored).map_err(|error| self.problem(&error.to_string()))?;
+            let account = builder.from_credentials(credentials).await;
+            return account.map_err(|error| self.failed("fetch the directory", &error));
+        }
+        let email = self.due.acme.email.as_ref().map(|email| format!("mailto:{email}"));
+        let contact: Vec<&str> = email.iter().map(String::as_str).collect();
+        let new_account = NewAccount {
+            contact: &contact,
+            terms_of_service_agreed: true,
+            only_return_existing: false,
+        };
+        let created = builder
+            .create(&new_account, self.due.acme.directory.clone(), None)
+            .await;
+        let (account, credentials) = created.map_err(|error| self.failed("create an account", &error))?;
+        let credentials = serde_json::to_vec(&credentials).map_err(|error| self.problem(&error.to_string()))?;
+        let env = self.context.env.as_ref();
+        let store_account = |state: &_| certificate::store_account(state, env, self.due, credentials.clone());
+        self.context.commit_unchecked(store_account).await?;
+        Ok(account)
+    }
+
+    /// Publishes the challenge response on all nodes and marks the challenge ready.
+    async fn solve_challenge(&self, order: &mut Order) -> Result<(), ApiError> {
+        let env = self.context.env.as_ref();
+        let mut authorizations = order.authorizations();
+        // An order for one host has one authorization. Further ones would let the CA cause any number of writes.
+        let Some(authorization) = authorizations.next().await else {
+            return Ok(());
+        };
+        let mut authorization = authorization.map_err(|error| self.failed("fetch the authorization", &error))?;
+        if authorization.status == AuthorizationStatus::Valid {
+            return Ok(());
+        }
+        let challenge = authorization.challenge(ChallengeType::Http01);
+        let mut challenge = challenge.ok_or_else(|| self.problem("the CA does not offer the HTTP-01 challenge"))?;
+        let key_authorization = challenge.key_authorization();
+        let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
+        let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
+        let committed = self.context.commit_unchecked(known).await?;
+        self.wait_for_propagation(committed.revision).await;
+        let started = challenge.set_ready().await;
+        started.map_err(|error| self.failed("start the challenge", &error))?;
+        Ok(())
+    }
+
+    /// Waits until every ready node has applied `revision`.
+    async fn wait_for_propagation(&self, revision: u64) {
+        let known = async {
+            self.term.wait_for_revision(revision).await;
+            loop {
+                let state = self.context.raft.state();
+                let mut ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+                if ready.all(|node| self.term.acks().revision(node.id) >= revision) {
+                    return;
+                }
+                tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(PROPAGATION_TIMEOUT, known).await.is_err() {
+            tracing::warn!(
+                host = self.due.host,
+                "some nodes do not serve the ACME challenge response yet"
+            );
+        }
+    }
+
+    /// Returns the CA's reason for a failed validation.
+    async fn validation_error(&self, order: &mut Order) -> String {
+        let mut authorizations = order.authorizations();
+        while let Some(Ok(mut authorization)) = authorizations.next().await {
+            // The cached authorization predates the validation.
+            if authorization.refresh().await.is_err() {
+                continue;
+            }
+            let mut errors = authorization
+                .challenges
+                .iter()
+                .filter_map(|challenge| challenge.error.as_ref());
+            if let Some(error) = errors.next() {
+                return format!("ACME validation failed: {error}");
+            }
+        }
+        "the CA rejected the challenge response".to_string()
+    }
+
+    fn failed(&self, operation: &str, error: &instant_acme::Error) -> ApiError {
+        self.problem(&format!(
+            "ACME server {}: failed to {operation}: {error}",
+            self.due.acme.directory
+        ))
+    }
+
+    fn problem(&self, reason: &str) -> ApiError {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            format!("certificate for {}", self.due.host),
+            reason,
+        )
+    }
+}

@@ -1,0 +1,313 @@
+//! Drives the leader's controller: feeds it events and proposes its transactions one at a time.
+//!
+//! **Invariant:** `select` only picks the next event; `gantry_leader::Controller` makes all decisions.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use gantry_leader::{Clocks, Controller, OutcomeUnknown, TermStatus, VolatileState};
+use gantry_model::object::NodeStatus;
+use gantry_model::{ApiError, DurationMs, ReplicaId};
+use gantry_raft::{ChangeFeed, FeedError, ProposeError, Proposed, Update};
+use gantry_rpc::task;
+use gantry_state::{Op, Outcome, Transaction};
+use gantry_telemetry::SPAN_TARGET;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tracing::Instrument;
+
+use super::announcement::announce_leader;
+use super::standby::{Prepared, Standby};
+use super::usage::{USAGE_INTERVAL, record_usage};
+use crate::context::Context;
+use crate::leader_state::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
+
+/// Maximum interval between checks of leases and timers.
+const TICK_MAX: DurationMs = DurationMs(100);
+
+/// Number of random IDs generated per system call.
+const ID_BATCH_SIZE: usize = 64;
+
+/// While agents resume their sessions, the first pass over settled services waits 1 ms for each node beyond this many.
+const POSTPONE_NODES_MIN: usize = 100;
+
+/// Upper bound of that delay.
+const POSTPONE_MAX: DurationMs = DurationMs::secs(3);
+
+/// Runs the controller until leadership is lost or the server shuts down.
+pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::Receiver<Vec<Op>>, standby: Standby) {
+    let Some(Prepared { state, fleet, feed }) = standby.take_over().await else {
+        return;
+    };
+    let now = context.env.monotonic();
+    let deadline = now + context.timing().lease;
+    // The standby's state may be older than the term.
+    let inherited = context
+        .raft
+        .state()
+        .cluster()
+        .map(|cluster| now + cluster.config.inherited_lease());
+    {
+        let mut leases = term.leases();
+        leases.inherit(inherited.unwrap_or(deadline));
+        for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
+            leases.extend(node.id, deadline);
+        }
+    }
+    task::spawn(announce_leader(context.clone(), term.clone()));
+    let nodes = term.leases().node_count().saturating_sub(POSTPONE_NODES_MIN);
+    let resume_at = (nodes > 0).then(|| context.env.monotonic() + DurationMs(nodes as u64).min(POSTPONE_MAX));
+    let mut driver = Driver {
+        controller: Controller::with_cache(term.term, state, fleet),
+        context,
+        term,
+        feed,
+        reports,
+        proposal: None,
+        write_request: None,
+        lag: EventLoopLag::default(),
+        resume_at,
+        usage_due_at: now + USAGE_INTERVAL,
+        usage_task: None,
+    };
+    if resume_at.is_some() {
+        driver.controller.postpone_settled();
+    }
+    tracing::info!(term = driver.term.term, "became leader");
+    driver.run().await;
+    tracing::info!(term = driver.term.term, "lost leadership");
+}
+
+struct Driver {
+    controller: Controller,
+    context: Arc<Context>,
+    term: Arc<TermHandle>,
+    feed: ChangeFeed,
+    reports: mpsc::Receiver<Vec<Op>>,
+    /// The transaction in flight.
+    proposal: Option<JoinHandle<Result<Proposed, ProposeError>>>,
+    /// A write received on the fast path.
+    write_request: Option<WriteRequest>,
+    lag: EventLoopLag,
+    /// When the postponed services are queued, on the monotonic clock.
+    resume_at: Option<DurationMs>,
+    /// When the usage of autoscaled services is stored next, on the monotonic clock.
+    usage_due_at: DurationMs,
+    /// The task that stores it.
+    usage_task: Option<JoinHandle<()>>,
+}
+
+#[expect(clippy::large_enum_variant, reason = "only one event exists at a time, on the stack")]
+enum Event {
+    Feed(Result<Update, FeedError>),
+    Reports(Option<Vec<Op>>),
+    Proposed(Result<Proposed, ProposeError>),
+    FastPathWrite(WriteRequest),
+    Acknowledged,
+    Tick,
+    TermEnded,
+}
+
+impl Driver {
+    async fn run(&mut self) {
+        loop {
+            let event = self.select().await;
+            if !self.apply(event) {
+                return;
+            }
+            // Also check between ticks, because a continuously busy leader never ticks.
+            self.expire_leases();
+            self.pump();
+            self.publish_usage();
+        }
+    }
+
+    async fn select(&mut self) -> Event {
+        let until_tick = self.until_tick();
+        let is_idle = self.controller.is_idle(self.context.env.now());
+        tokio::select! {
+            biased;
+            () = self.term.ended.cancelled() => Event::TermEnded,
+            event = self.feed.next() => Event::Feed(event),
+            result = async { self.proposal.as_mut().expect("guarded by is_some").await }, if self.proposal.is_some() => {
+                Event::Proposed(match result {
+                    Ok(outcome) => outcome,
+                    Err(error) => Err(ProposeError::Unknown { reason: error.to_string() }),
+                })
+            }
+            Some(write_request) = self.term.fast_path.recv(), if is_idle => Event::FastPathWrite(write_request),
+            ops = self.reports.recv(), if self.controller.accepts_reports() => Event::Reports(ops),
+            () = self.term.acknowledged.notified() => Event::Acknowledged,
+            () = tokio::time::sleep(until_tick.to_std()) => Event::Tick,
+        }
+    }
+
+    fn until_tick(&self) -> DurationMs {
+        if self.controller.has_more() {
+            return DurationMs::ZERO;
+        }
+        let wake = self
+            .controller
+            .next_wake()
+            .map_or(TICK_MAX, |at| at.since(self.context.env.now()));
+        // Wait at least 1 ms to avoid spinning on an overdue timer whose transaction is still in flight.
+        DurationMs(wake.0.clamp(1, TICK_MAX.0))
+    }
+
+    /// Handles an event. Returns false if the term must end.
+    fn apply(&mut self, event: Event) -> bool {
+        match event {
+            Event::Feed(Ok(Update::Changes { state, changes })) => self.controller.changed(state, &changes),
+            Event::Feed(Ok(Update::Reset { state })) => self.controller.resync(state),
+            Event::Feed(Err(FeedError::Lagged)) => {
+                let (state, feed) = self.context.raft.watch_from();
+                self.feed = feed;
+                self.controller.resync(state);
+            }
+            Event::Feed(Err(FeedError::Closed)) | Event::TermEnded => return false,
+            Event::Reports(Some(ops)) => self.controller.report(ops),
+            Event::Reports(None) => return false,
+            Event::Proposed(result) => {
+                self.proposal = None;
+                return self.proposed(result);
+            }
+            Event::FastPathWrite(write_request) => self.write_request = Some(write_request),
+            Event::Acknowledged => self.controller.acknowledged(),
+            Event::Tick => {}
+        }
+        true
+    }
+
+    fn proposed(&mut self, result: Result<Proposed, ProposeError>) -> bool {
+        let result = match result {
+            Ok(proposed) => {
+                if let Outcome::Rejected(rejection) = &proposed.outcome {
+                    tracing::debug!(%rejection, "controller transaction failed its preconditions");
+                }
+                Ok(proposed.outcome)
+            }
+            Err(ProposeError::TooLarge { bytes }) => {
+                tracing::warn!(
+                    bytes,
+                    "controller transaction exceeds the Raft entry size limit; splitting it"
+                );
+                self.controller.too_large();
+                return true;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to commit controller transaction");
+                Err(OutcomeUnknown)
+            }
+        };
+        self.controller.proposed(result, self.context.env.monotonic()) == TermStatus::Continue
+    }
+
+    fn expire_leases(&mut self) {
+        let now = self.context.env.monotonic();
+        let deadline = now + self.context.timing().lease;
+        let allowed = self.lag.tick(now, TICK_MAX).max(self.term.session_lag.allowance(now));
+        let mut leases = self.term.leases();
+        for node in self.controller.take_arrived() {
+            leases.grant(node, deadline);
+        }
+        let expired = leases.take_expired(now.saturating_sub(allowed));
+        drop(leases);
+        for node in expired {
+            if self.controller.mark_node_down(node) {
+                tracing::warn!(%node, "node lease expired");
+            }
+        }
+    }
+
+    fn publish_usage(&mut self) {
+        let now = self.context.env.monotonic();
+        if now < self.usage_due_at || self.usage_task.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        self.usage_due_at = now + USAGE_INTERVAL;
+        let measured = self.controller.average_usage(now);
+        if !measured.is_empty() {
+            self.usage_task = Some(task::spawn(record_usage(self.context.clone(), measured)));
+        }
+    }
+
+    /// Starts the next transaction, if there is something to write and nothing in flight.
+    fn pump(&mut self) {
+        let context = self.context.clone();
+        let env = &context.env;
+        let started_us = env.monotonic_us();
+        let clocks = Clocks {
+            now: env.now(),
+            monotonic: env.monotonic(),
+        };
+        if self.resume_at.take_if(|at| *at <= clocks.monotonic).is_some() {
+            self.controller.resume_settled();
+        }
+        for sample in self.term.take_metrics() {
+            self.controller.record_sample(sample, clocks.monotonic);
+        }
+        self.controller.set_watchers(context.watches.cluster.load_full());
+        let volatile = VolatileState {
+            applied: &|node| self.term.acks().revision(node),
+            lease_deadline: &|node| self.term.leases().granted_until(node),
+        };
+        let state = LazyCell::new(|| context.raft.shared_state());
+        let mut id_pool = Vec::new();
+        let mut unused_id = |service| loop {
+            let Some(bytes) = id_pool.pop() else {
+                id_pool = vec![[0; 8]; ID_BATCH_SIZE];
+                env.fill_random(id_pool.as_flattened_mut());
+                continue;
+            };
+            let id = ReplicaId(u64::from_le_bytes(bytes)).with_service_bits(service);
+            if state.replica(id).is_none() {
+                break id;
+            }
+        };
+        if let Some(WriteRequest {
+            write,
+            decided_at,
+            reply,
+        }) = self.write_request.take()
+            && let Some(combined) =
+                self.controller
+                    .schedule_inline((&write, decided_at), clocks, volatile, &mut unused_id)
+        {
+            self.send(combined, Some(reply), started_us);
+        } else if let Some(transaction) = self.controller.propose(clocks, volatile, &mut unused_id) {
+            self.send(transaction, None, started_us);
+        }
+    }
+
+    fn send(&mut self, transaction: Transaction, writer: Option<ReplySender>, started_us: u64) {
+        let elapsed_us = self.context.env.monotonic_us().saturating_sub(started_us);
+        self.context.instruments.record_pass(&transaction, elapsed_us);
+        debug_assert_eq!(
+            self.controller.invariant_violations(&transaction),
+            [],
+            "transaction violates an invariant"
+        );
+        self.proposal = Some(task::spawn(propose(self.context.clone(), transaction, writer)));
+    }
+}
+
+/// Proposes a transaction and replies to the fast-path writer directly, since the term may end first.
+async fn propose(
+    context: Arc<Context>,
+    transaction: Transaction,
+    writer: Option<ReplySender>,
+) -> Result<Proposed, ProposeError> {
+    let span =
+        tracing::debug_span!(target: SPAN_TARGET, "controller commit", gantry.operations = transaction.ops.len());
+    let started_us = context.env.monotonic_us();
+    let result = context.raft.propose(transaction).instrument(span).await;
+    let elapsed_us = context.env.monotonic_us().saturating_sub(started_us);
+    context.instruments.record_commit(elapsed_us);
+    // Without a reply, the writer proposes its write again without the replicas, which may fit.
+    let writer = writer.filter(|_| !matches!(result, Err(ProposeError::TooLarge { .. })));
+    if let Some(writer) = writer {
+        // Ignore the error if the writer has stopped waiting.
+        drop(writer.send(result.clone().map_err(ApiError::from)));
+    }
+    result
+}

@@ -1,0 +1,33 @@
+//! The leader's tasks for one term: the controller, the fan-out of changes, image pulls, certificate renewal and key rotation. The
+//! state that they share with the sessions is in `leader_state`.
+
+mod acme_client;
+mod announcement;
+mod certificates;
+mod collector;
+mod controller;
+mod deletions;
+mod fanout;
+mod previous_lease;
+mod pulls;
+mod servers;
+mod standby;
+mod tunnels;
+mod usage;
+mod volume_backups;
+mod volumes;
+mod watches;
+
+pub use certificates::renew_certificates;
+pub use collector::collect_garbage;
+pub use controller::lead;
+pub use deletions::complete_deletions;
+pub use fanout::fan_out_changes;
+pub use previous_lease::expire_previous_lease;
+pub use pulls::pull_images;
+pub use servers::publish_servers;
+pub use standby::Standby;
+pub use tunnels::rotate_tunnel_keys;
+pub use volume_backups::back_up_volumes;
+pub use volumes::remove_volumes;
+pub use watches::collect_watches;

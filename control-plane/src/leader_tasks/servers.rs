@@ -1,0 +1,24 @@
+//! Notifies the open sessions when the servers change. Otherwise an agent could not fail over to a server that joined after its session
+//! was opened.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::context::Context;
+use crate::leader_state::TermHandle;
+
+/// Interval between checks of the membership.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Keeps [`TermHandle::servers`] up to date until the term ends.
+pub async fn publish_servers(context: Arc<Context>, term: Arc<TermHandle>) {
+    while !term.ended.is_cancelled() {
+        let servers = context.raft.members().servers;
+        let addresses: Vec<String> = servers.into_iter().map(|server| server.address).collect();
+        let has_changed = *term.servers.borrow() != addresses;
+        if has_changed {
+            term.servers.send_replace(addresses);
+        }
+        term.ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
+    }
+}

@@ -1,0 +1,124 @@
+//! Runs the scheduled backups of volumes, and the checks of their snapshots. A backup outlives the term, and the next leader joins it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use gantry_leader::volumes::backups;
+use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
+use gantry_model::{Name, NodeId, Timestamp};
+use gantry_state::State;
+use tokio::time::MissedTickBehavior;
+
+use crate::context::Context;
+use crate::leader_state::TermHandle;
+use crate::volume_backups::{self, BackupOptions};
+
+/// Interval between checks for backups that are due.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum number of scheduled backups and checks that run at once in the cluster.
+const RUNNING_MAX: usize = 64;
+
+/// The same for one namespace, so that its slow repository leaves room for the others.
+const RUNNING_PER_NAMESPACE_MAX: usize = 48;
+
+/// The node and namespace of each running backup, by the key of its volume.
+type Running = BTreeMap<String, (NodeId, Name)>;
+
+/// Runs backups until the term ends.
+pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
+    let context: &Context = &context;
+    let work = async {
+        let mut running = Running::new();
+        let mut calls = FuturesUnordered::new();
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(key) = calls.next() => {
+                    running.remove::<String>(&key);
+                }
+                _ = ticks.tick() => {
+                    let state = context.raft.state();
+                    let now = context.env.now();
+                    let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));
+                    let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
+                    let admitted = due.chain(checks).filter(|(key, _)| admit(&state, &mut running, key));
+                    calls.extend(admitted.map(|(key, due_at)| run(context, key, due_at)));
+                }
+            }
+        }
+    };
+    term.ended.run_until_cancelled(work).await;
+}
+
+/// Adds a backup to the running ones, and returns whether the limits allowed that.
+fn admit(state: &State, running: &mut Running, key: &str) -> bool {
+    let Some(record) = state.volume(key) else {
+        return false;
+    };
+    let Some((namespace, _)) = state.backup_policy(record) else {
+        return false;
+    };
+    let may_start = !running.contains_key(key) && has_room(running, record.node, namespace);
+    if may_start {
+        running.insert(key.to_string(), (record.node, namespace.clone()));
+    }
+    may_start
+}
+
+fn has_room(running: &Running, node: NodeId, namespace: &Name) -> bool {
+    let on_node = || running.values().filter(|(other, _)| *other == node);
+    let is_in_namespace = |(_, other): &&(NodeId, Name)| other == namespace;
+    running.len() < RUNNING_MAX
+        && running.values().filter(is_in_namespace).count() < RUNNING_PER_NAMESPACE_MAX
+        && on_node().count() < NODE_BACKUPS_MAX
+        && on_node().filter(is_in_namespace).count() < NAMESPACE_BACKUPS_MAX
+}
+
+/// Makes the backup that is due at `due_at`, or else a check.
+async fn run(context: &Context, key: String, due_at: Option<Timestamp>) -> String {
+    let options = BackupOptions {
+        due_at,
+        ..BackupOptions::default()
+    };
+    let (action, result) = match due_at {
+        Some(_) => (
+            "back up",
+            volume_backups::back_up(context, &key, options).await.map(drop),
+        ),
+        None => ("check the snapshots of", volume_backups::check(context, &key).await),
+    };
+    if let Err(error) = result {
+        tracing::warn!(%error, volume = key, "failed to {action} a volume");
+    }
+    key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Starts as many backups as the limits allow, and returns their number.
+    fn fill(running: &mut Running, node: u64, namespace: &str) -> usize {
+        let namespace = Name::new(namespace).unwrap();
+        let before = running.len();
+        while has_room(running, NodeId(node), &namespace) {
+            running.insert(running.len().to_string(), (NodeId(node), namespace.clone()));
+        }
+        running.len() - before
+    }
+
+    #[test]
+    fn the_stalled_backups_of_one_namespace_leave_room_for_others() {
+        let mut running = Running::new();
+        let stalled: usize = (0..100).map(|node| fill(&mut running, node, "slow")).sum();
+        assert_eq!(stalled, RUNNING_PER_NAMESPACE_MAX);
+        assert_eq!(fill(&mut running, 0, "shop"), NAMESPACE_BACKUPS_MAX);
+        assert_eq!(fill(&mut running, 0, "bank"), 0, "the node is full");
+        assert_eq!(fill(&mut running, 1, "bank"), NAMESPACE_BACKUPS_MAX);
+    }
+}

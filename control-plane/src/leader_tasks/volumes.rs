@@ -1,0 +1,235 @@
+//! Has the nodes delete and rename volumes, and remove expendable copies. `volume_deletion`, `volume_renaming` and `retention` of
+//! `gantry_leader` decide each step.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use gantry_leader::admission::Decision;
+use gantry_leader::volumes::deletion::{self, Step};
+use gantry_leader::volumes::renaming;
+use gantry_leader::volumes::retention::{self, Expendable};
+use gantry_model::object::{Node, VolumeRecord};
+use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_proto::internal::RenameVolumeRequest;
+use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
+
+use crate::context::Context;
+use crate::leader_state::TermHandle;
+use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
+use crate::retries::Retries;
+
+/// Interval between checks for deleted volumes. A check reads one index entry unless there are any.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between searches for expendable copies, each of which reads the copies of all nodes.
+const PURGE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Number of copies that are removed after one such search.
+const PURGE_BATCH: usize = 32;
+
+/// Number of poll intervals for which a node's report of a removal is awaited.
+const REPORT_POLLS_MAX: usize = 50;
+
+/// Carries out deletions until the term ends.
+pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
+    let context: &Context = &context;
+    let work = async {
+        let mut retries = Retries::new();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let needed = due_deletions(&context.raft.state());
+            let due = retries.due(needed, record_key, context.env.as_ref());
+            let results = futures::stream::iter(by_node(due))
+                .map(|(_, records)| advance_all(context, records))
+                .buffer_unordered(CONCURRENT_NODES_MAX);
+            let failed: Vec<Vec<String>> = results.collect().await;
+            for key in failed.concat() {
+                retries.postpone(key, context.env.as_ref());
+            }
+        }
+    };
+    let all = futures::future::join3(work, rename_volumes(context), purge_copies(context));
+    term.ended.run_until_cancelled(all).await;
+}
+
+/// Never returns.
+async fn rename_volumes(context: &Context) {
+    let mut retries = Retries::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let needed = due_renames(&context.raft.state());
+        let due = retries.due(needed, record_key, context.env.as_ref());
+        for record in due {
+            if let Err(error) = advance_rename(context, &record).await {
+                tracing::warn!(%error, volume = record.key, "failed to rename a retained volume; retrying");
+                retries.postpone(record.key, context.env.as_ref());
+            }
+        }
+    }
+}
+
+fn record_key(record: &VolumeRecord) -> String {
+    record.key.clone()
+}
+
+fn due_renames(state: &State) -> Vec<VolumeRecord> {
+    let is_due = |record: &&VolumeRecord| renaming::next_step(state, record).is_some();
+    state.renamable_volumes().filter(is_due).cloned().collect()
+}
+
+async fn advance_rename(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {
+    let state = context.raft.linearizable().await?;
+    let step = renaming::next_step(&state, record).filter(|_| state.volume(&record.key) == Some(record));
+    let node = state.node(record.node).cloned();
+    drop(state);
+    match step.zip(node) {
+        None => Ok(()),
+        Some((renaming::Step::Begin, _)) => commit(context, record, renaming::begin).await,
+        Some((renaming::Step::Finish, _)) => commit(context, record, renaming::finish).await,
+        Some((renaming::Step::Rename, node)) => {
+            let request = RenameVolumeRequest {
+                name: record.name_on_node().to_string(),
+                new_name: record.name.clone(),
+            };
+            node_volumes::rename(context, &node, request).await?;
+            match await_report(context, record).await {
+                true => commit(context, record, renaming::finish).await,
+                false => Ok(()),
+            }
+        }
+    }
+}
+
+/// Never returns.
+async fn purge_copies(context: &Context) {
+    let mut retries = Retries::new();
+    loop {
+        tokio::time::sleep(PURGE_INTERVAL).await;
+        let needed = retention::expendable(&context.raft.state(), context.env.now());
+        let due = retries.due(needed, copy_key, context.env.as_ref());
+        for batch in due.chunks(PURGE_BATCH) {
+            let Ok(state) = context.raft.linearizable().await else {
+                break;
+            };
+            let mut current = retention::expendable(&state, context.env.now());
+            current.retain(|copy| batch.contains(copy));
+            drop(state);
+            for copy in &current {
+                if let Err(error) = purge(context, copy).await {
+                    tracing::warn!(%error, copy = copy.name, "failed to remove the copy of a volume; retrying");
+                    retries.postpone(copy_key(copy), context.env.as_ref());
+                }
+            }
+        }
+    }
+}
+
+fn copy_key(copy: &Expendable) -> (NodeId, String) {
+    (copy.node, copy.name.clone())
+}
+
+async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
+    let find = |id| context.raft.state().node(id).cloned();
+    let Some((node, successor)) = find(copy.node).zip(find(copy.successor)) else {
+        return Ok(());
+    };
+    // The node with the newer copy may have failed within its lease.
+    node_volumes::list(context, &successor).await?;
+    node_volumes::purge(context, &node, copy.name.clone()).await?;
+    if copy.is_early {
+        let message = format!(
+            "removed {} before the end of its retention period, because of disk pressure",
+            copy.name
+        );
+        let event = NewEvent::new(format!("node {}", node.name), EVENT_WARNING, message);
+        let ops = Vec::from_iter(gantry_leader::record_once(&context.raft.state(), event));
+        if !ops.is_empty() {
+            context.raft.propose(Transaction::new(context.env.now(), ops)).await?;
+        }
+    }
+    Ok(())
+}
+
+fn due_deletions(state: &State) -> Vec<VolumeRecord> {
+    let is_due = |record: &&VolumeRecord| deletion::next_step(state, record) != Step::Wait;
+    state.deleted_volumes().filter(is_due).cloned().collect()
+}
+
+fn by_node(records: Vec<VolumeRecord>) -> BTreeMap<NodeId, Vec<VolumeRecord>> {
+    let mut groups: BTreeMap<NodeId, Vec<VolumeRecord>> = BTreeMap::new();
+    for record in records {
+        groups.entry(record.node).or_default().push(record);
+    }
+    groups
+}
+
+/// Advances the deletions of one node, and returns the keys of those that failed.
+async fn advance_all(context: &Context, records: Vec<VolumeRecord>) -> Vec<String> {
+    let mut failed = Vec::new();
+    for record in records {
+        if let Err(error) = advance(context, &record).await {
+            tracing::warn!(%error, volume = record.key, "failed to remove a deleted volume; retrying");
+            failed.push(record.key);
+        }
+    }
+    failed
+}
+
+async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiError> {
+    // A deposed leader must not remove data because of a deletion that has since been cancelled.
+    let state = context.raft.linearizable().await?;
+    if state.volume(&record.key) != Some(record) {
+        return Ok(());
+    }
+    let step = deletion::next_step(&state, record);
+    let node = state.node(record.node).cloned();
+    drop(state);
+    match (step, node) {
+        (Step::Wait, _) => Ok(()),
+        (Step::Cancel, _) => commit(context, record, deletion::cancel).await,
+        (Step::Finish, _) | (Step::Remove, None) => commit(context, record, deletion::finish).await,
+        (Step::Remove, Some(node)) => {
+            let mut volumes = node_volumes::list(context, &node).await?;
+            volumes.retain(|volume| record.covers(&volume.name));
+            if volumes.iter().any(deletion::has_container) {
+                return commit(context, record, deletion::cancel).await;
+            }
+            for volume in volumes {
+                node_volumes::delete(context, &node, volume.name).await?;
+            }
+            if record.is_released() {
+                await_report(context, record).await;
+            }
+            commit(context, record, deletion::finish).await
+        }
+    }
+}
+
+/// Waits until the node no longer reports the volume's name, and returns whether that happened in time. Until then, a new claim of the
+/// same name would be bound to that node.
+async fn await_report(context: &Context, record: &VolumeRecord) -> bool {
+    for _ in 0..REPORT_POLLS_MAX {
+        let is_reported = |node: &Node| node.facts.volumes.contains_key(record.name_on_node());
+        if !context.raft.state().node(record.node).is_some_and(is_reported) {
+            return true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    false
+}
+
+async fn commit(
+    context: &Context,
+    record: &VolumeRecord,
+    end: fn(&State, Timestamp, &VolumeRecord) -> Transaction,
+) -> Result<(), ApiError> {
+    let decide = |state: &State| {
+        Ok(Decision {
+            transaction: end(state, context.env.now(), record),
+            changes: Vec::new(),
+        })
+    };
+    context.commit_unchecked(decide).await.map(drop)
+}

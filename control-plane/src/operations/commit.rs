@@ -1,0 +1,199 @@
+//! Optimistic concurrency for API writes: decide on a linearizable view, commit, and retry if a precondition fails.
+
+use std::sync::atomic::Ordering;
+
+use gantry_leader::admission::{Decision, policy};
+use gantry_model::{ApiError, ErrorCode};
+use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
+use gantry_telemetry::SPAN_TARGET;
+use tracing::Instrument;
+
+use super::editors;
+use crate::context::{Context, Cost};
+use crate::current_call::Call;
+
+/// Maximum number of attempts. Each failed precondition means that another write succeeded, so the cluster makes
+/// progress; more consecutive failures than this indicate a hot object.
+const ATTEMPTS_MAX: usize = 16;
+
+/// Decides on a view of the state. This is a trait object so that the commit path is compiled once, and not for each caller.
+type Decide<'a> = &'a mut (dyn FnMut(&State) -> Result<Decision, ApiError> + Send);
+
+/// The result of a successful commit.
+#[derive(Debug)]
+pub struct Committed {
+    /// The committed decision.
+    pub decision: Decision,
+    /// The resulting revision, or the revision that was read if there was nothing to write.
+    pub revision: u64,
+}
+
+impl Context {
+    /// Commits the decision returned by `decide`, retrying on conflicts. The decision must pass Pod Security and
+    /// quotas. The current [`Call`] must be allowed by the same view, and its audit record is committed with the decision.
+    ///
+    /// # Errors
+    /// Returns errors from `decide`, the policy or the write, and [`ErrorCode::Conflict`] if every attempt conflicts with another
+    /// write.
+    pub async fn commit<F>(&self, mut decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
+    {
+        self.commit_checked(Cost::of_caller(), &mut decide).await
+    }
+
+    async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+        let call = Call::current();
+        let mut admit = |state: &State| -> Result<Decision, ApiError> {
+            if let Some(call) = &call {
+                call.check_admitted(state, self.env.now())?;
+            }
+            let mut decision = decide(state)?;
+            self.check_policy(state, &mut decision)?;
+            if let Some(call) = &call {
+                call.attach_record(&mut decision.transaction);
+            }
+            Ok(decision)
+        };
+        let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
+        let committed = self.commit_with_retries(cost, &mut admit).instrument(span).await?;
+        if let Some(Op::Audit(record)) = committed.decision.transaction.ops.last() {
+            crate::audit::log(record);
+            if let Some(call) = &call {
+                call.is_recorded.store(true, Ordering::Relaxed);
+            }
+        }
+        Ok(committed)
+    }
+
+    /// Like [`Self::commit`], but with `is_dry_run` it only runs the checks, and returns the decision that it would commit.
+    ///
+    /// # Errors
+    /// See [`Self::commit`].
+    pub async fn commit_unless<F>(&self, is_dry_run: bool, decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
+    {
+        self.commit_at_cost(Cost::of_caller(), is_dry_run, decide).await
+    }
+
+    /// Like [`Self::commit_unless`], for a request whose cost is known.
+    pub(crate) async fn commit_at_cost<F>(
+        &self,
+        cost: Cost,
+        is_dry_run: bool,
+        mut decide: F,
+    ) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
+    {
+        if is_dry_run {
+            self.dry_run(cost, &mut decide).await
+        } else {
+            self.commit_checked(cost, &mut decide).await
+        }
+    }
+
+    async fn dry_run(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+        let state = self.raft.linearizable().await?;
+        let admit = || -> Result<Decision, ApiError> {
+            let mut decision = decide(&state)?;
+            self.check_policy(&state, &mut decision)?;
+            Ok(decision)
+        };
+        let decision = self.isolation.run(cost, admit).await?;
+        let revision = state.revision();
+        Ok(Committed { decision, revision })
+    }
+
+    /// Subjects a decision to Pod Security and quotas, with the rights of the current [`Call`].
+    ///
+    /// # Errors
+    /// Fails if one of them forbids the decision.
+    pub(crate) fn check_policy(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
+        let call = Call::current();
+        let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
+        Call::check_images(call.as_deref(), state, decision)?;
+        if has_host_access {
+            policy::raise_levels(state, self.env.as_ref(), decision)?;
+        }
+        policy::check_write(state, &mut decision.transaction, has_host_access)?;
+        editors::check(state, decision)
+    }
+
+    /// Like [`Self::commit`], without Pod Security, quotas and audit. Only for the leader's tasks that check each of their steps
+    /// themselves, or that record the progress of a write that was checked.
+    pub(crate) async fn commit_unchecked<F>(&self, mut decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
+    {
+        self.commit_with_retries(Cost::Low, &mut decide).await
+    }
+
+    async fn commit_with_retries(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+        if let Some(committed) = self.commit_as_leader(cost, decide).await? {
+            return Ok(committed);
+        }
+        let mut last = String::new();
+        for _ in 0..ATTEMPTS_MAX {
+            let state = self.raft.linearizable().await?;
+            let decision = self.isolation.run(cost, || decide(&state)).await?;
+            if decision.transaction.ops.is_empty() {
+                return Ok(Committed {
+                    decision,
+                    revision: state.revision(),
+                });
+            }
+            match self.raft.propose(decision.transaction.clone()).await?.outcome {
+                Outcome::Committed { revision } => return Ok(Committed { decision, revision }),
+                Outcome::Rejected(rejection @ PreconditionFailure::Failed) => {
+                    return Err(
+                        ApiError::new(ErrorCode::Internal, "", rejection.to_string()).hint("see the server log")
+                    );
+                }
+                Outcome::Rejected(rejection) => last = rejection.to_string(),
+            }
+        }
+        Err(ApiError::new(
+            ErrorCode::Conflict,
+            "",
+            format!("{last} ({ATTEMPTS_MAX} consecutive attempts)"),
+        )
+        .hint("try again"))
+    }
+
+    /// Fast path on the leader that skips the read-index round, because the write itself confirms the view. Returns
+    /// `None` if nothing was written, since a no-op or an error is then based on an unconfirmed view.
+    async fn commit_as_leader(&self, cost: Cost, decide: Decide<'_>) -> Result<Option<Committed>, ApiError> {
+        let Some((state, term)) = self.view_as_leader().await else {
+            return Ok(None);
+        };
+        let decided = self.isolation.run(cost, || decide(&state)).await;
+        let Some(decision) = decided.ok().filter(|decision| !decision.transaction.ops.is_empty()) else {
+            return Ok(None);
+        };
+        let write = decision.transaction.clone().requiring(Precondition::Term(term));
+        let proposed = if let Some(term) = self.term.load_full()
+            && let Some(proposed) = term.fast_path.offer(&write, state.revision()).await
+        {
+            proposed?
+        } else {
+            self.raft.propose(write).await?
+        };
+        Ok(match proposed.outcome {
+            Outcome::Committed { revision } => Some(Committed { decision, revision }),
+            Outcome::Rejected(_) => None,
+        })
+    }
+
+    /// Returns the state and the term if this server leads. A call that has already waited for Raft does not wait again: the
+    /// leader applies each later write before it is acknowledged.
+    async fn view_as_leader(&self) -> Option<(State, u64)> {
+        if Call::current().is_some_and(|call| call.is_synchronized) {
+            let leadership = self.raft.leadership();
+            let leadership = leadership.borrow();
+            return leadership.is_leader.then(|| (self.raft.state(), leadership.term));
+        }
+        self.raft.as_leader().await
+    }
+}

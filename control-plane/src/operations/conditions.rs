@@ -1,0 +1,88 @@
+//! Adds node conditions to the replies of `explain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::NodeId;
+use gantry_model::object::{Node, NodeCondition, NodeStatus, Service};
+use gantry_model::spec::Mode;
+use gantry_proto::api::ExplainReply;
+use gantry_state::State;
+
+/// Maximum number of nodes listed in one reason.
+const NODES_NAMED_MAX: usize = 10;
+
+/// Adds the conditions of ready nodes that affect the service, each with the names of its nodes.
+pub fn add_for_service(reply: &mut ExplainReply, state: &State, service: &Service) {
+    let replicas = state.replicas_of(service.id);
+    let mut hosts = BTreeSet::<NodeId>::new();
+    let mut is_pending = false;
+    for replica in replicas.filter(|replica| replica.is_active()) {
+        hosts.extend(replica.node);
+        is_pending |= replica.node.is_none();
+    }
+    let needs_any_node = is_pending || matches!(service.spec.mode, Mode::Global | Mode::GlobalJob);
+    let mut affected: BTreeMap<NodeCondition, Vec<&str>> = BTreeMap::new();
+    for node in state.nodes().filter(|node| node.status == NodeStatus::Ready) {
+        let affects = |condition: &&NodeCondition| match condition {
+            NodeCondition::DiskPressure
+            | NodeCondition::MemoryPressure
+            | NodeCondition::PidPressure
+            | NodeCondition::NetworkUnavailable => needs_any_node || hosts.contains(&node.id),
+            NodeCondition::PortInUse(conflict) => match conflict.service {
+                Some(publisher) => publisher == service.id,
+                None => !service.spec.ingress.is_empty(),
+            },
+        };
+        for condition in node.facts.conditions.iter().filter(affects) {
+            affected.entry(*condition).or_default().push(&node.name);
+        }
+    }
+    for (condition, names) in affected {
+        let named = names[..names.len().min(NODES_NAMED_MAX)].join(", ");
+        let nodes = match names.len() {
+            1 => format!("node {named}"),
+            2..=NODES_NAMED_MAX => format!("nodes {named}"),
+            count => format!("nodes {named} and {} more", count - NODES_NAMED_MAX),
+        };
+        reply.reasons.push(format!("{nodes}: {}", describe(&condition)));
+        if reply.hint.is_empty() {
+            reply.hint = hint(&condition, names[0]);
+        }
+    }
+}
+
+/// Puts the node's conditions before the other reasons.
+pub fn add_for_node(reply: &mut ExplainReply, node: &Node) {
+    let conditions = &node.facts.conditions;
+    reply.reasons.splice(..0, conditions.iter().map(describe));
+    if let Some(first) = conditions.first().filter(|_| reply.hint.is_empty()) {
+        reply.hint = hint(first, &node.name);
+    }
+}
+
+/// Describes a condition and its effect.
+pub fn describe(condition: &NodeCondition) -> String {
+    let effect = match condition {
+        NodeCondition::DiskPressure
+        | NodeCondition::MemoryPressure
+        | NodeCondition::PidPressure
+        | NodeCondition::NetworkUnavailable => "no new replicas are placed there",
+        NodeCondition::PortInUse(conflict) if conflict.service.is_none() => "the ingress does not listen on it there",
+        NodeCondition::PortInUse(_) => "it is not published there",
+    };
+    format!("{condition}; {effect}")
+}
+
+/// Returns the remedy for a condition of the named node.
+pub fn hint(condition: &NodeCondition, node: &str) -> String {
+    match condition {
+        NodeCondition::DiskPressure => format!("free disk space on {node} (see 'gantry system df --node {node}')"),
+        NodeCondition::MemoryPressure => format!("free memory on {node}, or set memory reservations and limits"),
+        NodeCondition::PidPressure => format!("stop processes on {node}, or set pids_limit"),
+        NodeCondition::NetworkUnavailable => format!("run 'gantry doctor' to find the fault on {node}"),
+        NodeCondition::PortInUse(conflict) if conflict.service.is_none() => {
+            format!("stop the program on {node}, or start its agent with another --ingress-http or --ingress-https")
+        }
+        NodeCondition::PortInUse(_) => format!("publish another port, or stop the program on {node}"),
+    }
+}

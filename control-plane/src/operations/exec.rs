@@ -1,0 +1,134 @@
+//! Enters a replica: exec and port forwarding, which a server proxies to the replica's agent.
+//!
+//! Payloads are forwarded unparsed, and backpressure propagates from the client's terminal to the agent.
+
+use futures::stream::{self, Stream, StreamExt};
+use gantry_leader::admission::policy::{ExecOptions, check_exec};
+use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::{
+    ExecInput, ExecOutput, ExecStart, PortForwardInput, PortForwardOutput, exec_input, port_forward_input,
+};
+use gantry_rpc::status::to_error;
+use gantry_state::State;
+use tonic::{Status, Streaming};
+
+use super::ResponseStream;
+use crate::agent_client::agent;
+use crate::context::Context;
+use crate::current_call::Call;
+use crate::lookup;
+
+pub fn agent_error(status: &Status) -> ApiError {
+    to_error(status, "agent")
+}
+
+/// Returns the node of a replica, unless it is down.
+pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
+    let node = replica.node.and_then(|id| state.node(id)).ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            replica.object(),
+            "has not been placed on a node",
+        )
+        .hint(format!("run `gantry explain {}` for details", replica.id))
+    })?;
+    if node.status == NodeStatus::Down {
+        return Err(ApiError::new(
+            ErrorCode::Unavailable,
+            replica.object(),
+            format!("its node {} is down", node.name),
+        ));
+    }
+    Ok(node)
+}
+
+/// Runs a process in a replica's container and proxies its streams.
+///
+/// # Errors
+/// Fails if the first message is not a start message, no replica matches, Pod Security forbids it, or the node is unreachable.
+pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<ResponseStream<ExecOutput>, ApiError> {
+    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let Some(exec_input::Input::Start(start)) = first.and_then(|message| message.input) else {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            "exec",
+            "the first message must start a command",
+        ));
+    };
+    let state = context.raft.linearizable().await?;
+    let options = ExecOptions {
+        privileged: start.privileged,
+        sets_user: !start.user.is_empty(),
+    };
+    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
+    let mut client = agent(context, node_of(&state, replica)?);
+    let start = ExecStart {
+        replica: replica.id.to_string(),
+        ..start
+    };
+    let first = stream::once(async {
+        ExecInput {
+            input: Some(exec_input::Input::Start(start)),
+        }
+    });
+    // A client disconnect closes the input, and the agent then terminates the process.
+    let rest = until_disconnected(input);
+    let output = client
+        .exec(first.chain(rest))
+        .await
+        .map_err(|status| agent_error(&status))?;
+    Ok(Box::pin(output.into_inner()))
+}
+
+/// Returns the replica that a name denotes, if Pod Security lets the caller enter it.
+fn entered_replica<'a>(
+    state: &'a State,
+    namespace: &str,
+    name: &str,
+    options: ExecOptions,
+) -> Result<&'a Replica, ApiError> {
+    let replicas = lookup::replicas(state, namespace, name)?;
+    let replica = lookup::current(&replicas)
+        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("replica {name}"), "not found"))?;
+    let call = Call::required()?;
+    call.check_audited(&replica.namespace, replica.object())?;
+    check_exec(state, replica, options, call.has_host_access)?;
+    Ok(replica)
+}
+
+/// Connects to a port of a replica and proxies the connection.
+///
+/// # Errors
+/// As [`exec`], and if nothing listens on the port.
+pub async fn port_forward(
+    context: &Context,
+    mut input: Streaming<PortForwardInput>,
+) -> Result<ResponseStream<PortForwardOutput>, ApiError> {
+    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let Some(port_forward_input::Input::Start(mut start)) = first.and_then(|message| message.input) else {
+        let reason = "the first message must be a start message";
+        return Err(ApiError::new(ErrorCode::Invalid, "port forward", reason));
+    };
+    let state = context.raft.linearizable().await?;
+    let options = ExecOptions {
+        privileged: false,
+        sets_user: false,
+    };
+    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
+    let node = node_of(&state, replica)?;
+    start.replica = replica.id.to_string();
+    let mut client = agent(context, node);
+    let first = stream::iter([PortForwardInput {
+        input: Some(port_forward_input::Input::Start(start)),
+    }]);
+    let output = client.port_forward(first.chain(until_disconnected(input))).await;
+    Ok(Box::pin(output.map_err(|status| agent_error(&status))?.into_inner()))
+}
+
+/// Yields the client's messages until the stream ends or fails. A disconnect counts as end of input.
+pub fn until_disconnected<T: Send + 'static>(input: Streaming<T>) -> impl Stream<Item = T> + Send {
+    input
+        .take_while(|message| std::future::ready(message.is_ok()))
+        .filter_map(|message| std::future::ready(message.ok()))
+}

@@ -1,0 +1,36 @@
+//! What a client can do with the cluster, whichever API it uses. gRPC, the Kubernetes API and the console all end here.
+//!
+//! `access` has authorized the call. An operation reads a linearizable view, has `gantry_leader::admission` decide, and `commit` checks
+//! the policy and stores the decision with its audit record. Other operations are forwarded to the leader or to an agent.
+//!
+//! **Invariant:** nothing here imports `grpc` or `kubernetes`, and neither of those imports the other (`cargo xtask tidy`).
+
+pub mod actions;
+pub mod applications;
+pub mod ca;
+mod commit;
+pub mod conditions;
+pub mod deletion;
+mod editors;
+pub mod events;
+pub mod exec;
+pub mod explain;
+pub mod image_removal;
+pub mod image_transfer;
+pub mod lists;
+pub mod logs;
+pub mod members;
+pub mod messages;
+pub mod nodes;
+pub mod outbox;
+pub mod plan;
+pub mod settings;
+pub mod suspension;
+pub mod tags;
+pub mod tokens;
+pub mod users;
+pub mod version;
+pub mod volume_backups;
+pub mod volume_moves;
+
+pub use outbox::ResponseStream;

@@ -1,0 +1,204 @@
+//! Node updates and removal.
+
+use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
+use gantry_model::volume_copy::CopyKind;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::Convert;
+use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
+use gantry_reconcile::copies::Located;
+use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
+
+use crate::context::Context;
+use crate::current_call::Call;
+use crate::identities;
+use crate::lookup;
+use crate::volume_backups;
+use gantry_leader::admission::Decision;
+
+/// Sets a node's availability and labels, and returns the updated node.
+///
+/// # Errors
+/// Fails on an unknown node, an unknown availability or a malformed label.
+pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<Node, ApiError> {
+    let mut updated = None;
+    context
+        .commit(|state| {
+            let node = lookup::node(state, &request.node)?;
+            let mut edited = node.clone();
+            edit(&mut edited, request)?;
+            let unchanged = edited == *node;
+            let ops = if unchanged {
+                Vec::new()
+            } else {
+                vec![Op::put(edited.clone())]
+            };
+            let key = Key::Node(edited.id);
+            let modified = state.modified(&key);
+            updated = Some(edited);
+            Ok(Decision {
+                transaction: Transaction::new(context.env.now(), ops)
+                    .requiring(Precondition::Unchanged { key, modified }),
+                changes: Vec::new(),
+            })
+        })
+        .await?;
+    updated.ok_or_else(|| {
+        ApiError::new(
+            ErrorCode::Internal,
+            format!("node {}", request.node),
+            "update produced no result",
+        )
+    })
+}
+
+fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
+    let object = format!("node {}", node.name);
+    if let Some(availability) = request.availability {
+        let requested = Availability::from_proto(availability).map_err(|error| error.within("availability"))?;
+        if std::mem::replace(&mut node.availability, requested) != requested {
+            node.metadata.spec_changes += 1;
+        }
+        node.keeps_volumes = request.keep_volumes;
+    }
+    if request.keep_volumes && (request.availability.is_none() || node.availability != Availability::Drain) {
+        return Err(ApiError::new(
+            ErrorCode::Invalid,
+            object,
+            "keep_volumes requires the availability drain",
+        ));
+    }
+    if !request.annotations.is_empty() {
+        node.metadata.annotations.extend(request.annotations.clone());
+        node.metadata.annotations.retain(|_, value| !value.is_empty());
+        let valid = node.object_meta().validate();
+        valid.map_err(|violations| violations.into_error(object.clone()))?;
+    }
+    for label in &request.labels {
+        match label.split_once('=') {
+            Some((key, value)) if !key.is_empty() => {
+                check_label(key, value).map_err(|reason| ApiError::new(ErrorCode::Invalid, object.clone(), reason))?;
+                node.labels.insert(key.to_string(), value.to_string());
+            }
+            None if !label.is_empty() => {
+                node.labels.remove(label);
+            }
+            _ => {
+                return Err(ApiError::new(
+                    ErrorCode::Invalid,
+                    object,
+                    format!("label '{label}' has no key"),
+                ));
+            }
+        }
+    }
+    // Removing labels is always possible, so that a node above the limit can be corrected.
+    if request.labels.iter().any(|label| label.contains('=')) {
+        gantry_model::validate::labels(&node.labels).map_err(|violations| violations.into_error(object))?;
+    }
+    Ok(())
+}
+
+/// Removes a node that is down, or any node with `force`. Its replicas are rescheduled.
+///
+/// # Errors
+/// Fails if the node is unknown, is ready (without `force`), or holds service volumes (without `abandon_volumes`).
+pub async fn remove(context: &Context, request: &RemoveNodeRequest) -> Result<(), ApiError> {
+    context.commit(|state| decide_removal(context, state, request)).await?;
+    Ok(())
+}
+
+fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest) -> Result<Decision, ApiError> {
+    let node = lookup::node(state, &request.node)?;
+    Call::set_target(&format!("{} (agent {})", node.id, node.name));
+    let object = format!("node {}", node.name);
+    if node.status == NodeStatus::Ready && !request.force {
+        return Err(
+            ApiError::new(ErrorCode::Conflict, object, "is ready: its agent is still running")
+                .hint("drain it and stop its agent first, or use --force"),
+        );
+    }
+    let abandoned = abandoned_volumes(state, node, request)?;
+    let mut ops: Vec<Op> = state
+        .replicas_on(node.id)
+        .map(|replica| Op::Delete(Key::Replica(replica.id)))
+        .collect();
+    let held = state.images().filter(|image| image.nodes.contains(&node.id));
+    ops.extend(held.map(|image| Op::RemoveImageLocation {
+        digest: image.digest.clone(),
+        node: node.id,
+    }));
+    ops.extend(abandoned.map(Op::Record));
+    ops.push(Op::Delete(Key::Node(node.id)));
+    ops.push(Op::Record(NewEvent::new(object, "removed", "removed from the cluster")));
+    let key = Key::Node(node.id);
+    let modified = state.modified(&key);
+    let mut transaction = Transaction::new(context.env.now(), ops).requiring(Precondition::Unchanged { key, modified });
+    identities::add_revocation(&mut transaction, state, Role::Agent, &node.id.to_string());
+    Ok(Decision::from(transaction))
+}
+
+/// Returns a warning event if the removal abandons volumes.
+fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) -> Result<Option<NewEvent>, ApiError> {
+    /// Keeps the message within the size of a gRPC status.
+    const LISTED_MAX: usize = 30;
+    let mut volumes: Vec<String> = state
+        .volumes_pinned_to(node.id)
+        .map(|pinned| pinned.describe())
+        .collect();
+    let rivals = Located::on(node).filter(|located| {
+        located.is_unverified() && located.copy.kind != CopyKind::Deleted && !located.copy.user.is_empty()
+    });
+    let rivals = rivals.filter(|located| {
+        !state
+            .record_of(located.name)
+            .is_some_and(|record| located.is_bound(record))
+    });
+    volumes.extend(rivals.map(|located| {
+        format!(
+            "{} {} ({}), which is newer than the cluster's backup",
+            located.copy.kind, located.name, located.copy.user
+        )
+    }));
+    let is_duplicate = |located: &Located<'_>| {
+        let is_unrelated = |record: &VolumeRecord| {
+            let known = record.lineages.get(located.name);
+            record.pinned && record.node != node.id && known.is_some_and(|known| !known.includes(&located.copy.lineage))
+        };
+        located.copy.kind == CopyKind::Current
+            && !located.is_unverified()
+            && state.record_of(located.name).is_some_and(is_unrelated)
+    };
+    let duplicates = Located::on(node).filter(is_duplicate);
+    volumes.extend(duplicates.map(|located| format!("a duplicate of volume {} with data of its own", located.name)));
+    if volumes.is_empty() {
+        return Ok(None);
+    }
+    let mut list = volumes[..volumes.len().min(LISTED_MAX)].join(", ");
+    if volumes.len() > LISTED_MAX {
+        list.push_str(&format!(" and {} more", volumes.len() - LISTED_MAX));
+    }
+    let object = format!("node {}", node.name);
+    if request.abandon_volumes {
+        return Ok(Some(NewEvent::new(object, EVENT_WARNING, format!("abandoned {list}"))));
+    }
+    let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
+    let hint =
+        recovery_hint(state, node).map_or_else(|| hint.to_string(), |first| format!("{first}; otherwise {hint}"));
+    Err(ApiError::new(ErrorCode::Conflict, object, format!("removing it would abandon {list}")).hint(hint))
+}
+
+/// Names the commands that can recover the volumes of a lost node.
+fn recovery_hint(state: &State, node: &Node) -> Option<String> {
+    let volumes = state.volumes_pinned_to(node.id);
+    let volumes: Vec<_> = volumes
+        .filter_map(|record| volume_backups::protection(state, record))
+        .collect();
+    let has_standby = volumes.iter().any(|volume| volume.standby_taken_at_ms.is_some());
+    let has_backup = volumes.iter().any(|volume| volume.has_backup_policy);
+    let commands = [
+        has_standby.then_some("`gantry volume promote NAME` to use a standby copy"),
+        has_backup.then_some("`gantry volume restore NAME` to use a backup"),
+    ];
+    let commands: Vec<&str> = commands.into_iter().flatten().collect();
+    (!commands.is_empty()).then(|| format!("if the node is lost, first run {}", commands.join(" or ")))
+}

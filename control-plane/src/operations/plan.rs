@@ -1,0 +1,187 @@
+//! Dry runs. Runs the real admission, reconciliation and scheduling logic on a copy of the state to show the changes
+//! and placements of an apply, the remaining headroom, and the impact of removing nodes.
+
+use std::collections::BTreeMap;
+
+use gantry_env::{Env, FreshIds};
+use gantry_leader::admission::Decision;
+use gantry_leader::admission::empty_volumes::left_by_drain;
+use gantry_model::object::{Replica, Service};
+use gantry_model::phase::{Desired, Observed};
+use gantry_model::spec::Mode;
+use gantry_model::{Name, NodeId, ServiceId, Timestamp};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement, PlannedVolumeMove};
+use gantry_reconcile::{Acks, View, reconcile};
+use gantry_scheduler::SchedulerCache;
+use gantry_state::{Object, Op, State, Transaction};
+
+use super::{explain, messages, volume_moves};
+
+/// Treats every replica as drained, so that a plan shows everything that can be placed at once.
+struct AllDrained;
+
+impl Acks for AllDrained {
+    fn drained(&self, _: &Replica) -> bool {
+        true
+    }
+}
+
+/// A simulated copy of the cluster.
+pub struct DryRun {
+    state: State,
+    fleet: SchedulerCache,
+    now: Timestamp,
+    reply: PlanReply,
+}
+
+impl DryRun {
+    /// Starts a dry run from the current state.
+    #[must_use]
+    pub fn new(state: &State, now: Timestamp) -> Self {
+        Self {
+            fleet: SchedulerCache::from_state(state),
+            state: state.clone(),
+            now,
+            reply: PlanReply::default(),
+        }
+    }
+
+    /// Applies `decision` and schedules the replicas that it would create.
+    pub fn apply(&mut self, env: &dyn Env, decision: &Decision, namespace: &Name) {
+        self.write(decision.transaction.clone());
+        self.reply.changes = messages::changes(&decision.changes);
+        let mut counts = Counts::new();
+        let services: Vec<Service> = self
+            .state
+            .services_in(namespace)
+            .filter(|service| !service.deleting && service.quarantine.is_empty())
+            .cloned()
+            .collect();
+        for service in services {
+            self.reconcile_service(env, &service, &mut counts);
+        }
+        let placement = |((service, node, reason), count)| PlannedPlacement {
+            service,
+            node,
+            count,
+            reason,
+        };
+        self.reply.placements = counts.into_iter().map(placement).collect();
+    }
+
+    fn reconcile_service(&mut self, env: &dyn Env, service: &Service, counts: &mut Counts) {
+        let view = View {
+            state: &self.state,
+            now: self.now,
+            acks: &AllDrained,
+        };
+        let planned = reconcile(&view, service.id, &mut || env.replica_id());
+        count_blocked(&planned.ops, service, counts);
+        let mut ops = planned.ops;
+        for decision in self.fleet.place(&planned.place, self.now) {
+            let (node, reason) = match &decision.result {
+                Ok(placed) => (explain::node_name(&self.state, placed.node), String::new()),
+                Err(explanation) => (String::new(), explanation.to_string()),
+            };
+            *counts.entry((service.name.to_string(), node, reason)).or_default() += 1;
+            ops.extend(decision.op(&self.state));
+        }
+        self.write(Transaction::new(self.now, ops));
+    }
+
+    fn write(&mut self, transaction: Transaction) {
+        let index = self.state.revision() + 1;
+        let (_, changes) = self.state.apply(index, 0, &transaction);
+        for change in &changes {
+            self.fleet.apply(change);
+        }
+    }
+
+    /// Computes the headroom of each service in the namespace.
+    pub fn compute_headroom(&mut self, namespace: &Name) {
+        let replicated = |service: &&Service| matches!(service.spec.mode, Mode::Replicated { .. }) && !service.deleting;
+        let services = self.state.services_in(namespace).filter(replicated);
+        let room = |service: &Service| {
+            let room = explain::headroom(&self.fleet, &self.state, service, self.now);
+            Headroom {
+                service: service.name.to_string(),
+                additional: room.more,
+                limit: room.limit.map(|limit| limit.summary).unwrap_or_default(),
+            }
+        };
+        self.reply.headroom = services.map(room).collect();
+    }
+
+    /// Computes the impact of removing the given nodes.
+    pub fn simulate_node_removal(&mut self, nodes: &[NodeId]) {
+        let (planned, moved) = volume_moves::preview(&self.state, nodes);
+        self.reply.volume_moves = planned;
+        let mut following: BTreeMap<ServiceId, u32> = BTreeMap::new();
+        for replica in nodes.iter().flat_map(|node| self.state.replicas_on(*node)) {
+            let runs = replica.desired == Desired::Run && replica.holds_resources();
+            let claims = self.state.claims_of(replica);
+            if runs && claims.iter().any(|claim| claim.pinned && moved.contains(&claim.key)) {
+                *following.entry(replica.service).or_default() += 1;
+            }
+        }
+        let impact = |impact: gantry_scheduler::NodeRemovalImpact| {
+            let service = self.state.service(impact.service);
+            let waits = || gantry_reconcile::drain_blocker(&self.state, service?, nodes);
+            let reason = impact.why.map(|why| why.to_string());
+            NodeRemovalImpact {
+                namespace: service.map(|service| service.namespace.to_string()).unwrap_or_default(),
+                service: service.map_or_else(|| impact.service.to_string(), |service| service.name.to_string()),
+                moved: impact.moved,
+                unschedulable: impact.unschedulable,
+                losing_volumes: impact.losing_volumes,
+                moved_with_volumes: following
+                    .get(&impact.service)
+                    .map_or(0, |count| impact.unschedulable.min(*count)),
+                reason: reason
+                    .or_else(|| Some(format!("a drain waits: {}", waits()?)))
+                    .unwrap_or_default(),
+            }
+        };
+        let impacts = self.fleet.simulate_node_removal(&self.state, nodes, self.now);
+        let losing = impacts.iter().filter(|impact| impact.losing_volumes > 0);
+        let losing = losing.map(|impact| impact.service).collect();
+        for (record, reason) in left_by_drain(&self.state, nodes, &losing) {
+            let entry = volume_moves::staying(&self.state, record);
+            self.reply.volume_moves.push(PlannedVolumeMove { reason, ..entry });
+        }
+        self.reply.removal_impacts = impacts.into_iter().map(impact).collect();
+    }
+
+    /// Returns the result of the dry run.
+    #[must_use]
+    pub fn reply(self) -> PlanReply {
+        self.reply
+    }
+}
+
+/// Replica counts by service, node and reason.
+type Counts = BTreeMap<(String, String, String), u32>;
+
+/// Counts new replicas that are blocked, for example on a dependency.
+fn count_blocked(ops: &[Op], service: &Service, counts: &mut Counts) {
+    for op in ops {
+        if let Op::Put(object) = op
+            && let Object::Replica(replica) = object.as_ref()
+            && replica.desired == Desired::Run
+            && is_new(replica)
+            && let Some(explanation) = &replica.explanation
+        {
+            let key = (service.name.to_string(), String::new(), explanation.to_string());
+            *counts.entry(key).or_default() += 1;
+        }
+    }
+}
+
+/// Returns whether the replica has no observed status other than its creation time.
+fn is_new(replica: &Replica) -> bool {
+    let initial = Observed {
+        at: replica.observed.at,
+        ..Observed::default()
+    };
+    replica.observed == initial
+}

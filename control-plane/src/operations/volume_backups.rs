@@ -1,0 +1,238 @@
+//! Backs volumes up, lists and restores their snapshots, and promotes standby copies. `gantry_leader::admission::volume_moves` decides
+//! whether a restore or a promotion is allowed.
+
+use std::sync::Arc;
+
+use gantry_leader::admission::volume_moves::{self as admission, RestorePlan, RestoreRequest};
+use gantry_model::object::{BackupSeries, Node, VolumeRecord};
+use gantry_model::volume_move::MovePhase;
+use gantry_model::{ApiError, ErrorCode, MoveId, Timestamp};
+use gantry_proto::api;
+use gantry_proto::internal::{RestoredVolume, VolumeRepository};
+use gantry_reconcile::moves::MoveGroup;
+use gantry_rpc::task;
+use gantry_rpc::turns::Turns;
+use gantry_state::State;
+use tokio::task::JoinHandle;
+
+use super::volume_moves::{self, find_volume};
+use crate::context::Context;
+use crate::current_call::Call;
+use crate::volume_backups::BackupOptions;
+use crate::{lookup, volume_backups};
+
+/// Selects the newest snapshot.
+const LATEST: &str = "latest";
+
+/// What a running backup counts as for its caller: its task and its connection to the node.
+const BACKUP_BYTES: usize = 512 << 10;
+
+/// Serves `Cluster.BackUpVolume`. `turns` has one for each volume.
+pub async fn back_up(
+    context: &Arc<Context>,
+    turns: &Turns,
+    request: &api::VolumeBackupRequest,
+) -> Result<api::VolumeBackupReply, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find_volume(&state, &request.namespace, &request.volume)?;
+    volume_backups::policy(&state, record)?;
+    let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
+    if phase.is_some_and(|phase| !phase.has_outcome() && phase != MovePhase::Copying) {
+        let error = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
+        return Err(error.hint("try again when `gantry volume ls` shows it as bound"));
+    }
+    let context = context.clone();
+    let key = record.key.clone();
+    let object = record.describe();
+    drop(state);
+    let options = BackupOptions {
+        due_at: None,
+        new_volume: request.new_volume,
+        new_repository: request.new_repository,
+        verify: request.verify,
+    };
+    let volume = key.clone();
+    let backup = async move { volume_backups::back_up(&context, &key, options).await };
+    let task = start_in_turn(turns, &volume, backup).await?;
+    let interrupted = |_| {
+        ApiError::new(
+            ErrorCode::Unavailable,
+            object,
+            "the server stopped waiting for the backup",
+        )
+    };
+    let reply = task.await.map_err(interrupted)??;
+    Ok(api::VolumeBackupReply {
+        snapshot: reply.snapshot,
+        warnings: reply.warnings,
+        verification: reply.verification,
+    })
+}
+
+/// Starts a backup after the volume's earlier ones. It continues if the caller disconnects, so that its outcome is recorded, and keeps
+/// the turn and its part of the caller's share until it ends.
+async fn start_in_turn<T: Send + 'static>(
+    turns: &Turns,
+    volume: &str,
+    backup: impl Future<Output = T> + Send + 'static,
+) -> Result<JoinHandle<T>, ApiError> {
+    let turn = turns.acquire(volume).await;
+    let memory = Call::current_share().reserve(BACKUP_BYTES)?;
+    Ok(task::spawn(async move {
+        let _held = (turn, memory);
+        backup.await
+    }))
+}
+
+/// Serves `Cluster.CancelVolumeBackup`.
+pub async fn cancel(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::Empty, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find_volume(&state, &request.namespace, &request.volume)?;
+    let node = volume_backups::ready_node(&state, record.node)?.clone();
+    let name = record.name.clone();
+    drop(state);
+    volume_backups::cancel(context, &node, name).await?;
+    Ok(api::Empty {})
+}
+
+/// Serves `Cluster.ListVolumeSnapshots`.
+pub async fn list(context: &Context, request: &api::VolumeBackupRequest) -> Result<api::VolumeSnapshots, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find_volume(&state, &request.namespace, &request.volume);
+    let has_policy = record
+        .as_ref()
+        .is_ok_and(|record| state.backup_policy(record).is_some());
+    let is_ambiguous = record.as_ref().is_err_and(|error| error.code != ErrorCode::NotFound);
+    let former = former_series(&state, &request.namespace, &request.volume).filter(|_| !has_policy && !is_ambiguous);
+    let (node, repository) = match former {
+        Some(series) => (
+            volume_backups::ready_node(&state, series.node)?.clone(),
+            volume_backups::repository_of(&state, series)?,
+        ),
+        None => reader(&state, record?)?,
+    };
+    drop(state);
+    let snapshots = volume_backups::list(context, &node, repository).await?;
+    Ok(api::VolumeSnapshots { snapshots })
+}
+
+/// Returns where the snapshots of a volume with this name were last, even if it has been deleted.
+fn former_series<'a>(state: &'a State, namespace: &str, name: &str) -> Option<&'a BackupSeries> {
+    let (namespace, name) = lookup::qualify(namespace, name);
+    let full_name = format!("{namespace}_{name}");
+    state.find_backup_series(|series: &BackupSeries| {
+        lookup::is_within(&series.namespace, namespace) && (series.volume == name || series.volume == full_name)
+    })
+}
+
+/// Returns a node that can list the snapshots of a volume, and their repository.
+fn reader(state: &State, record: &VolumeRecord) -> Result<(Node, VolumeRepository), ApiError> {
+    let repository = volume_backups::repository(state, record)?;
+    // Only a node that may run the replicas gets their credentials.
+    let group = MoveGroup::to_replace(state, record).ok();
+    let is_eligible = |node: &&Node| {
+        group
+            .as_ref()
+            .is_some_and(|candidate| candidate.check_eligible(state, node).is_ok())
+    };
+    let any = |error| {
+        let mut ready = state.nodes().filter(|node| state.is_ready(node.id));
+        ready.find(is_eligible).ok_or(error)
+    };
+    let node = volume_backups::ready_node(state, record.node).or_else(any)?;
+    Ok((node.clone(), repository))
+}
+
+/// Serves `Cluster.RestoreVolume`.
+pub async fn restore(
+    context: &Context,
+    request: &api::RestoreVolumeRequest,
+) -> Result<api::RestoreVolumeReply, ApiError> {
+    let state = context.raft.linearizable().await?;
+    let record = find_volume(&state, &request.namespace, &request.volume).map_err(|error| {
+        let has_snapshots = former_series(&state, &request.namespace, &request.volume).is_some();
+        match error.code == ErrorCode::NotFound && has_snapshots {
+            true => error.hint("its snapshots remain: apply the manifest to create the volume, and restore it then"),
+            false => error,
+        }
+    })?;
+    let target = (!request.node.is_empty()).then(|| lookup::node(&state, &request.node));
+    let restore = RestoreRequest {
+        key: record.key.clone(),
+        target: target.transpose()?.map(|node| node.id),
+        is_forced: request.force,
+    };
+    let plan = admission::plan_restore(&state, &restore)?;
+    let volumes = restored_volumes(&state, &plan, &request.snapshot)?;
+    let node = volume_backups::ready_node(&state, plan.target)?.clone();
+    let object = record.describe();
+    drop(state);
+
+    let id = MoveId(context.env.random_u64());
+    let snapshots = volume_backups::prepare_restore(context, &node, id, volumes).await?;
+    let oldest = snapshots.iter().map(|snapshot| Timestamp(snapshot.taken_at_ms)).min();
+    let oldest = oldest.ok_or_else(|| ApiError::new(ErrorCode::Internal, &object, "the node selected no snapshot"))?;
+    let decide = |state: &State| {
+        if !is_same(&plan, &admission::plan_restore(state, &restore)?) {
+            let error = ApiError::new(ErrorCode::Conflict, &object, "changed while its snapshot was looked up");
+            return Err(error.hint("try again"));
+        }
+        admission::restore(state, context.env.now(), id, &restore, oldest).map(|(_, decision)| decision)
+    };
+    context.commit(decide).await?;
+    Ok(api::RestoreVolumeReply {
+        started: Some(volume_moves::get(context, id).await?),
+        snapshots,
+    })
+}
+
+/// `snapshot` applies to the requested volume only.
+fn restored_volumes(state: &State, plan: &RestorePlan, snapshot: &str) -> Result<Vec<RestoredVolume>, ApiError> {
+    let first = if snapshot.is_empty() { LATEST } else { snapshot };
+    let selectors = std::iter::once(first).chain(std::iter::repeat(LATEST));
+    let volumes = plan.volumes.iter().zip(selectors).map(|(record, selector)| {
+        Ok(RestoredVolume {
+            repository: Some(volume_backups::repository(state, record)?),
+            snapshot: selector.to_string(),
+        })
+    });
+    volumes.collect()
+}
+
+/// Returns whether a node that was prepared for one plan can carry out the other.
+fn is_same(first: &RestorePlan, other: &RestorePlan) -> bool {
+    let [one_volumes, other_volumes] =
+        [first, other].map(|plan| plan.volumes.iter().map(|record| (&record.key, record.node)));
+    first.target == other.target && one_volumes.eq(other_volumes)
+}
+
+/// Serves `Cluster.PromoteVolume`.
+pub async fn promote(context: &Context, request: &api::PromoteVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
+    let mut id = MoveId(context.env.random_u64());
+    let decide = |state: &State| {
+        let record = find_volume(state, &request.namespace, &request.volume)?;
+        let (promoted, decision) = admission::promote(state, context.env.now(), id, &record.key, request.force)?;
+        id = promoted;
+        Ok(decision)
+    };
+    context.commit(decide).await?;
+    volume_moves::get(context, id).await
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cancelled_calls_leave_one_backup_per_volume() {
+        let turns = Turns::per_user(1);
+        let is_started = |volume: &str| {
+            let starting = start_in_turn(&turns, volume, std::future::pending::<()>());
+            starting.now_or_never().is_some()
+        };
+        assert_eq!((0..100).filter(|_| is_started("stalled")).count(), 1);
+        assert!(is_started("other"));
+    }
+}

@@ -1,0 +1,444 @@
+//! Creates or updates one service. Every write of a spec ends here.
+
+use std::sync::Arc;
+
+use gantry_env::FreshIds;
+use gantry_model::limits::REPLICAS_MAX;
+use gantry_model::object::{
+    ConditionKind, ConditionReason, PendingImage, PullStatus, RevisionRecord, Rollout, RolloutKind, RolloutState,
+    Service, ServiceStatus,
+};
+use gantry_model::phase::Desired;
+use gantry_model::spec::{Mode, ServiceSpec};
+use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
+use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry, runnable_revisions};
+use gantry_state::{Key, Object, Op, Precondition, State};
+
+use super::update_cause::UpdateCause;
+use super::{Action, Change, TransactionBuilder, diff, images, unchanged, validate, workload};
+
+/// The annotation of a service whose replica count was set by scaling, not by its manifest.
+pub(super) const ANNOTATION_SCALED: &str = "gantry.scaled";
+
+pub(super) fn put_service(
+    builder: &mut TransactionBuilder<'_>,
+    namespace: &Name,
+    name: &Name,
+    mut spec: ServiceSpec,
+) -> Result<(), ApiError> {
+    match builder.state.service_named(namespace, name) {
+        Some(existing) if existing.deleting => Err(still_deleting(builder.state, existing)),
+        Some(existing) if existing.owner.is_some() => {
+            let reason = "is a run of a cron job, created by the cluster";
+            Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint("give the service another name"))
+        }
+        Some(existing) => {
+            let mut existing = existing.clone();
+            let cause = match builder.owner {
+                Some(owner) => workload::prepare_update(builder.state, owner, &mut existing, &mut spec),
+                None => UpdateCause::Apply,
+            };
+            update_service(builder, &existing, spec, cause)
+        }
+        None => create_service(builder, namespace, name, spec),
+    }
+}
+
+/// Returns the error for applying a service whose deletion has not finished.
+fn still_deleting(state: &State, service: &Service) -> ApiError {
+    let error = |code, reason: &str| ApiError::new(code, service.object(), format!("is being deleted: {reason}"));
+    match deletion_blocker(state, service) {
+        Some((reason, hint)) => error(ErrorCode::Conflict, &reason).hint(hint),
+        None => error(ErrorCode::Unavailable, "its replicas are still stopping").hint("try again in a few seconds"),
+    }
+}
+
+fn create_service(
+    builder: &mut TransactionBuilder<'_>,
+    namespace: &Name,
+    name: &Name,
+    mut spec: ServiceSpec,
+) -> Result<(), ApiError> {
+    let object = format!("service {namespace}/{name}");
+    let pulls = images::pin(
+        builder.state,
+        &mut spec,
+        None,
+        (namespace, object.as_str(), builder.env.now()),
+    )?;
+    validate::service(&object, &spec)?;
+    validate::grow(builder, &object, None, spec.mode)?;
+    let id = builder.env.service_id();
+    let now = builder.env.now();
+    let ports = builder.network.ports(&object, id, &spec.ports)?;
+    let networks = builder.network.attach(&object, name, &spec, None)?;
+    builder.ingress.claim(&object, id, &spec.ingress)?;
+    builder.require.push(Precondition::ServiceNameFree(QualifiedName {
+        namespace: namespace.clone(),
+        name: name.clone(),
+    }));
+    builder.require.push(Precondition::Absent(Key::Service(id)));
+    builder.record(object.clone(), "created", "revision 1".to_string());
+    let mut details = vec![
+        format!("image: {}", spec.template.first().spec.image),
+        format!("mode: {}", diff::mode(&spec.mode)),
+    ];
+    details.extend(pulls.iter().map(images::describe));
+    let pull = request_pulls(builder, &object, pulls);
+    builder.changes.push(Change {
+        action: Action::Create,
+        kind: "service",
+        name: name.to_string(),
+        details,
+        rollout: false,
+    });
+    let spec = Arc::new(spec);
+    let revision = RevisionRecord {
+        service: id,
+        number: 1,
+        spec: spec.clone(),
+        created_at: now,
+        cause: UpdateCause::Apply.to_string(),
+    };
+    let mut service = Service {
+        id,
+        namespace: namespace.clone(),
+        name: name.clone(),
+        spec,
+        revision: 1,
+        networks,
+        ports,
+        rollout: None,
+        deleting: false,
+        owner: None,
+        job: Default::default(),
+        suspension: None,
+        certificates: Default::default(),
+        pull: pull.into(),
+        quarantine: Default::default(),
+        metadata: Default::default(),
+        created_at: now,
+        updated_at: now,
+    };
+    if let Some(owner) = builder.owner {
+        service.metadata.owners.push(owner.clone());
+    }
+    builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
+    builder.ops.push(Op::put(service));
+    Ok(())
+}
+
+/// Updates `existing` to `spec`: not at all if they are equal, in place if the replicas can stay, and otherwise with a
+/// new revision.
+pub(crate) fn update_service(
+    builder: &mut TransactionBuilder<'_>,
+    existing: &Service,
+    mut spec: ServiceSpec,
+    cause: UpdateCause,
+) -> Result<(), ApiError> {
+    if builder.owner.is_none() {
+        workload::reject_edit(existing, cause)?;
+    }
+    let keeps_pod = builder.owner.is_some() && !existing.spec.replaces_replicas(&spec);
+    if (existing.spec.is_one_off() || spec.is_one_off()) && !keeps_pod {
+        let (reason, hint) = match spec.is_one_off() && cause == UpdateCause::Apply {
+            true => ("already exists", "give the one-off command another name"),
+            false => (
+                "is a one-off command, which cannot be changed or restarted",
+                "remove it with `gantry service rm`",
+            ),
+        };
+        return Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint(hint));
+    }
+    if cause == UpdateCause::Apply {
+        // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
+        let stored = existing.spec.restart_generation;
+        let is_next = spec.restart_generation.checked_sub(1) == Some(stored);
+        spec.restart_generation = (stored + u64::from(is_next)).min(u32::MAX.into());
+        keep_scaled(existing, &mut spec);
+    }
+    let pulls = resolve_images(builder, existing, &mut spec, cause)?;
+    if builder.defers_rotation {
+        keep_versions(&existing.spec, &mut spec);
+    }
+    reject_mode_change(existing, &spec)?;
+    validate::service(&existing.object(), &spec)?;
+    validate::grow(builder, &existing.object(), Some(existing.spec.mode), spec.mode)?;
+    let mut details = diff::lines(&existing.spec, &spec);
+    let mut rollout = existing.spec.replaces_replicas(&spec);
+    // A revision that has never started needs nothing but its images.
+    if cause == UpdateCause::Apply && !rollout && !existing.pull.failed && !spec.image_pull.pending {
+        rollout = restart_failed(builder, existing, &mut details);
+        if !rollout {
+            restart_completed(builder, existing, &mut details);
+        }
+    }
+    let is_unchanged = details.is_empty();
+    details.extend(pulls.iter().flatten().map(images::describe));
+    let pull = match pulls {
+        Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
+        Some(pulls) => request_pulls(builder, &existing.object(), pulls).into(),
+        // A refresh that has failed is of no further interest.
+        None if existing.pull.failed && !spec.image_pull.pending => Default::default(),
+        None => existing.pull.clone(),
+    };
+    let change = |action, details, rollout| Change {
+        action,
+        kind: "service",
+        name: existing.name.to_string(),
+        details,
+        rollout,
+    };
+    let is_adopted = builder.owner.is_some() && builder.state.service(existing.id) != Some(existing);
+    if *existing.spec == spec && is_unchanged && existing.pull == pull && !is_adopted {
+        builder.changes.push(change(Action::Unchanged, details, false));
+        reassess_failure(builder, existing);
+        return Ok(());
+    }
+    let key = Key::Service(existing.id);
+    builder.require.push(Precondition::Unchanged {
+        modified: builder.state.modified(&key),
+        key,
+    });
+    let mut service = existing.clone();
+    service.pull = pull;
+    service.ports = builder.network.ports(&existing.object(), existing.id, &spec.ports)?;
+    service.networks = builder
+        .network
+        .attach(&existing.object(), &existing.name, &spec, Some(existing))?;
+    builder.ingress.claim(&existing.object(), existing.id, &spec.ingress)?;
+    if spec.mode != existing.spec.mode {
+        mark_scaled(&mut service, cause);
+    }
+    // `docker compose restart` keeps the containers.
+    if rollout && cause != UpdateCause::Restart {
+        service.pass_on_anonymous_volumes();
+    }
+    service.set_spec(Arc::new(spec));
+    service.quarantine = Default::default();
+    service.updated_at = builder.now;
+    if rollout {
+        begin_rollout(builder, existing, &mut service, cause);
+    }
+    retain_exposure(builder.state, existing, &mut service);
+    if is_unchanged {
+        builder.changes.push(change(Action::Unchanged, details, rollout));
+    } else {
+        builder.record(service.object(), "updated", details.join(", "));
+        builder.changes.push(change(Action::Update, details, rollout));
+    }
+    // A change in place, such as scaling, does not create the revision.
+    let earlier = builder
+        .state
+        .revisions_of(service.id)
+        .find(|revision| revision.number == service.revision);
+    let revision = RevisionRecord {
+        service: service.id,
+        number: service.revision,
+        spec: service.spec.clone(),
+        created_at: earlier.map_or(service.updated_at, |revision| revision.created_at),
+        cause: earlier.map_or_else(|| cause.to_string(), |revision| revision.cause.clone()),
+    };
+    builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
+    builder.ops.push(Op::put(service));
+    Ok(())
+}
+
+/// Starts a new generation of an unchanged service whose failure may have been fixed elsewhere, such as in another service of the same
+/// write. Clients then ignore the stored status, and a crash loop or a missed deadline has to recur.
+fn reassess_failure(builder: &mut TransactionBuilder<'_>, existing: &Service) {
+    let status = builder.state.status_of(existing.id);
+    let reason = status
+        .and_then(|status| status.condition(ConditionKind::Failed))
+        .map(|condition| condition.reason);
+    let is_timed = matches!(
+        reason,
+        Some(ConditionReason::CrashLoop | ConditionReason::ProgressDeadlineExceeded)
+    );
+    if !is_timed && reason != Some(ConditionReason::DependencyFailed) {
+        return;
+    }
+    let mut service = existing.clone();
+    service.set_spec(Arc::clone(&existing.spec));
+    if is_timed {
+        service.updated_at = builder.env.now();
+    }
+    builder
+        .require
+        .push(unchanged(builder.state, Key::Service(existing.id)));
+    builder.ops.push(Op::put(service));
+}
+
+/// Pins the images of an applied spec, or of an edit that changes one. Returns the pulls to request instead of any earlier ones.
+fn resolve_images(
+    builder: &TransactionBuilder<'_>,
+    existing: &Service,
+    spec: &mut ServiceSpec,
+    cause: UpdateCause,
+) -> Result<Option<Vec<PendingImage>>, ApiError> {
+    if !matches!(cause, UpdateCause::Apply | UpdateCause::Image) {
+        return Ok(None);
+    }
+    // A client names credentials only when it expects a pull.
+    let secrets = &existing.spec.image_pull.secrets;
+    if spec.image_pull.secrets.is_empty() && !secrets.is_empty() {
+        spec.image_pull.secrets.clone_from(secrets);
+    }
+    let object = existing.object();
+    let context = (&existing.namespace, object.as_str(), builder.env.now());
+    images::pin(builder.state, spec, Some(&*existing.spec), context).map(Some)
+}
+
+fn request_pulls(builder: &mut TransactionBuilder<'_>, object: &str, images: Vec<PendingImage>) -> PullStatus {
+    for pull in &images {
+        builder.record(object.to_string(), "pulling", format!("image {}", pull.image));
+    }
+    PullStatus {
+        images,
+        ..PullStatus::default()
+    }
+}
+
+/// Restarts permanently failed replicas and adds that to `details`. Returns whether a new revision is needed.
+fn restart_failed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<String>) -> bool {
+    match retry(builder.state, existing) {
+        Some(Retry::Revision(failure)) => {
+            details.push(format!("retrying after: {failure}"));
+            true
+        }
+        Some(Retry::Replicas(failed)) => {
+            details.push(format!("restarting {}", plural(failed.len(), "failed replica")));
+            builder
+                .ops
+                .extend(failed.into_iter().map(|replica| Op::SetDesiredState {
+                    replica,
+                    desired: Desired::Stop,
+                    reason: "failed, and restarted by apply".into(),
+                }));
+            false
+        }
+        None => false,
+    }
+}
+
+/// Runs completed replicas again and adds that to `details`. A migration runs only once per revision.
+fn restart_completed(builder: &mut TransactionBuilder<'_>, existing: &Service, details: &mut Vec<String>) {
+    let replicas = completed(builder.state, existing);
+    if replicas.is_empty() || is_migration(builder.state, existing) {
+        return;
+    }
+    details.push(format!("restarting {}", plural(replicas.len(), "completed replica")));
+    let stop = |replica| Op::SetDesiredState {
+        replica,
+        desired: Desired::Stop,
+        reason: "completed, and restarted by apply".into(),
+    };
+    builder.ops.extend(replicas.into_iter().map(stop));
+}
+
+/// Records whether a changed replica count was set by scaling.
+fn mark_scaled(service: &mut Service, cause: UpdateCause) {
+    let annotations = &mut service.metadata.annotations;
+    if cause == UpdateCause::Scale {
+        annotations.insert(ANNOTATION_SCALED.to_string(), "true".to_string());
+    } else {
+        annotations.remove(ANNOTATION_SCALED);
+    }
+}
+
+/// Preserves the autoscaled replica count, which a manifest does not carry.
+fn keep_scaled(existing: &Service, spec: &mut ServiceSpec) {
+    let is_valid = existing.spec.mode.slots().is_some_and(|slots| slots <= REPLICAS_MAX);
+    if existing.spec.autoscale.is_some() && spec.autoscale.is_some() && is_valid {
+        spec.mode = existing.spec.mode;
+    }
+}
+
+/// Starts a rollout to a new revision, superseding any rollout in progress.
+fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, service: &mut Service, cause: UpdateCause) {
+    let newest = builder
+        .state
+        .revisions_of(existing.id)
+        .map(|revision| revision.number)
+        .max();
+    let reused = builder
+        .owner
+        .and_then(|_| workload::equivalent_revision(builder.state, service));
+    service.revision = reused.unwrap_or(newest.unwrap_or(existing.revision).max(existing.revision) + 1);
+    let from = rollback_target(builder.state, existing);
+    service.rollout = Some(Box::new(Rollout::new(
+        from,
+        service.revision,
+        RolloutKind::Update,
+        service.updated_at,
+    )));
+    let message = format!("revision {} to {} ({cause})", existing.revision, service.revision);
+    builder.record(service.object(), "rollout_started", message);
+}
+
+/// Returns the rollback target of a new rollout: the last fully rolled out revision if it supersedes an unfinished
+/// update, and 0 if no revision has ever had its images.
+fn rollback_target(state: &State, existing: &Service) -> u32 {
+    // Probes prove an update before its monitor period ends.
+    let is_proven = |status: &ServiceStatus| {
+        let reason = status
+            .condition(ConditionKind::Converged)
+            .map(|condition| condition.reason);
+        status.observed_revision == existing.revision && reason == Some(ConditionReason::ReplicasReady)
+    };
+    if state.status_of(existing.id).is_some_and(is_proven) {
+        return existing.revision;
+    }
+    let open = |rollout: &&Rollout| {
+        let open = matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
+        open && rollout.kind == RolloutKind::Update && rollout.from != 0
+    };
+    let superseded = existing.rollout.as_deref().filter(open).map(|rollout| rollout.from);
+    superseded
+        .filter(|from| state.revision_of(existing.id, *from).is_some())
+        .or((!existing.spec.image_pull.pending).then_some(existing.revision))
+        .unwrap_or(0)
+}
+
+fn reject_mode_change(existing: &Service, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let kind = |mode: &Mode| match mode {
+        Mode::Replicated { .. } => "replicated",
+        Mode::Global => "global",
+        Mode::ReplicatedJob { .. } => "replicated-job",
+        Mode::GlobalJob => "global-job",
+    };
+    let from = kind(&existing.spec.mode);
+    let to = kind(&spec.mode);
+    if from == to {
+        return Ok(());
+    }
+    let reason = format!("cannot change mode from {from} to {to} in place");
+    Err(ApiError::new(ErrorCode::Invalid, existing.object(), reason)
+        .hint("delete the service first, or give it another name"))
+}
+
+/// Points a spec at the versions that `stored` mounts, unless its replicas would be replaced anyway.
+fn keep_versions(stored: &ServiceSpec, spec: &mut ServiceSpec) {
+    let mut kept = spec.clone();
+    for (container, before) in kept.containers_mut().zip(stored.containers()) {
+        let mounts = container.configs.iter_mut().chain(&mut container.secrets);
+        for (mount, earlier) in mounts.zip(before.configs.iter().chain(&before.secrets)) {
+            mount.id = earlier.id;
+        }
+    }
+    if !stored.replaces_replicas(&kept) {
+        *spec = kept;
+    }
+}
+
+/// Returns the specs that the service runs or can return to without another write.
+pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
+    let mut numbers = runnable_revisions(service, state.replicas_of(service.id));
+    numbers.remove(&service.revision);
+    let earlier = numbers
+        .into_iter()
+        .filter_map(|number| state.revision_of(service.id, number));
+    std::iter::once(&*service.spec)
+        .chain(earlier.map(|record| &*record.spec))
+        .collect()
+}

@@ -1,0 +1,104 @@
+//! What the operations of a transaction write, add and cost.
+
+use std::collections::BTreeSet;
+
+use gantry_model::{ReplicaId, ServiceId};
+use gantry_reconcile::ServicePlan;
+use gantry_state::{Key, Object, Op, State};
+
+/// Returns the service whose record the operation writes, if any.
+pub fn service_record(op: &Op) -> Option<ServiceId> {
+    match op {
+        Op::Put(object) => match object.as_ref() {
+            Object::Service(service) => Some(service.id),
+            _ => None,
+        },
+        Op::Delete(Key::Service(id)) => Some(*id),
+        _ => None,
+    }
+}
+
+/// Returns the number of desired replicas of the services that the operations create, such as the runs of cron jobs.
+pub fn replicas_added(state: &State, ops: &[Op]) -> u64 {
+    let added = |op: &Op| {
+        let Op::Put(object) = op else { return None };
+        let Object::Service(service) = object.as_ref() else {
+            return None;
+        };
+        let is_new = state.service(service.id).is_none();
+        is_new.then(|| state.counts().replicas_for(service.spec.mode))
+    };
+    ops.iter().filter_map(added).sum()
+}
+
+/// Returns the replica whose change the scheduler cache assumes before the operation is committed.
+pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
+    match op {
+        Op::Assign { replica, .. } | Op::SetDesiredState { replica, .. } => Some(*replica),
+        Op::Put(_)
+        | Op::Delete(_)
+        | Op::EvictUnreachable { .. }
+        | Op::EnableTraffic { .. }
+        | Op::MarkWatched { .. }
+        | Op::SetMetadata { .. }
+        | Op::Relocate { .. }
+        | Op::Observe { .. }
+        | Op::Explain { .. }
+        | Op::AddImageLocation { .. }
+        | Op::RemoveImageLocation { .. }
+        | Op::MarkNodeDown { .. }
+        | Op::Record(_)
+        | Op::Audit(_) => None,
+    }
+}
+
+/// Estimates the encoded size of an operation in bytes.
+pub fn estimated_size(op: &Op) -> usize {
+    match op {
+        Op::Observe { observed, .. } => 384 + observed.message.len(),
+        Op::AddImageLocation { image, .. } => {
+            let manifest = &image.manifest;
+            let volumes: usize = manifest.volumes.iter().map(|path| path.len() + 3).sum();
+            1536 + volumes + 192 * (manifest.blobs.len() + manifest.manifests.len())
+        }
+        Op::Record(event) => 384 + event.message.len(),
+        Op::Audit(record) => serde_json::to_vec(record).map_or(0, |json| json.len()),
+        Op::Put(object) => serde_json::to_vec(object).map_or(0, |json| json.len()),
+        Op::SetMetadata { metadata, .. } => 384 + serde_json::to_vec(metadata).map_or(0, |json| json.len()),
+        Op::RemoveImageLocation { digest, .. } => 384 + digest.len(),
+        Op::Delete(_)
+        | Op::Assign { .. }
+        | Op::SetDesiredState { .. }
+        | Op::EnableTraffic { .. }
+        | Op::MarkWatched { .. }
+        | Op::Relocate { .. }
+        | Op::EvictUnreachable { .. }
+        | Op::Explain { .. }
+        | Op::MarkNodeDown { .. } => 384,
+    }
+}
+
+/// Postpones the creation of replicas beyond `most` to a later pass, to bound the entry size. Returns how many were
+/// postponed.
+pub fn limit_new(plan: &mut ServicePlan, most: usize) -> u32 {
+    let mut new = 0;
+    let mut postponed = BTreeSet::new();
+    plan.ops.retain(|op| match op {
+        Op::Put(object) => match object.as_ref() {
+            Object::Replica(replica) => {
+                new += 1;
+                let kept = new <= most;
+                if !kept {
+                    postponed.insert(replica.id);
+                }
+                kept
+            }
+            _ => true,
+        },
+        _ => true,
+    });
+    if !postponed.is_empty() {
+        plan.place.retain(|request| !postponed.contains(&request.replica));
+    }
+    u32::try_from(postponed.len()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,95 @@
+//! Validates what an agent declares about its node, so that a compromised node cannot attract replicas and their secrets.
+//!
+//! A rejected declaration is omitted from the stored facts. The node itself is still accepted, so its replicas keep
+//! running.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::container::AttachedContainer;
+use gantry_model::object::{Availability, Node, NodeFacts};
+use gantry_model::spec::{MountKind, VOLUME_SLOT};
+use gantry_model::{NodeId, Timestamp};
+use gantry_state::State;
+
+/// Replaces the declared facts of `node` by the accepted ones and returns warnings for the operator.
+pub(crate) fn validate(state: &State, node: &mut Node, now: Timestamp) -> Vec<String> {
+    let known = state.node(node.id).map(|known| &known.facts);
+    let mut warnings = Vec::new();
+    if let Some(known) = known.filter(|known| known.labels != node.facts.labels) {
+        if node.availability == Availability::Active {
+            node.facts.labels.clone_from(&known.labels);
+            warnings.push(format!(
+                "ignored changed agent labels: run `gantry node pause {}` and restart the agent to apply them",
+                node.name
+            ));
+        } else {
+            warnings.push("applied changed agent labels".to_string());
+        }
+    }
+    node.facts.volumes = volumes(state, node, known, now);
+    let declared = std::mem::take(&mut node.facts.attached);
+    let (accepted, refused): (Vec<_>, Vec<_>) = declared
+        .into_iter()
+        .partition(|container| may_attach(state, node, known, container));
+    let refused: BTreeSet<String> = refused.into_iter().map(|container| container.network).collect();
+    node.facts.attached = accepted;
+    node.facts.refused_networks = refused.into_iter().collect();
+    warnings
+}
+
+/// The node with the latest use of a volume gets the replicas that mount it. So a node may report a new use of a volume that another
+/// node also has only if one of its own replicas mounts the volume. Otherwise the stored time stays, and a new volume ranks last.
+fn volumes(state: &State, node: &Node, known: Option<&NodeFacts>, now: Timestamp) -> BTreeMap<String, Timestamp> {
+    let mounted = std::cell::LazyCell::new(|| mounted_volumes(state, node.id));
+    let is_elsewhere = |name: &String| {
+        let mut others = state.nodes().filter(|other| other.id != node.id);
+        others.any(|other| other.facts.volumes.contains_key(name))
+    };
+    let accepted = |name: &String, used_at: Timestamp| match known.and_then(|known| known.volumes.get(name)) {
+        Some(stored) if used_at <= *stored => used_at,
+        _ if mounted.contains(name) || !is_elsewhere(name) => used_at.min(now),
+        stored => stored.copied().unwrap_or(Timestamp(0)),
+    };
+    let declared = node.facts.volumes.iter();
+    declared
+        .map(|(name, used_at)| (name.clone(), accepted(name, *used_at)))
+        .collect()
+}
+
+/// Returns the names of the volumes that the replicas assigned to the node mount.
+fn mounted_volumes(state: &State, node: NodeId) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for replica in state.replicas_on(node) {
+        let revision = state.revision_of(replica.service, replica.revision);
+        let containers = revision.into_iter().flat_map(|revision| revision.spec.containers());
+        for mount in containers.flat_map(|container| &container.mounts) {
+            if let MountKind::Volume {
+                node_name: Some(name), ..
+            } = &mount.kind
+            {
+                names.insert(name.replace(VOLUME_SLOT, &replica.slot.to_string()));
+            }
+        }
+    }
+    names
+}
+
+/// A standalone container needs an address of its own node and a network that is user-defined or attachable. An accepted attachment
+/// stays valid when the network's services change.
+fn may_attach(state: &State, node: &Node, known: Option<&NodeFacts>, attached: &AttachedContainer) -> bool {
+    let network = &attached.network;
+    let is_same =
+        |container: &AttachedContainer| container.network == *network && container.address == attached.address;
+    let is_attachable = || {
+        let mut attachments = state
+            .network_users(network)
+            .filter_map(|service| service.networks.get(network));
+        attachments.any(|attachment| attachment.attachable)
+    };
+    node.subnet
+        .standalone_range()
+        .is_some_and(|pool| pool.contains(attached.address))
+        && (known.is_some_and(|known| known.attached.iter().any(is_same))
+            || state.network(network).is_some()
+            || is_attachable())
+}

@@ -1,0 +1,14 @@
+//! The nodes as the leader knows them: their registration, their leases and the reports of their agents.
+
+mod declared;
+pub mod duplicate;
+mod info;
+mod lease;
+mod register;
+mod report;
+mod static_addresses;
+
+pub use info::{NodeInfo, is_valid_name};
+pub use lease::Leases;
+pub use register::{register, register_all};
+pub use report::{Report, report};

@@ -1,0 +1,524 @@
+//! Registers a new or returning node when its agent opens a session.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use gantry_model::net::Ipv4Net;
+use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
+use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp, pools};
+use gantry_state::{Claimant, Key, NewEvent, Object, Op, Precondition, State, Transaction};
+
+use super::duplicate::is_unconfirmed_move;
+use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
+use super::{declared, static_addresses};
+use crate::moves::adoption::compare_report;
+use crate::record_once;
+
+/// A batch of nodes registered in one transaction.
+struct Registration<'a> {
+    state: &'a State,
+    transaction: Transaction,
+    /// The cluster record with its subnet counter updated, if this batch has allocated a subnet.
+    counted: Option<ClusterRecord>,
+    joined: BTreeMap<NodeId, Ipv4Net>,
+    /// The routed networks of the nodes in `joined`.
+    joined_routes: BTreeSet<Ipv4Net>,
+    names: BTreeMap<&'a str, NodeId>,
+    /// The result of [`withholds_ingress_keys`].
+    withholds_keys: OnceCell<bool>,
+}
+
+/// Rejects a node address inside the replica or service pool, where it would be unreachable.
+fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), ApiError> {
+    let Ok(SocketAddr::V4(address)) = node_info.address.parse() else {
+        return Ok(());
+    };
+    let Some((pool, kind)) = config.pools().find(|(pool, _)| pool.contains(*address.ip())) else {
+        return Ok(());
+    };
+    let reason = format!("its address {} is in the cluster's {kind} {pool}", address.ip());
+    let hint = format!(
+        "start the agent with another --advertise address, or replace the pool: `gantry cluster update --add-{} CIDR --remove-pool {pool}`",
+        kind.replace(' ', "-")
+    );
+    Err(ApiError::new(ErrorCode::Conflict, format!("node {}", node_info.name), reason).hint(hint))
+}
+
+/// Returns the transaction that stores the node as ready. A new node is allocated a subnet.
+///
+/// # Errors
+/// Fails if the node was removed, its agent lacks a feature in use, its name is invalid or taken, no subnet is left, or the cluster
+/// is not initialised.
+pub fn register(state: &State, now: Timestamp, node_info: &NodeInfo) -> Result<Transaction, ApiError> {
+    let mut registration = Registration::new(state, now);
+    registration.add(node_info)?;
+    Ok(registration.finish())
+}
+
+/// Like [`register`], for a batch. Returns one transaction and each node's result.
+#[must_use]
+pub fn register_all(
+    state: &State,
+    now: Timestamp,
+    node_infos: &[NodeInfo],
+) -> (Transaction, Vec<Result<(), ApiError>>) {
+    let mut registration = Registration::new(state, now);
+    let results = node_infos.iter().map(|node_info| registration.add(node_info)).collect();
+    (registration.finish(), results)
+}
+
+impl<'a> Registration<'a> {
+    fn new(state: &'a State, now: Timestamp) -> Self {
+        Self {
+            state,
+            transaction: Transaction::new(now, Vec::new()),
+            counted: None,
+            joined: BTreeMap::new(),
+            joined_routes: BTreeSet::new(),
+            names: BTreeMap::new(),
+            withholds_keys: OnceCell::new(),
+        }
+    }
+
+    fn add(&mut self, node_info: &'a NodeInfo) -> Result<(), ApiError> {
+        if self.state.is_revoked(&node_info.id.to_string()) {
+            let object = format!("node {}", node_info.id);
+            return Err(ApiError::new(ErrorCode::Denied, object, "was removed from the cluster"));
+        }
+        match self.state.node(node_info.id) {
+            Some(known) => self.rejoin(known, node_info),
+            // The agent timed out and retried within this batch.
+            None if self.joined.contains_key(&node_info.id) => Ok(()),
+            None => {
+                self.check_name(&node_info.name)?;
+                self.join(node_info)?;
+                self.names.insert(&node_info.name, node_info.id);
+                Ok(())
+            }
+        }
+    }
+
+    /// Names are unique ignoring case, because constraints compare them that way.
+    fn check_name(&self, name: &str) -> Result<(), ApiError> {
+        if !is_valid_name(name) {
+            let reason = format!("expected 1 to {NAME_BYTES_MAX} bytes without spaces or control characters");
+            return Err(
+                ApiError::new(ErrorCode::Invalid, "node name", reason).hint("start the agent with another --name")
+            );
+        }
+        let stored = self.state.nodes().map(|node| (node.name.as_str(), node.id));
+        let mut taken = stored.chain(self.names.iter().map(|(name, id)| (*name, *id)));
+        let Some((_, other)) = taken.find(|(taken, _)| taken.eq_ignore_ascii_case(name)) else {
+            return Ok(());
+        };
+        let reason = format!("the name is already used by node {other}");
+        Err(ApiError::new(ErrorCode::Conflict, format!("node {name}"), reason)
+            .hint("start the agent with another --name, or remove the old node with `gantry node rm`"))
+    }
+
+    fn rejoin(&mut self, known: &Node, node_info: &NodeInfo) -> Result<(), ApiError> {
+        if let Some(cluster) = self.state.cluster().filter(|_| known.address != node_info.address) {
+            check_address(&cluster.config, node_info)?;
+        }
+        let mut node = rejoined(known, node_info, self.transaction.at);
+        let mut warnings = declared::validate(self.state, &mut node, self.transaction.at);
+        static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        self.transaction.ops.extend(compare_report(self.state, &mut node));
+        if node_info.name != known.name {
+            warnings.push(format!(
+                "ignored the agent's new name {:.NAME_BYTES_MAX$}: to rename a node, remove it and join it again",
+                node_info.name.escape_debug().to_string()
+            ));
+        }
+        if is_unconfirmed_move(known, node_info) {
+            warnings.push(format!(
+                "moved from {} to {}: it has rebooted with a new address, or a clone has taken its place",
+                known.address, node_info.address
+            ));
+        }
+        let event = |warning| NewEvent::new(format!("node {}", known.name), "warning", warning);
+        let events = warnings
+            .into_iter()
+            .filter_map(|warning| record_once(self.state, event(warning)));
+        self.transaction.ops.extend(events);
+        if node != *known {
+            self.transaction.ops.push(Op::put(node));
+            let key = Key::Node(node_info.id);
+            let modified = self.state.modified(&key);
+            self.transaction.require.push(Precondition::Unchanged { key, modified });
+        }
+        Ok(())
+    }
+
+    fn join(&mut self, node_info: &NodeInfo) -> Result<(), ApiError> {
+        let cluster = self.counted.as_ref().map_or_else(|| cluster(self.state), Ok)?;
+        check_address(&cluster.config, node_info)?;
+        let stored = self.state.nodes().flat_map(|node| &node.facts.routed_networks);
+        let routed = stored
+            .chain(&self.joined_routes)
+            .chain(&node_info.facts.routed_networks);
+        let ranges = pools::allocatable(&cluster.config.replica_pools, routed, cluster.config.node_prefix);
+        let subnet = free_subnet(cluster, &ranges, self.state, &self.joined).ok_or_else(|| {
+            let reason = format!(
+                "no /{} is left in {} outside the networks that nodes route",
+                cluster.config.node_prefix,
+                pools::list(&cluster.config.replica_pools)
+            );
+            ApiError::new(ErrorCode::Exhausted, format!("node {}", node_info.name), reason).hint(
+                "add a pool with `gantry cluster update --add-replica-pool CIDR`, or remove unused nodes with `gantry node rm`",
+            )
+        })?;
+        let mut counted = cluster.clone();
+        counted.subnets_allocated += 1;
+        self.counted = Some(counted);
+        self.joined.insert(node_info.id, subnet);
+        self.joined_routes.extend(&node_info.facts.routed_networks);
+        let at = self.transaction.at;
+        let absent = Precondition::Absent(Key::Node(node_info.id));
+        self.transaction.require.push(absent);
+        // A revocation between this decision and its commit must win.
+        let key = Key::Identity(node_info.id.to_string());
+        self.transaction.require.push(match self.state.modified(&key) {
+            0 => Precondition::Absent(key),
+            modified => Precondition::Unchanged { key, modified },
+        });
+        let mut node = Node {
+            id: node_info.id,
+            name: node_info.name.clone(),
+            address: node_info.address.clone(),
+            subnet,
+            labels: Default::default(),
+            availability: Availability::Active,
+            status: NodeStatus::Ready,
+            status_since: at,
+            facts: node_info.facts.clone(),
+            metadata: Default::default(),
+            joined_at: at,
+            keeps_volumes: false,
+        };
+        if *self.withholds_keys.get_or_init(|| withholds_ingress_keys(self.state)) {
+            self.exclude_from_ingress(&mut node);
+        }
+        declared::validate(self.state, &mut node, at);
+        static_addresses::grant(self.state, &mut node, &mut self.transaction);
+        self.transaction.ops.extend(compare_report(self.state, &mut node));
+        self.transaction.ops.push(Op::put(node));
+        Ok(())
+    }
+
+    fn exclude_from_ingress(&mut self, node: &mut Node) {
+        node.labels.insert(LABEL_INGRESS.to_string(), false.to_string());
+        let name = &node.name;
+        let message = format!(
+            "does not run the ingress, which would give it the cluster's TLS keys: \
+             to include it, run `gantry node update {name} --label-add {LABEL_INGRESS}=true`"
+        );
+        let event = NewEvent::new(format!("node {name}"), "warning", message);
+        self.transaction.ops.push(Op::Record(event));
+    }
+
+    fn finish(mut self) -> Transaction {
+        if let Some(counted) = self.counted {
+            let modified = self.state.modified(&Key::Cluster);
+            self.transaction.require.push(Precondition::Unchanged {
+                key: Key::Cluster,
+                modified,
+            });
+            self.transaction.ops.push(Op::Put(Box::new(Object::from(counted))));
+        }
+        self.transaction
+    }
+}
+
+/// Returns whether a new node needs an admin's consent to run the ingress. The first node does not, or nothing would serve the rules.
+fn withholds_ingress_keys(state: &State) -> bool {
+    let is_auto = state
+        .cluster()
+        .is_some_and(|cluster| cluster.config.ingress_nodes == IngressNodes::Auto);
+    let mut rules = state.all_claimants().flat_map(Claimant::rules);
+    is_auto && state.nodes().next().is_some() && rules.any(|rule| rule.tls.is_some())
+}
+
+fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {
+    state.cluster().ok_or_else(|| {
+        ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialised").hint("try again in a moment")
+    })
+}
+
+fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
+    Node {
+        address: node_info.address.clone(),
+        facts: node_info.facts.clone(),
+        status: NodeStatus::Ready,
+        status_since: if known.status == NodeStatus::Ready {
+            known.status_since
+        } else {
+            now
+        },
+        ..known.clone()
+    }
+}
+
+/// Returns the next never-used subnet of the ranges, or else a freed one. Routes to a removed node linger for a while.
+fn free_subnet(
+    cluster: &ClusterRecord,
+    ranges: &[Ipv4Net],
+    state: &State,
+    joined: &BTreeMap<NodeId, Ipv4Net>,
+) -> Option<Ipv4Net> {
+    let mut candidates = pools::subnets(ranges, cluster.config.node_prefix, cluster.subnets_allocated);
+    let taken = || state.nodes().map(|node| node.subnet).chain(joined.values().copied());
+    // The next subnet is usually free, and scanning the nodes is cheaper than collecting their subnets.
+    let next = candidates.next().filter(|next| taken().all(|subnet| subnet != *next));
+    next.or_else(|| {
+        let taken: BTreeSet<Ipv4Net> = taken().collect();
+        candidates.find(|subnet| !taken.contains(subnet))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::object::NodeFacts;
+
+    use super::*;
+    use gantry_model::container::AttachedContainer;
+    use gantry_model::object::{IdentityRecord, Role, RootCertificate};
+    use gantry_model::resource::{Resource, Spec};
+
+    fn node_info(id: u64, name: &str) -> NodeInfo {
+        NodeInfo {
+            id: NodeId(id),
+            name: name.to_string(),
+            address: format!("192.0.2.{id}:7601"),
+            facts: NodeFacts::default(),
+        }
+    }
+
+    /// A cluster with subnets for four nodes.
+    fn state() -> State {
+        let record = ClusterRecord {
+            name: "small".to_string(),
+            created_at: Timestamp(1),
+            keys: Default::default(),
+            root: RootCertificate {
+                certificate_pem: String::new(),
+                key_pem: String::new(),
+            },
+            config: ClusterConfig {
+                replica_pools: vec!["10.128.0.0/22".parse().expect("a network")],
+                node_prefix: 24,
+                ..ClusterConfig::default()
+            },
+            subnets_allocated: 0,
+            last_backup_at: None,
+            recovery: None,
+            tunnels: Default::default(),
+        };
+        let mut state = State::default();
+        write(
+            &mut state,
+            &Transaction::new(Timestamp(1), vec![Op::put(Object::from(record))]),
+        );
+        state
+    }
+
+    fn write(state: &mut State, transaction: &Transaction) {
+        let (outcome, _) = state.apply(state.revision() + 1, 1, transaction);
+        assert!(
+            matches!(outcome, gantry_state::Outcome::Committed { .. }),
+            "{outcome:?}"
+        );
+    }
+
+    #[test]
+    fn batch_registration_matches_sequential_registration() {
+        let batch = [node_info(1, "a"), node_info(2, "b"), node_info(3, "c")];
+        let mut together = state();
+        let mut one_by_one = state();
+        let (transaction, results) = register_all(&together, Timestamp(2), &batch);
+        assert_eq!(results, [Ok(()), Ok(()), Ok(())]);
+        write(&mut together, &transaction);
+        for node in &batch {
+            let transaction = register(&one_by_one, Timestamp(2), node).expect("a subnet is free");
+            write(&mut one_by_one, &transaction);
+        }
+        assert!(together.nodes().eq(one_by_one.nodes()));
+        assert_eq!(together.cluster(), one_by_one.cluster());
+    }
+
+    /// Registers the node at 10 s and returns its stored record.
+    fn registered(state: &mut State, node_info: &NodeInfo) -> Node {
+        let transaction = register(state, Timestamp(10_000), node_info).expect("the node is accepted");
+        write(state, &transaction);
+        state.node(node_info.id).expect("the node is stored").clone()
+    }
+
+    #[test]
+    fn a_revoked_node_cannot_register() {
+        let mut state = state();
+        let node = node_info(1, "a");
+        let before = register(&state, Timestamp(2), &node).expect("not revoked yet");
+        let tombstone = IdentityRecord {
+            revoked_at: Some(Timestamp(2)),
+            ..IdentityRecord::new(Role::Agent, &node.id.to_string(), "a", Timestamp(1), Timestamp(9))
+        };
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(tombstone)]));
+        let refused = register(&state, Timestamp(3), &node).expect_err("revoked");
+        assert_eq!(refused.code, ErrorCode::Denied);
+        state.apply(state.revision() + 1, 1, &before);
+        assert_eq!(state.node(node.id), None, "an earlier transaction is rejected too");
+    }
+
+    #[test]
+    fn a_node_keeps_its_name_and_changes_its_labels_only_while_paused() {
+        let mut state = state();
+        registered(&mut state, &node_info(1, "a"));
+        assert!(register(&state, Timestamp(2), &node_info(2, "A")).is_err());
+        let mut changed = node_info(1, "db");
+        changed.facts.labels.insert("tier".to_string(), "secure".to_string());
+        registered(&mut state, &changed);
+        let mut node = registered(&mut state, &changed);
+        assert_eq!((node.name.as_str(), node.facts.labels.len()), ("a", 0));
+        assert_eq!(state.events().filter(|event| event.kind == "warning").count(), 2);
+        node.availability = Availability::Pause;
+        write(&mut state, &Transaction::new(Timestamp(3), vec![Op::put(node)]));
+        assert_eq!(registered(&mut state, &changed).facts.labels, changed.facts.labels);
+    }
+
+    #[test]
+    fn a_node_cannot_outrank_the_holder_of_a_volume() {
+        let mut state = state();
+        let mut declare = |id, used_at| {
+            let mut node = node_info(id, &format!("n{id}"));
+            node.facts.volumes.insert("shop_data".to_string(), Timestamp(used_at));
+            registered(&mut state, &node).facts.volumes["shop_data"].0
+        };
+        assert_eq!(declare(1, u64::MAX), 10_000, "a future time is clamped");
+        assert_eq!(declare(1, 5_000), 5_000);
+        assert_eq!((declare(2, 9_000), declare(2, 9_500)), (0, 0));
+    }
+
+    #[test]
+    fn static_address_is_granted_once_and_only_in_the_subnet() {
+        let mut state = state();
+        let network = gantry_model::resource::ClusterNetwork {
+            subnet: Some("172.28.0.0/24".parse().expect("a network")),
+            ..Default::default()
+        };
+        let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(network));
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
+        for (id, name, requested, refusal) in [
+            (1, "a", [172, 28, 0, 10], None),
+            (1, "a", [172, 28, 0, 10], None),
+            (
+                2,
+                "b",
+                [172, 28, 0, 10],
+                Some("already used by container box on node a"),
+            ),
+            (
+                2,
+                "b",
+                [172, 28, 0, 255],
+                Some("it is not a host address of subnet 172.28.0.0/24"),
+            ),
+            (2, "b", [172, 28, 0, 11], None),
+        ] {
+            let requested = std::net::Ipv4Addr::from(requested);
+            let mut node = node_info(id, name);
+            node.facts.attached = vec![AttachedContainer {
+                name: "box".parse().expect("a name"),
+                aliases: Vec::new(),
+                network: "open".to_string(),
+                address: [10, 128, u8::from(id == 2), 250].into(),
+                static_address: Some(requested),
+            }];
+            let facts = registered(&mut state, &node).facts;
+            assert_eq!(facts.refused_addresses.get(&requested).map(String::as_str), refusal);
+            assert_eq!(facts.attached[0].static_address.is_some(), refusal.is_none());
+        }
+    }
+
+    #[test]
+    fn a_node_attaches_only_its_own_addresses_to_open_networks() {
+        let mut state = state();
+        let open = Resource::new(None, "open".parse().expect("a name"), Spec::Network(Default::default()));
+        write(&mut state, &Transaction::new(Timestamp(2), vec![Op::put(open)]));
+        let attached = |network: &str, address: &str| AttachedContainer {
+            static_address: None,
+            name: "box".parse().expect("a name"),
+            aliases: Vec::new(),
+            network: network.to_string(),
+            address: address.parse().expect("an address"),
+        };
+        let valid = attached("open", "10.128.0.250");
+        let mut node = node_info(1, "a");
+        node.facts.attached = vec![
+            valid.clone(),
+            attached("open", "10.128.1.250"),
+            attached("closed", "10.128.0.250"),
+        ];
+        assert_eq!(registered(&mut state, &node).facts.attached, [valid]);
+    }
+
+    #[test]
+    fn address_in_replica_pool_is_rejected() {
+        let mut inside = node_info(1, "a");
+        inside.address = "10.128.1.7:7601".to_string();
+        let refused = register(&state(), Timestamp(2), &inside).expect_err("it would be unreachable");
+        assert!(
+            refused.reason.contains("10.128.1.7") && refused.hint.contains("--add-replica-pool"),
+            "{refused}"
+        );
+    }
+
+    #[test]
+    fn subnets_avoid_routed_networks_and_continue_in_an_added_pool() {
+        let mut state = state();
+        let mut first = node_info(1, "a");
+        first.facts.routed_networks = ["10.128.0.0/24", "10.128.2.128/25"]
+            .map(|route| route.parse().expect("a network"))
+            .to_vec();
+        assert_eq!(registered(&mut state, &first).subnet.to_string(), "10.128.1.0/24");
+        let second = registered(&mut state, &node_info(2, "b"));
+        assert_eq!(second.subnet.to_string(), "10.128.3.0/24");
+        let refused = register(&state, Timestamp(2), &node_info(3, "c")).expect_err("the rest is routed");
+        assert!(refused.hint.contains("--add-replica-pool"), "{refused}");
+
+        let mut record = state.cluster().expect("it is initialised").clone();
+        let added: Ipv4Net = "172.20.0.0/24".parse().expect("a network");
+        record.config.replica_pools.push(added);
+        write(
+            &mut state,
+            &Transaction::new(Timestamp(2), vec![Op::put(Object::from(record))]),
+        );
+        assert_eq!(registered(&mut state, &node_info(3, "c")).subnet, added);
+    }
+
+    #[test]
+    fn batch_rejects_individually_and_deduplicates() {
+        let mut state = state();
+        let batch = [
+            node_info(1, "a"),
+            node_info(2, "a"),
+            node_info(1, "a"),
+            node_info(3, "c"),
+            node_info(4, "d"),
+            node_info(5, "e"),
+            node_info(6, "f"),
+        ];
+        let (transaction, results) = register_all(&state, Timestamp(2), &batch);
+        let classes: Vec<Option<ErrorCode>> = results
+            .iter()
+            .map(|result| result.as_ref().err().map(|why| why.code))
+            .collect();
+        let accepted = None;
+        let named = Some(ErrorCode::Conflict);
+        let full = Some(ErrorCode::Exhausted);
+        assert_eq!(classes, [accepted, named, accepted, accepted, accepted, accepted, full]);
+        write(&mut state, &transaction);
+        let subnets: BTreeSet<Ipv4Net> = state.nodes().map(|node| node.subnet).collect();
+        assert_eq!((state.nodes().count(), subnets.len()), (4, 4));
+    }
+}

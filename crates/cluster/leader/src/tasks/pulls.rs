@@ -1,0 +1,331 @@
+//! The pull phase of a revision: what a node pulls next, and how the result is stored.
+//!
+//! **Invariant:** a result is stored only if the service still waits for exactly that pull.
+//! **Invariant:** credentials come from the service's own namespace, and only those for the image's registry.
+//! **Invariant:** a refresh, which moves a tag, requires cluster-wide `update images` ([`keep_tags`]).
+//! **Invariant:** the digest of a pinned image is the pinned one, or one that the pinned index lists.
+//! Out of scope: which images a new spec needs (`images`), tags (`catalog`), and the transfer (`control-plane`).
+
+use std::sync::Arc;
+
+use gantry_env::Env;
+use gantry_model::build::RegistryAuth;
+use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
+use gantry_model::object::{
+    LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service,
+};
+use gantry_model::resource::image_namespace;
+use gantry_model::spec::{DataKind, ServiceSpec};
+use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Name, ServiceId};
+use gantry_state::{Key, Object, Op, State};
+
+use crate::admission::services::update_service;
+use crate::admission::update_cause::UpdateCause;
+use crate::admission::{Decision, TransactionBuilder, images, unchanged, volumes};
+use crate::image_access;
+
+/// The wait after the first failed attempt. It doubles with each further one.
+const BACKOFF_FIRST: DurationMs = DurationMs::secs(1);
+
+/// The longest wait between two attempts.
+const BACKOFF_MAX: DurationMs = DurationMs::secs(60);
+
+/// One pull that a service waits for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pull {
+    /// The service.
+    pub service: ServiceId,
+    /// The service's namespace.
+    pub namespace: Name,
+    /// The image, written as in the containers.
+    image: String,
+    /// The parsed image.
+    pub reference: ImageReference,
+    /// The platform; empty for that of the node.
+    pub platform: String,
+    /// Whether the registry is asked even if the cluster has the tag.
+    pub refresh: bool,
+    /// The credentials for the image's registry.
+    pub auth: Option<RegistryAuth>,
+}
+
+impl Pull {
+    /// Returns the next pull of a service, unless it needs none or has failed permanently. It is due at `pull.retry_at`.
+    #[must_use]
+    pub fn of(state: &State, service: &Service) -> Option<Self> {
+        let image = service.next_pull().filter(|_| !service.pull.failed)?;
+        let reference: ImageReference = image.parse().ok()?;
+        let settings = &service.spec.image_pull;
+        let named = |name| state.data_named(DataKind::Secret, &service.namespace, name);
+        let mut values = settings
+            .secrets
+            .iter()
+            .filter_map(named)
+            .flat_map(|secret| secret.data.values());
+        let options = settings.images.get(image);
+        Some(Self {
+            service: service.id,
+            namespace: service.namespace.clone(),
+            image: image.to_string(),
+            platform: options.map(|options| options.platform.clone()).unwrap_or_default(),
+            refresh: service
+                .pull
+                .images
+                .iter()
+                .any(|pull| pull.image == image && pull.refresh),
+            auth: values.find_map(|value| RegistryAuth::from_pull_secret(&value.0, reference.registry())),
+            reference,
+        })
+    }
+
+    /// Returns the digest if no transfer is needed, because the cluster has got the image in the meantime.
+    #[must_use]
+    pub fn known_digest(&self, state: &State) -> Option<String> {
+        images::resolve(state, &self.namespace, &self.reference).filter(|_| !self.refresh)
+    }
+
+    /// Returns the tag that the pull sets. It is a private one if the pull has credentials, or if the namespace has its own image of
+    /// that name, which a shared tag would not replace. Only a refresh moves a tag.
+    #[must_use]
+    pub fn tag(&self, state: &State) -> Option<String> {
+        let has_own = image_access::own_tag(state, &self.namespace, &self.reference).is_some();
+        let tag = match self.auth.is_some() || has_own {
+            true => image_access::private_tag(&self.namespace, &self.reference),
+            false => self.reference.digest().is_none().then(|| self.reference.to_string()),
+        };
+        tag.filter(|tag| self.refresh || state.tag(tag).is_none())
+    }
+
+    /// Returns the reference with which a node pulls `digest`. It has a tag, which the node then sets too, only if the pull sets that
+    /// shared tag.
+    #[must_use]
+    pub fn requested(&self, state: &State, digest: Digest) -> String {
+        match self.tag(state).filter(|tag| image_namespace(tag).is_none()) {
+            Some(tag) => format!("{tag}@{digest}"),
+            None => format!("{}@{digest}", self.reference.name()),
+        }
+    }
+
+    /// Selects the node that asks the registry what the reference means, or `None` if no node is trusted to, so that the leader does.
+    ///
+    /// # Errors
+    /// Fails if nodes are trusted but none of them is ready.
+    pub fn resolver<'a>(state: &'a State, service: &Service) -> Result<Option<&'a Node>, ApiError> {
+        let mut trusted: Vec<&Node> = state.nodes().filter(|node| node.is_trusted_for_images()).collect();
+        if trusted.is_empty() {
+            return Ok(None);
+        }
+        trusted.retain(|node| node.status == NodeStatus::Ready);
+        let turn = (service.pull.attempts as usize).checked_rem(trusted.len());
+        let reason = format!("no node with the label {LABEL_TRUSTED_FOR_IMAGES}=true is ready");
+        turn.map(|index| Some(trusted[index]))
+            .ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), reason))
+    }
+
+    /// Selects the node that pulls. One that could run the service has the right platform and needs no copy. Each attempt
+    /// uses another, since the registry may be reachable from only some.
+    ///
+    /// # Errors
+    /// Fails if no node is ready or, for a pull with credentials, none that the placement constraints allow.
+    pub fn node<'a>(&self, state: &'a State, service: &Service) -> Result<&'a Node, ApiError> {
+        let rank = |node: &Node| {
+            let is_eligible = gantry_scheduler::eligible(node, &service.spec, None).is_ok();
+            (node.has_disk_pressure(), !is_eligible, !node.is_schedulable())
+        };
+        let ready = state.nodes().filter(|node| node.status == NodeStatus::Ready);
+        let mut ranked: Vec<_> = ready.map(|node| (rank(node), node)).collect();
+        if self.auth.is_some() && !ranked.is_empty() {
+            ranked.retain(|(_, node)| gantry_scheduler::meets_constraints(node, &service.spec).is_ok());
+            if ranked.is_empty() {
+                let reason =
+                    "no ready node satisfies the placement constraints, and registry credentials are sent to no other";
+                return Err(ApiError::new(ErrorCode::Unavailable, service.object(), reason));
+            }
+        }
+        let best = ranked.iter().map(|(rank, _)| *rank).min();
+        ranked.retain(|(rank, _)| Some(*rank) == best);
+        let turn = self.service.0.wrapping_add(service.pull.attempts.into());
+        let index = turn
+            .checked_rem(ranked.len() as u64)
+            .and_then(|index| usize::try_from(index).ok());
+        let node = index.and_then(|index| ranked.get(index)).map(|(_, node)| *node);
+        node.ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), "no node is ready"))
+    }
+
+    /// Stores a successful pull. After the service's last one, its spec gets the digests and its rollout may start.
+    ///
+    /// # Errors
+    /// Fails if the node has not reported the image, it is not the pinned one, or the spec is not admissible with these images.
+    pub fn succeeded(&self, state: &State, env: &dyn Env, digest: &str) -> Result<Decision, ApiError> {
+        let mut builder = TransactionBuilder::new(state, env);
+        let Some(existing) = self.waiting(state) else {
+            return Ok(builder.finish());
+        };
+        if state.image(digest).is_none() {
+            let reason = "the node has not reported the image";
+            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+        }
+        if !self.accepts(state, digest) {
+            let reason = format!("{digest} is not the pinned image");
+            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+        }
+        builder.record(existing.object(), "pulled", format!("image {} is {digest}", self.image));
+        let mut service = existing.clone();
+        let mut images = std::mem::take(&mut service.pull).into_inner().images;
+        images.retain(|pull| pull.image != self.image);
+        images.push(PendingImage {
+            image: self.image.clone(),
+            refresh: false,
+            digest: Some(digest.to_string()),
+        });
+        service.pull.images = images;
+        if service.next_pull().is_some() {
+            store(&mut builder, service);
+        } else {
+            finish(&mut builder, service)?;
+        }
+        Ok(builder.finish())
+    }
+
+    /// Stores a failed attempt. Only a transient error is retried.
+    #[must_use]
+    pub fn failed(&self, state: &State, env: &dyn Env, error: &ApiError) -> Decision {
+        let mut builder = TransactionBuilder::new(state, env);
+        let Some(mut service) = self.waiting(state).cloned() else {
+            return builder.finish();
+        };
+        let failed = match error.code {
+            ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::Denied => true,
+            ErrorCode::Conflict
+            | ErrorCode::AlreadyExists
+            | ErrorCode::Exhausted
+            | ErrorCode::Unavailable
+            | ErrorCode::Timeout
+            | ErrorCode::Internal => false,
+        };
+        let text = match failed && !error.hint.is_empty() {
+            true => format!("{} ({})", error.reason, error.hint),
+            false => error.reason.clone(),
+        };
+        // As in Kubernetes, the image or pull secret of a pod may be created later.
+        let failed = failed && service.spec.template.pod.is_none();
+        let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
+        let is_new = service.pull.error != text;
+        let wait = DurationMs(BACKOFF_FIRST.0 << service.pull.attempts.min(16)).min(BACKOFF_MAX);
+        *service.pull = PullStatus {
+            images: service.pull.images.clone(),
+            attempts: service.pull.attempts.saturating_add(1),
+            error: text.into(),
+            retry_at: (!failed).then(|| env.now().after(wait)),
+            failed,
+        };
+        if is_new {
+            builder.record(service.object(), "pull_failed", format!("image {}: {text}", self.image));
+        }
+        store(&mut builder, service);
+        builder.finish()
+    }
+
+    /// Returns whether the reference is a tag, pins `digest`, or pins an index that lists it.
+    fn accepts(&self, state: &State, digest: &str) -> bool {
+        let Some(pinned) = self.reference.digest() else {
+            return true;
+        };
+        let index = state.image(&pinned.to_string());
+        let mut listed = index.into_iter().flat_map(|index| &index.manifest.manifests);
+        digest
+            .parse::<Digest>()
+            .is_ok_and(|digest| digest == pinned || listed.any(|member| *member == digest))
+    }
+
+    fn waiting<'a>(&self, state: &'a State) -> Option<&'a Service> {
+        let service = state.service(self.service)?;
+        (Self::of(state, service).as_ref() == Some(self)).then_some(service)
+    }
+}
+
+/// Moves the pulled digests into the spec. A pending revision has never started, so it is completed in place. Otherwise
+/// a changed digest starts a new revision.
+fn finish(builder: &mut TransactionBuilder<'_>, mut service: Service) -> Result<(), ApiError> {
+    let pulled = std::mem::take(&mut service.pull).into_inner().images;
+    let mut spec = ServiceSpec::clone(&service.spec);
+    for (image, digest) in spec.images_mut() {
+        if let Some(result) = pulled.iter().find(|result| result.image == *image) {
+            digest.clone_from(&result.digest);
+        }
+    }
+    if spec == *service.spec {
+        store(builder, service);
+        return Ok(());
+    }
+    images::note_volumes(builder.state, &mut spec);
+    if spec.image_pull.pending {
+        let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
+        settings.pending = false;
+        spec.image_pull = settings.into();
+        service.spec = Arc::new(spec);
+        // Deadlines count from here.
+        service.updated_at = builder.env.now();
+        if let Some(revision) = builder.state.revision_of(service.id, service.revision) {
+            builder.ops.push(Op::put(Object::Revision(RevisionRecord {
+                spec: service.spec.clone(),
+                ..revision.clone()
+            })));
+        }
+        store(builder, service);
+    } else {
+        update_service(builder, &service, spec, UpdateCause::Pull)?;
+    }
+    volumes::check_conflicts(builder)
+}
+
+fn store(builder: &mut TransactionBuilder<'_>, service: Service) {
+    builder.is_progress = builder
+        .state
+        .service(service.id)
+        .is_some_and(|stored| stored.spec == service.spec);
+    builder.require.push(unchanged(builder.state, Key::Service(service.id)));
+    builder.ops.push(Op::put(service));
+}
+
+/// Whether a write requests a refresh, or changes the settings of one.
+fn requests_refresh(state: &State, service: &Service) -> bool {
+    let is_same = |stored: &Service| {
+        stored.pull.images == service.pull.images && stored.spec.image_pull == service.spec.image_pull
+    };
+    service.pull.images.iter().any(|pull| pull.refresh) && !state.service(service.id).is_some_and(is_same)
+}
+
+/// Turns the refreshes that a decision requests into pulls of missing images, with a warning, unless its user may move
+/// their tags. `may_move` receives a normalized reference.
+pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str) -> bool) {
+    let is_refused = |pending: &PendingImage| {
+        let reference = pending.image.parse::<ImageReference>();
+        pending.refresh && !reference.is_ok_and(|reference| may_move(&reference.to_string()))
+    };
+    let mut restricted = Vec::new();
+    for op in &mut decision.transaction.ops {
+        if let Op::Put(object) = op
+            && let Object::Service(service) = object.as_mut()
+            && requests_refresh(state, service)
+            && service.pull.images.iter().any(is_refused)
+        {
+            service.pull.images.iter_mut().for_each(|pull| pull.refresh = false);
+            restricted.push(service.clone());
+        }
+    }
+    if restricted.is_empty() {
+        return;
+    }
+    let warning = "its pull policy is ignored: moving an image tag requires a cluster-wide role, \
+                   and host access if a service with host access uses the tag";
+    let positions = crate::admission::service_positions(&decision.changes);
+    for service in restricted {
+        match positions.get(service.name.as_str()) {
+            Some(position) => decision.changes[*position]
+                .details
+                .push(format!("{}{warning}", crate::admission::WARNING)),
+            None => decision.warn(&service.name, warning),
+        }
+    }
+}

@@ -1,0 +1,460 @@
+//! Gradually moves replicas to nodes that have joined or recovered. Each successor serves before its predecessor stops.
+//!
+//! The scheduler chooses the target and `reconcile` performs the move; this module decides when, and how many.
+//!
+//! **Invariant:** moves are counted from the stored state, so a failover does not bypass the rate limit.
+//! **Invariant:** a service moves one replica at a time, and only while all its other replicas serve.
+//! Only the set of services still to check is volatile; a new leader checks all of them again.
+
+use std::collections::BTreeSet;
+
+use gantry_model::object::{Replica, Rollout, Service};
+use gantry_model::phase::Desired;
+use gantry_model::spec::{Mode, Rebalance, ServiceSpec, VolumeRule};
+use gantry_model::{DurationMs, NodeId, ServiceId, Timestamp};
+use gantry_scheduler::SchedulerCache;
+use gantry_state::{Change, Key, NewEvent, Object, Op, Precondition, State};
+
+use crate::Clocks;
+
+/// Interval between rounds.
+const INTERVAL: DurationMs = DurationMs::secs(1);
+/// Maximum services per round, since each scans all nodes.
+const SERVICES_PER_ROUND: usize = 16;
+/// Source nodes considered per service, those with the most replicas first. The others are already better balanced.
+const NODES_PER_SERVICE: usize = 8;
+/// The window of the rate limit.
+const RATE_WINDOW: DurationMs = DurationMs::secs(60);
+
+/// The rate limit of moves.
+struct RateLimit {
+    /// How long a node must be present before replicas move to it, so that a flapping node gets none.
+    settled: DurationMs,
+    /// Maximum moves in the cluster within [`RATE_WINDOW`].
+    moves: usize,
+}
+
+const fn rate_limit(mode: Rebalance) -> RateLimit {
+    match mode {
+        Rebalance::Off => RateLimit {
+            settled: DurationMs::ZERO,
+            moves: 0,
+        },
+        Rebalance::Conservative => RateLimit {
+            settled: DurationMs::secs(60),
+            moves: 6,
+        },
+        Rebalance::Aggressive => RateLimit {
+            settled: DurationMs::secs(5),
+            moves: 60,
+        },
+    }
+}
+
+/// Selects replicas to relocate.
+#[derive(Debug)]
+pub(crate) struct Rebalancer {
+    /// Nodes have joined since the last round, which records the time.
+    needs_rescan: bool,
+    /// When this leader last saw a node join.
+    arrived_at: DurationMs,
+    /// Services that may have a replica to move.
+    unchecked: BTreeSet<ServiceId>,
+    /// The last service checked. The next round starts after it.
+    last: Option<ServiceId>,
+    /// The start times of the moves within the window.
+    moves: Vec<Timestamp>,
+    checked_at: Option<DurationMs>,
+}
+
+/// The result of checking a service.
+enum Finding {
+    /// The service is balanced.
+    Settled,
+    /// Check again later.
+    Later,
+    /// Move this replica.
+    Move(Box<(Replica, String)>),
+}
+
+impl Rebalancer {
+    /// Creates a rebalancer that checks all services once, since it cannot know which nodes joined recently.
+    pub(crate) fn begin(state: &State) -> Self {
+        let moves = state
+            .replicas_in_transition()
+            .filter_map(|replica| Some(replica.extra.relocation.as_ref()?.since));
+        Self {
+            needs_rescan: true,
+            arrived_at: DurationMs::ZERO,
+            unchecked: BTreeSet::new(),
+            last: None,
+            moves: moves.collect(),
+            checked_at: None,
+        }
+    }
+
+    /// Processes a change. A newly schedulable node, changed node labels or changed cluster placement settings trigger
+    /// a check of all services; a service's changed placement triggers a check of that service.
+    pub(crate) fn on_change(&mut self, change: &Change) {
+        let node = |object: Option<&Object>| match object {
+            Some(Object::Node(node)) if node.is_schedulable() => Some(node.labels.clone()),
+            _ => None,
+        };
+        let after = node(change.after.as_deref());
+        self.needs_rescan |= after.is_some() && after != node(change.before.as_deref());
+        let rules = |object: Option<&Object>| match object {
+            Some(Object::Cluster(cluster)) => Some((cluster.config.placement, cluster.config.rebalance)),
+            _ => None,
+        };
+        self.needs_rescan |= rules(change.after.as_deref()) != rules(change.before.as_deref());
+        if let (Some(Object::Service(before)), Some(Object::Service(after))) =
+            (change.before.as_deref(), change.after.as_deref())
+            && before.spec.placement != after.spec.placement
+        {
+            self.unchecked.insert(after.id);
+        }
+    }
+
+    /// Schedules a check of all services, for when the changes are unknown.
+    pub(crate) const fn resync(&mut self) {
+        self.needs_rescan = true;
+    }
+
+    /// Whether a round is due.
+    pub(crate) fn is_due(&self, now: DurationMs) -> bool {
+        let waited = |at: DurationMs| now.saturating_sub(at) >= INTERVAL;
+        (self.needs_rescan || !self.unchecked.is_empty()) && self.checked_at.is_none_or(waited)
+    }
+
+    /// Checks some services. Returns the relocation operations, each with a precondition on its service.
+    pub(crate) fn decide(
+        &mut self,
+        state: &State,
+        cache: &mut SchedulerCache,
+        clocks: Clocks,
+    ) -> Vec<(Precondition, Vec<Op>)> {
+        self.checked_at = Some(clocks.monotonic);
+        if std::mem::take(&mut self.needs_rescan) {
+            self.arrived_at = clocks.monotonic;
+            self.unchecked = state.services().map(|service| service.id).collect();
+        }
+        let is_recent = |at: &Timestamp| *at <= clocks.now && clocks.now.since(*at) < RATE_WINDOW;
+        self.moves.retain(is_recent);
+        let mut decided = Vec::new();
+        for id in self.next_services() {
+            let finding = state.service(id).map_or(Finding::Settled, |service| {
+                self.check_service(state, service, cache, clocks)
+            });
+            match finding {
+                Finding::Later => {}
+                Finding::Settled => {
+                    self.unchecked.remove(&id);
+                }
+                Finding::Move(found) => {
+                    self.moves.push(clocks.now);
+                    let (replica, reason) = *found;
+                    decided.push(ops(state, &replica, reason));
+                }
+            }
+        }
+        decided
+    }
+
+    /// Selects the next services in round-robin order.
+    fn next_services(&mut self) -> Vec<ServiceId> {
+        let after = self
+            .last
+            .map_or(ServiceId(0), |last| ServiceId(last.0.saturating_add(1)));
+        let round_robin = self.unchecked.range(after..).chain(self.unchecked.range(..after));
+        let services: Vec<ServiceId> = round_robin.take(SERVICES_PER_ROUND).copied().collect();
+        self.last = services.last().copied();
+        services
+    }
+
+    fn check_service(&self, state: &State, service: &Service, cache: &mut SchedulerCache, clocks: Clocks) -> Finding {
+        let cluster = state
+            .cluster()
+            .map_or(Rebalance::Off, |cluster| cluster.config.rebalance);
+        let mode = service.spec.placement.rebalance.unwrap_or(cluster);
+        let Mode::Replicated { replicas } = service.spec.mode else {
+            return Finding::Settled;
+        };
+        if mode == Rebalance::Off || service.deleting || !service.quarantine.is_empty() || is_immovable(&service.spec) {
+            return Finding::Settled;
+        }
+        let pace = rate_limit(mode);
+        let too_early = clocks.monotonic.saturating_sub(self.arrived_at) < pace.settled;
+        if too_early || self.moves.len() >= pace.moves || !is_stable(state, service, replicas) {
+            return Finding::Later;
+        }
+        for replica in move_candidates(state, service.id) {
+            if let Some(target) = cache.rebalance_target(replica, mode, clocks.now) {
+                return Finding::Move(Box::new((replica.clone(), target.reason)));
+            }
+        }
+        Finding::Settled
+    }
+}
+
+/// Whether replicas with this spec cannot overlap their successors or have node-local data.
+fn is_immovable(spec: &ServiceSpec) -> bool {
+    gantry_reconcile::is_exclusive(spec) || (spec.has_local_data() && spec.placement.volumes != VolumeRule::Ignore)
+}
+
+/// Whether every slot has one serving replica and no change is in progress.
+fn is_stable(state: &State, service: &Service, wanted: u32) -> bool {
+    if service.rollout.as_deref().is_some_and(Rollout::is_running) {
+        return false;
+    }
+    let mut serving = 0;
+    let mut changing = false;
+    for replica in state.replicas_of(service.id) {
+        serving += u32::from(replica.is_endpoint());
+        let leaves = replica.desired > Desired::Run && replica.holds_resources();
+        let starts = replica.is_active() && !replica.is_endpoint();
+        changing |= leaves || starts || (replica.is_active() && replica.relocation_reason().is_some());
+    }
+    !changing && serving == wanted
+}
+
+/// Returns one candidate replica per node, starting with the nodes that have the most. A replica is never relocated
+/// twice, nor away from its data. While a rollout is paused, its own revision may differ from the service's.
+fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
+    let mut nodes: std::collections::BTreeMap<NodeId, (usize, Option<&Replica>)> = std::collections::BTreeMap::new();
+    for replica in state.replicas_of(service).filter(|replica| replica.is_endpoint()) {
+        let Some(node) = replica.node else { continue };
+        let (count, chosen) = nodes.entry(node).or_default();
+        *count += 1;
+        let revision = state.revision_of(service, replica.revision);
+        let is_movable = revision.is_some_and(|revision| !is_immovable(&revision.spec));
+        if is_movable && replica.extra.relocation.is_none() && !state.is_pinned_by_file(replica) {
+            // The highest slot is the most dispensable.
+            let higher = chosen.is_none_or(|known| known.slot < replica.slot);
+            *chosen = if higher { Some(replica) } else { *chosen };
+        }
+    }
+    let mut nodes: Vec<(usize, Option<&Replica>)> = nodes.into_values().collect();
+    nodes.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+    let chosen = nodes.into_iter().filter_map(|(_, replica)| replica);
+    chosen.take(NODES_PER_SERVICE).collect()
+}
+
+fn ops(state: &State, replica: &Replica, reason: String) -> (Precondition, Vec<Op>) {
+    let key = Key::Service(replica.service);
+    let unchanged = Precondition::Unchanged {
+        modified: state.modified(&key),
+        key,
+    };
+    let event = NewEvent::new(replica.object(), "relocated", reason.clone());
+    let relocate = Op::Relocate {
+        replica: replica.id,
+        reason: Some(reason),
+    };
+    (unchanged, vec![relocate, Op::Record(event)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use gantry_state::Transaction;
+    use serde_json::{Value, json};
+
+    fn put(object: Object) -> Op {
+        Op::Put(Box::new(object))
+    }
+
+    fn node(id: u64) -> Op {
+        let value = json!({
+            "id": NodeId(id), "name": format!("n{id}"), "address": "192.0.2.1:7420", "subnet": format!("10.128.{id}.0/24"),
+            "status": "ready", "status_since": 1, "joined_at": 1,
+            "facts": { "os": "linux", "arch": "amd64", "kernel": "", "version": "", "cpu": 4000, "memory": 1 << 30 },
+        });
+        put(Object::Node(serde_json::from_value(value).expect("a node")))
+    }
+
+    /// A service with two serving replicas on node 1.
+    fn unbalanced_service(id: u64, placement: Value) -> Vec<Op> {
+        let spec = json!({
+            "mode": { "replicated": { "replicas": 2 } }, "template": { "containers": [{ "name": "main", "spec": { "image": "app:1" } }] }, "placement": placement,
+        });
+        let revision =
+            json!({ "service": ServiceId(id), "number": 1, "spec": spec, "created_at": 1, "cause": "apply" });
+        let service = json!({
+            "id": ServiceId(id), "namespace": "shop", "name": format!("s{id}"), "spec": spec, "revision": 1, "created_at": 1,
+            "updated_at": 1,
+        });
+        let mut ops = vec![
+            put(Object::Revision(serde_json::from_value(revision).expect("a revision"))),
+            put(Object::Service(serde_json::from_value(service).expect("a service"))),
+        ];
+        ops.extend([1, 2].map(|slot| {
+            let replica = json!({
+                "id": gantry_model::ReplicaId(id * 10 + slot), "service": ServiceId(id), "namespace": "shop",
+                "service_name": format!("s{id}"), "slot": { "index": slot }, "revision": 1, "node": NodeId(1),
+                "address": format!("10.128.1.{}", id * 2 + slot), "created_at": 1,
+                "observed": { "phase": "running", "sequence": 1, "ready": true, "at": 1 },
+            });
+            put(Object::Replica(serde_json::from_value(replica).expect("a replica")))
+        }));
+        ops
+    }
+
+    struct Fixture {
+        state: State,
+        cache: SchedulerCache,
+        rebalancer: Rebalancer,
+    }
+
+    impl Fixture {
+        fn new(services: u64, placement: &Value) -> Self {
+            let mut state = State::default();
+            let mut ops = vec![node(1)];
+            ops.extend((1..=services).flat_map(|id| unbalanced_service(id, placement.clone())));
+            state.apply(1, 1, &Transaction::new(Timestamp(1), ops));
+            Self {
+                cache: SchedulerCache::from_state(&state),
+                rebalancer: Rebalancer::begin(&state),
+                state,
+            }
+        }
+
+        fn write(&mut self, second: u64, ops: Vec<Op>) {
+            let at = Timestamp(second * 1000);
+            let (_, changes) = self
+                .state
+                .apply(self.state.revision() + 1, 1, &Transaction::new(at, ops));
+            for change in &changes {
+                self.cache.apply(change);
+                self.rebalancer.on_change(change);
+            }
+        }
+
+        /// Runs the rebalancer every second in `from..to` and returns the number of moves started.
+        fn run(&mut self, from: u64, to: u64) -> usize {
+            let mut moves = 0;
+            for second in from..to {
+                let clocks = Clocks {
+                    now: Timestamp(second * 1000),
+                    monotonic: DurationMs::secs(second),
+                };
+                if !self.rebalancer.is_due(clocks.monotonic) {
+                    continue;
+                }
+                let decided = self.rebalancer.decide(&self.state, &mut self.cache, clocks);
+                moves += decided.len();
+                let ops = decided.into_iter().flat_map(|(_, ops)| ops).collect();
+                self.write(second, ops);
+            }
+            moves
+        }
+    }
+
+    #[test]
+    fn replicas_move_to_a_new_stable_node() {
+        let mut fixture = Fixture::new(1, &json!({ "rebalance": "aggressive" }));
+        assert_eq!(fixture.run(100, 120), 0, "there is only one node");
+        assert!(
+            !fixture.rebalancer.is_due(DurationMs::secs(200)),
+            "no service is left to check"
+        );
+        fixture.write(200, vec![node(2)]);
+        assert_eq!(fixture.run(200, 204), 0, "the node may still be flapping");
+        assert_eq!(fixture.run(204, 260), 1, "one replica of the service at a time");
+        let moving = fixture
+            .state
+            .replicas()
+            .find(|replica| replica.relocation_reason().is_some())
+            .expect("a relocation is requested");
+        assert_eq!(moving.relocation_reason(), Some("n2 runs 0 of its replicas, n1 2"));
+        let event = fixture.state.events().next_back().expect("an event");
+        assert_eq!(
+            (event.object.as_str(), event.kind.as_str()),
+            ("replica shop/s1.2", "relocated")
+        );
+    }
+
+    #[test]
+    fn rate_limit_survives_failover() {
+        let mut fixture = Fixture::new(9, &json!({ "rebalance": "conservative" }));
+        fixture.write(100, vec![node(2)]);
+        assert_eq!(fixture.run(100, 159), 0, "the node must be present for a minute");
+        assert_eq!(fixture.run(159, 200), 6);
+        // The next leader has a different arrival time for the node, but sees the moves already started.
+        fixture.rebalancer = Rebalancer::begin(&fixture.state);
+        fixture.rebalancer.needs_rescan = false;
+        fixture.rebalancer.unchecked = fixture.state.services().map(|service| service.id).collect();
+        assert_eq!(fixture.run(201, 219), 0);
+        assert_eq!(fixture.run(219, 240), 3);
+    }
+
+    /// Changes the spec of the first service in place.
+    fn edit(fixture: &mut Fixture, second: u64, edit: impl FnOnce(&mut ServiceSpec)) {
+        let mut service = fixture.state.service(ServiceId(1)).expect("the service").clone();
+        edit(std::sync::Arc::make_mut(&mut service.spec));
+        fixture.write(second, vec![Op::put(service)]);
+    }
+
+    #[test]
+    fn service_is_checked_when_it_enables_rebalancing() {
+        let mut fixture = Fixture::new(1, &json!({ "rebalance": "off" }));
+        fixture.write(100, vec![node(2)]);
+        assert_eq!(fixture.run(100, 200), 0);
+        edit(&mut fixture, 200, |spec| {
+            spec.placement.rebalance = Some(Rebalance::Aggressive)
+        });
+        assert_eq!(fixture.run(200, 220), 1);
+    }
+
+    #[test]
+    fn a_replica_stays_with_the_volume_of_its_sidecar() {
+        let mut fixture = Fixture::new(1, &json!({ "rebalance": "aggressive" }));
+        let mount =
+            json!({ "target": "/data", "read_only": false, "type": "volume", "name": "data", "no_copy": false });
+        let sidecar = json!({ "name": "sync", "sidecar": true, "spec": { "image": "app:1", "mounts": [mount] } });
+        edit(&mut fixture, 50, |spec| {
+            spec.template
+                .init_containers
+                .push(serde_json::from_value(sidecar).expect("a sidecar"))
+        });
+        fixture.write(100, vec![node(2)]);
+        assert_eq!(fixture.run(100, 300), 0);
+    }
+
+    #[test]
+    fn a_replica_stays_with_a_volume_that_only_its_own_revision_mounts() {
+        let mut fixture = Fixture::new(1, &json!({ "rebalance": "aggressive" }));
+        let mount =
+            json!({ "target": "/data", "read_only": false, "type": "volume", "name": "data", "no_copy": false });
+        let mut revision = fixture
+            .state
+            .revision_of(ServiceId(1), 1)
+            .expect("the revision")
+            .clone();
+        let spec = std::sync::Arc::make_mut(&mut revision.spec);
+        spec.template.containers[0]
+            .spec
+            .mounts
+            .push(serde_json::from_value(mount).expect("a mount"));
+        fixture.write(100, vec![put(Object::Revision(revision)), node(2)]);
+        assert_eq!(fixture.run(100, 300), 0);
+    }
+
+    #[test]
+    fn disabled_or_exclusive_services_do_not_move() {
+        for placement in [json!({ "rebalance": "off" }), json!({})] {
+            let mut fixture = Fixture::new(1, &placement);
+            fixture.write(100, vec![node(2)]);
+            assert_eq!(fixture.run(100, 300), 0, "rebalancing is disabled: {placement}");
+        }
+        let mut fixture = Fixture::new(1, &json!({ "rebalance": "aggressive" }));
+        let mut service = fixture.state.service(ServiceId(1)).expect("the service").clone();
+        let mut spec = (*service.spec).clone();
+        spec.stateful = Some(gantry_model::spec::Stateful {
+            start: gantry_model::spec::StartOrder::Parallel,
+            exclusive: true,
+        });
+        service.spec = std::sync::Arc::new(spec);
+        fixture.write(100, vec![put(Object::from(service)), node(2)]);
+        assert_eq!(fixture.run(100, 300), 0, "its replicas must not overlap");
+    }
+}

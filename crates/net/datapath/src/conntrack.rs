@@ -23,9 +23,27 @@ use rtnetlink::packet_core::{
 use rtnetlink::sys::Socket;
 
 use crate::NetworkError;
-use crate::conntrack_cleaner::RemovedEndpoints;
 use crate::host_ports::local_addresses;
 use crate::netfilter::Netfilter;
+
+/// Addresses that are no longer endpoints.
+#[derive(Debug)]
+pub(crate) enum RemovedEndpoints {
+    Only(BTreeSet<Ipv4Addr>),
+    /// All addresses of the pools except the given ones.
+    AllExcept(Vec<Ipv4Net>, BTreeSet<Ipv4Addr>),
+}
+
+impl RemovedEndpoints {
+    pub(crate) fn contains(&self, address: Ipv4Addr) -> bool {
+        match self {
+            Self::Only(addresses) => addresses.contains(&address),
+            Self::AllExcept(pools, remaining) => {
+                pools.iter().any(|pool| pool.contains(address)) && !remaining.contains(&address)
+            }
+        }
+    }
+}
 
 /// Deletes the UDP entries whose reply source is a removed endpoint. Returns the other addresses in `subnets`, those
 /// of the replicas, that have UDP entries. TCP is left to [`delete_unreplied`], which runs slightly later because a just-removed endpoint may be

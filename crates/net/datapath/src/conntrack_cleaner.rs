@@ -6,40 +6,19 @@
 //!
 //! **Invariant:** the conntrack table is scanned once for all endpoints that are removed at about the same time.
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use gantry_model::net::Ipv4Net;
 use tokio::task::JoinSet;
 
+use crate::NetworkError;
+use crate::conntrack::{self, RemovedEndpoints};
 use crate::netfilter::Netfilter;
-use crate::{NetworkError, conntrack};
 
 /// How long to wait for a reply before deleting an entry. A live endpoint usually replies sooner; if it is farther
 /// away, its client loses a second until it retransmits. A stopping replica keeps serving for longer than this after
 /// all nodes have removed it from their rules, so such retransmissions still succeed.
 const REPLY_GRACE: Duration = Duration::from_millis(50);
-
-/// Addresses that are no longer endpoints.
-#[derive(Debug)]
-pub(crate) enum RemovedEndpoints {
-    Only(BTreeSet<Ipv4Addr>),
-    /// All addresses of the pools except the given ones.
-    AllExcept(Vec<Ipv4Net>, BTreeSet<Ipv4Addr>),
-}
-
-impl RemovedEndpoints {
-    pub(crate) fn contains(&self, address: Ipv4Addr) -> bool {
-        match self {
-            Self::Only(addresses) => addresses.contains(&address),
-            Self::AllExcept(pools, remaining) => {
-                pools.iter().any(|pool| pool.contains(address)) && !remaining.contains(&address)
-            }
-        }
-    }
-}
 
 /// The cleaner's pending work.
 #[derive(Default)]

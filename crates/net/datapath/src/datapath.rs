@@ -21,62 +21,26 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, RwLock};
 use tokio::time::timeout;
 
-use crate::conntrack_cleaner::{ConntrackCleaner, RemovedEndpoints};
+use crate::config::Config;
+use crate::conntrack::{self, RemovedEndpoints};
+use crate::conntrack_cleaner::ConntrackCleaner;
 use crate::encrypted::TunnelStatus;
 use crate::endpoint::{self, Endpoint, HostEntries};
-use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements};
+use crate::firewall::{Anchor, Firewall, FirewallReport, Requirements, poll_legacy};
 use crate::inventory::Inventory;
-use crate::links::{Link, Links};
+use crate::links::{Link, Links, SERVICE_PROTOCOL};
 use crate::netfilter::Netfilter;
 use crate::nft_comparison::is_modified;
 use crate::node::{self, Names};
 use crate::probes::Prober;
-use crate::routes::SERVICE_PROTOCOL;
 use crate::tunnel::{DegradedPath, Tunnels};
 use crate::udp_endpoints::UdpEndpoints;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
-use crate::{Connections, ListeningPorts, NetworkError, conntrack, flows, namespace, nft, nft_netlink, sockets};
+use crate::{Connections, ListeningPorts, NetworkError, flows, namespace, nft, nft_netlink, sockets};
 
 /// How long to wait for a plan that includes a new replica. It normally follows the assignment within milliseconds, but
 /// may never arrive without a server.
 const PLAN_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Names of a datapath's resources. Two datapaths on one host need different names.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// Name of the link that has the gateway address, at most 15 characters.
-    pub link: String,
-    /// The nftables table.
-    pub table: String,
-    /// Directory of the replicas' network namespaces, created if missing. Must be on a file system that is cleared on
-    /// reboot.
-    pub run_dir: PathBuf,
-    /// Link to the other nodes, used for its MTU. Derived from the routes if unset.
-    pub underlay: Option<String>,
-    /// Arguments that make this executable call [`run_tunnel_daemon`](crate::run_tunnel_daemon), which encrypts traffic
-    /// if the kernel lacks WireGuard. Each such link has a directory named after it, next to `run_dir`.
-    pub tunnel_daemon_args: Option<Vec<String>>,
-    /// Directory that keeps the private WireGuard keys across reboots, created if missing. Without it, other nodes need a server to
-    /// learn the new keys of a rebooted node.
-    pub key_dir: Option<PathBuf>,
-    /// Directory for the pipes of the process that keeps connections across `nft flush ruleset`, created if missing. The process runs
-    /// until [`NodeDatapath::teardown`], and is not started if this is unset.
-    pub anchor_dir: Option<PathBuf>,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            link: "gantry0".to_string(),
-            table: "gantry".to_string(),
-            run_dir: PathBuf::from("/run/gantry/netns"),
-            underlay: None,
-            tunnel_daemon_args: None,
-            key_dir: None,
-            anchor_dir: None,
-        }
-    }
-}
 
 /// The result of applying a plan.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -148,7 +112,7 @@ impl NodeDatapath {
         let names = Names::new(config, "gv")?;
         let tables = vec![names.table.clone(), flows::table(&names.table), names.tunnel_table()];
         let netfilter = Arc::new(Netfilter::default());
-        let watch = DriftWatcher::start(tables, SERVICE_PROTOCOL.into(), Arc::clone(&netfilter))?;
+        let watch = DriftWatcher::start(tables, SERVICE_PROTOCOL.into(), Arc::clone(&netfilter), poll_legacy)?;
         Ok(Self {
             links: Links::open(&Handle::current())?,
             applied: Mutex::new(None),

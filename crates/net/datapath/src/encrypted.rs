@@ -15,11 +15,11 @@ use tokio::sync::Mutex;
 use crate::NetworkError;
 use crate::links::Links;
 use crate::node::Names;
-use crate::tunnel::{add, ensure_link, on_thread};
+use crate::tunnel_link::{add, ensure_link};
 use crate::wireguard::{Device, KeyFile, Peer, UserspaceLink};
 
 /// UDP ports of the two links on every node, next to the VXLAN port (7602).
-pub(crate) const PORTS: [u16; 2] = gantry_model::system_ports::WIREGUARD_PORTS;
+const PORTS: [u16; 2] = gantry_model::system_ports::WIREGUARD_PORTS;
 /// WireGuard overhead per packet: 40 bytes for IPv6, 8 for UDP and 32 for WireGuard itself.
 pub(crate) const WIREGUARD_OVERHEAD: u32 = 80;
 
@@ -252,4 +252,14 @@ fn peers(plan: &Plan, index: usize) -> BTreeSet<Peer> {
         })
     });
     peers.collect()
+}
+
+async fn on_thread<T: Send + 'static>(
+    link: &str,
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, NetworkError> {
+    let result = tokio::task::spawn_blocking(work).await;
+    let result = result.unwrap_or_else(|panic| Err(std::io::Error::other(panic)));
+    let link = link.to_string();
+    result.map_err(|source| NetworkError::Tunnel { link, source })
 }

@@ -7,22 +7,11 @@ use gantry_model::DurationMs;
 use gantry_model::spec::Protocol;
 use gantry_netplan::HostListener;
 
-use crate::sockets;
+use crate::sockets::{self, HostSocket};
 
 /// How long a port stays reserved for a host program after the program closes it. Long enough for `systemctl restart`.
 /// This is also the delay before a container gets a port that was freed for it.
 const RESTART_GRACE: DurationMs = DurationMs::secs(10);
-
-/// A listening socket in the host's network namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HostSocket {
-    /// Protocol and bound address.
-    pub listener: HostListener,
-    /// The socket is bound to `[::]` and accepts IPv4 as well.
-    pub is_dual_stack: bool,
-    /// The socket's inode number, as in `/proc/PID/fd`.
-    pub inode: u32,
-}
 
 impl HostSocket {
     /// Lists the host's sockets on `ports`. A protocol or family that the kernel has no `sock_diag` support for is omitted.

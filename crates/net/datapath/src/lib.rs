@@ -12,6 +12,7 @@
 //! [`NodeDatapath::teardown`] removes all of it.
 //! Out of scope: computing the rules and DNS names (`gantry-netplan`).
 
+mod config;
 mod conntrack;
 mod conntrack_cleaner;
 mod datapath;
@@ -42,21 +43,23 @@ mod routes;
 mod sockets;
 mod sysctl;
 mod tunnel;
+mod tunnel_link;
 mod udp_endpoints;
 mod watch;
 mod wireguard;
 
-pub use datapath::{Config, NetworkProblems, NodeDatapath, Report};
+pub use config::Config;
+pub use datapath::{NetworkProblems, NodeDatapath, Report};
 #[cfg(feature = "fuzzing")]
 pub use dns::fuzzing;
 pub use dns::{DnsConfig, DnsServer, Upstreams, ZoneUpdate, run_dns_process};
 pub use encrypted::TunnelStatus;
 pub use error::NetworkError;
 pub use firewall::{BlockingRule, FirewallReport, Packet, PacketPath};
-pub use host_ports::{HostSocket, RecentListeners, local_addresses};
+pub use host_ports::{RecentListeners, local_addresses};
 pub use local::{LocalAttachment, LocalConfig, LocalNetwork, LocalPort};
 pub use probes::{InboundTraffic, Probe, ProbeOutcome, ProbePath, ProbeScope, Prober};
-pub use sockets::{Connection, Connections, ListeningPorts, Transfer};
+pub use sockets::{Connection, Connections, HostSocket, ListeningPorts, Transfer};
 pub use tunnel::DegradedPath;
 pub use watch::Drift;
 pub use wireguard::run_tunnel_daemon;

@@ -18,7 +18,11 @@ use tokio::task::JoinHandle;
 
 use crate::NetworkError;
 use crate::error::{NetlinkContext, errno};
-use crate::routes::SERVICE_PROTOCOL;
+
+/// Route protocol of the service network (`ip route` shows `proto 103`). Unassigned in iproute2's rt_protos.
+pub(crate) const SERVICE_PROTOCOL: RouteProtocol = RouteProtocol::Other(103);
+/// Route protocol of the standalone container network, so that neither network treats the other's routes as stale.
+pub(crate) const LOCAL_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
 /// Interface names inside a replica's namespace, for its first and second network.
 pub(crate) const REPLICA_LINKS: [&str; 2] = ["eth0", "eth1"];

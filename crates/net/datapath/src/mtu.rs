@@ -4,18 +4,17 @@
 //! A discovered limit is set on the routes to that node, and the kernel notifies senders of larger packets. Links keep
 //! their MTU, so other nodes are unaffected and probes can detect when the path MTU has grown.
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use gantry_model::net::Ipv4Net;
 use gantry_netplan::{MtuSearch, TunnelEnd};
 use tokio::sync::watch;
 
 use crate::ping;
 use crate::reachability::ProbeTargets;
+use crate::routes::PathMtus;
 use crate::watch::LinkNotifier;
 
 /// Minimum interval between probing all paths.
@@ -26,9 +25,6 @@ const INTERVAL_PER_NODE: Duration = Duration::from_millis(100);
 const NODES_MAX: usize = 16;
 /// Enough rounds for any search. A path that is too lossy to converge is retried in the next interval.
 const ROUNDS_MAX: usize = 20;
-
-/// The path MTU in bytes to each subnet whose path MTU is below its link's MTU.
-pub(crate) type PathMtus = BTreeMap<Ipv4Net, u32>;
 
 /// Probes until the target channel is closed, and notifies when the limits change.
 pub(crate) async fn search(

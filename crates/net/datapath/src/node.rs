@@ -26,6 +26,9 @@ const MTU_DEFAULT: u32 = 1500;
 /// Lists the links on which `route_localnet` was enabled, so that teardown can disable it.
 const LOCALNET_FILE: &str = "route_localnet";
 
+/// The end of the name of a network's table with the copied denies.
+pub(crate) const MIRROR_SUFFIX: &str = "_firewall";
+
 /// Validated resource names.
 pub(crate) struct Names {
     pub(crate) link: String,
@@ -236,4 +239,15 @@ fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> NetworkErr
         path: path.clone(),
         source,
     }
+}
+
+/// Returns whether a change to a table calls for a check of the host firewall. `own` is a table of the network.
+pub(crate) fn is_foreign(table: &str, own: &str) -> bool {
+    !is_own(table, own) || table.ends_with(MIRROR_SUFFIX)
+}
+
+/// Returns whether a table belongs to the service network or the local network, one of which has the table `own`.
+pub(crate) fn is_own(table: &str, own: &str) -> bool {
+    let suffix = table.strip_prefix(own.strip_suffix("_local").unwrap_or(own));
+    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('_'))
 }

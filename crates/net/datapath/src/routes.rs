@@ -11,20 +11,13 @@ use gantry_model::pools::ROUTED_NETWORKS_MAX;
 use nix::errno::Errno;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
-    RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType, RouteVia,
 };
 use rtnetlink::packet_route::rule::RuleAction;
 
 use crate::NetworkError;
 use crate::error::{NetlinkContext, errno};
-use crate::links::{Link, Links};
-use crate::mtu::PathMtus;
-
-/// Route protocol of the service network (`ip route` shows `proto 103`). Unassigned in iproute2's rt_protos.
-pub(crate) const SERVICE_PROTOCOL: RouteProtocol = RouteProtocol::Other(103);
-/// Route protocol of the standalone container network, so that neither network treats the other's routes as stale.
-pub(crate) const LOCAL_PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
+use crate::links::{LOCAL_PROTOCOL, Link, Links, SERVICE_PROTOCOL};
 
 /// Routes with a shorter prefix stand for a default route, such as the two halves that VPN clients add.
 const ROUTED_PREFIX_MIN: u8 = 8;
@@ -32,6 +25,9 @@ const ROUTED_PREFIX_MIN: u8 = 8;
 /// Routing table for replies through a replica's first link; the second link uses the next number. In a dedicated
 /// namespace any number works except 253 to 255 (linux/rtnetlink.h).
 const FIRST_TABLE: u32 = 100;
+
+/// The path MTU in bytes to each subnet whose path MTU is below its link's MTU.
+pub(crate) type PathMtus = BTreeMap<Ipv4Net, u32>;
 
 /// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use gantry_netplan::HostListener;
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use crate::{HostSocket, NetworkError, namespace};
+use crate::{NetworkError, namespace};
 
 // linux/netlink.h, linux/sock_diag.h, linux/inet_diag.h, linux/tcp.h, net/tcp_states.h.
 const HEADER_LENGTH: usize = 16;
@@ -164,6 +164,17 @@ fn inbound(entries: &[Entry]) -> Connections {
 
 fn dump(family: u8) -> io::Result<Vec<Entry>> {
     query(&request(family), parse)
+}
+
+/// A listening socket in the host's network namespace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostSocket {
+    /// Protocol and bound address.
+    pub listener: HostListener,
+    /// The socket is bound to `[::]` and accepts IPv4 as well.
+    pub is_dual_stack: bool,
+    /// The socket's inode number, as in `/proc/PID/fd`.
+    pub inode: u32,
 }
 
 /// Lists the listening TCP sockets or the unconnected UDP sockets of the calling thread's network namespace, of one address family.

@@ -6,7 +6,7 @@
 //! **Invariant:** traffic that must be encrypted never falls back to another transport.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,19 +15,17 @@ use gantry_model::net::Ipv4Net;
 use gantry_netplan::{
     PeerPath, PeerTransport, Plan, TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6,
 };
-use rtnetlink::packet_route::address::AddressFlags;
-use rtnetlink::packet_route::link::LinkMessage;
-use rtnetlink::{LinkUnspec, LinkVxlan};
+use rtnetlink::LinkVxlan;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
 use crate::encrypted::{EncryptedLinks, TunnelStatus, WIREGUARD_OVERHEAD};
-use crate::error::NetlinkContext;
-use crate::links::{Link, Links, mac_of};
-use crate::mtu::{self, PathMtus};
+use crate::links::{Links, mac_of};
+use crate::mtu;
 use crate::node::Names;
 use crate::reachability::{self, PeerReachability, ProbeTargets};
-use crate::routes::Target;
+use crate::routes::{PathMtus, Target};
+use crate::tunnel_link::{add, ensure_link};
 use crate::watch::{DriftWatcher, LinkNotifier};
 use crate::{NetworkError, ipv6, nft, nft_comparison, sysctl};
 
@@ -431,42 +429,4 @@ impl Drop for Tunnels {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
-}
-
-pub(crate) async fn add(links: &Links, message: LinkMessage, name: &str) -> Result<(), NetworkError> {
-    let added = links.handle.link().add(message).execute().await;
-    added.context(|| format!("create link {name}"))
-}
-
-/// Brings a tunnel link up and assigns it the gateway address.
-pub(crate) async fn ensure_link(links: &Links, name: &str, mtu: u32, gateway: Ipv4Addr) -> Result<Link, NetworkError> {
-    let missing = || NetworkError::LinkMissing { name: name.to_string() };
-    let link = links.find(name).await?.ok_or_else(missing)?;
-    if link.mtu != mtu {
-        let message = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
-        let changed = links.handle.link().change(message).execute().await;
-        changed.context(|| format!("set the MTU of {name}"))?;
-    }
-    // Client packets arrive here although their route points elsewhere. If the host uses reverse path filtering, it
-    // must take the mark into account.
-    sysctl::set(&format!("ipv4/conf/{name}/src_valid_mark"), "1")?;
-    let is_filtering = !sysctl::has_value("ipv4/conf/all/rp_filter", "0")?;
-    sysctl::set(
-        &format!("ipv4/conf/{name}/rp_filter"),
-        if is_filtering { "2" } else { "0" },
-    )?;
-    links.set_up(&link).await?;
-    // Makes replies to traffic that the node sends or masquerades return through the same link.
-    links.ensure_address(&link, gateway, 32, AddressFlags::empty()).await?;
-    Ok(link)
-}
-
-pub(crate) async fn on_thread<T: Send + 'static>(
-    link: &str,
-    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
-) -> Result<T, NetworkError> {
-    let result = tokio::task::spawn_blocking(work).await;
-    let result = result.unwrap_or_else(|panic| Err(std::io::Error::other(panic)));
-    let link = link.to_string();
-    result.map_err(|source| NetworkError::Tunnel { link, source })
 }

@@ -18,9 +18,10 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, TokioSocket};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
+use crate::NetworkError;
 use crate::netfilter::Netfilter;
+use crate::node::is_foreign;
 use crate::repair_backoff::RepairBackoff;
-use crate::{NetworkError, firewall};
 
 // linux/rtnetlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h.
 const GROUP_LINK: u32 = 1;
@@ -175,8 +176,14 @@ impl Generations {
 }
 
 impl DriftWatcher {
-    /// Watches the calling thread's namespace for changes to `tables` and to routes with `protocol`.
-    pub(crate) fn start(tables: Vec<String>, protocol: u8, netfilter: Arc<Netfilter>) -> Result<Self, NetworkError> {
+    /// Watches the calling thread's namespace for changes to `tables` and to routes with `protocol`. `poll_firewall` reports the
+    /// changes for which the kernel sends no events.
+    pub(crate) fn start<F: Future<Output = ()> + Send + 'static>(
+        tables: Vec<String>,
+        protocol: u8,
+        netfilter: Arc<Netfilter>,
+        poll_firewall: impl FnOnce(Box<dyn Fn() + Send + Sync>) -> F,
+    ) -> Result<Self, NetworkError> {
         let open = |family, groups: &[u32]| listen(family, groups).map_err(|source| NetworkError::Socket { source });
         let rules = open(NETLINK_NETFILTER, &[GROUP_NFTABLES])?;
         let ipv4 = [
@@ -194,7 +201,7 @@ impl DriftWatcher {
         let tracked = Arc::new(OwnChanges::default());
         let legacy_seen = Arc::clone(&seen);
         let tasks = [
-            tokio::spawn(firewall::poll_legacy(move || legacy_seen.raise(DriftKind::Firewall))),
+            tokio::spawn(poll_firewall(Box::new(move || legacy_seen.raise(DriftKind::Firewall)))),
             tokio::spawn(watch_rules(rules, tables, Arc::clone(&tracked), Arc::clone(&seen))),
             tokio::spawn(watch_links(links, protocol, Arc::clone(&seen))),
         ];
@@ -430,7 +437,7 @@ fn concerns_links(kind: u16, body: &[u8], protocol: u8) -> bool {
 fn concerns_firewall(bytes: &[u8], tables: &[String]) -> bool {
     let about_rules = messages(bytes).filter(|(kind, _)| RULE_MESSAGES.contains(kind));
     let mut changed = about_rules.filter_map(|(_, body)| table_of(body));
-    changed.any(|table| tables.iter().all(|own| firewall::is_foreign(table, own)))
+    changed.any(|table| tables.iter().all(|own| is_foreign(table, own)))
 }
 
 fn table_of(body: &[u8]) -> Option<&str> {

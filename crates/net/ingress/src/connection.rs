@@ -4,16 +4,13 @@
 //! task and be copied with it.
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::io;
 use std::net::TcpStream;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use gantry_model::spec::HostPattern;
 use hyper::body::{Body, Incoming};
-use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Request, Response};
@@ -21,41 +18,21 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 
-use crate::activity::Activity;
-use crate::body::ServerBody;
+use crate::client::{Activity, Client};
 use crate::headers::{self, Origin};
 use crate::limits::SHUTDOWN_READ_TIMEOUT;
 use crate::peek::Peeked;
 use crate::request;
-use crate::socket::{CloseState, Socket};
-use crate::worker::{Slot, Worker};
+use crate::response_body::ServerBody;
+use crate::slots::Slot;
+use crate::socket::Socket;
+use crate::upstream::LocalExecutor;
+use crate::worker::Worker;
 
 /// HTTP/2 flow control windows of a stream and of a connection.
 const WINDOWS_BYTES: (u32, u32) = (256 << 10, 1 << 20);
 /// Hyper's default header limit. Setting any limit explicitly makes it copy 6 KiB per request.
 const HYPER_HEADERS_MAX: usize = 100;
-
-/// An executor that runs futures on the current thread.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LocalExecutor;
-
-impl<F: Future + 'static> Executor<F> for LocalExecutor {
-    fn execute(&self, future: F) {
-        tokio::task::spawn_local(async move {
-            future.await;
-        });
-    }
-}
-
-/// State shared by the requests of one connection.
-pub(crate) struct Client {
-    pub(crate) origin: Origin,
-    /// The pattern of the certificate presented to the client, or `None` without TLS.
-    pub(crate) certificate: Option<HostPattern>,
-    pub(crate) slot: Slot,
-    pub(crate) activity: Activity,
-    close_state: Arc<CloseState>,
-}
 
 /// Serves a connection until the client or the worker closes it.
 pub(crate) async fn serve(worker: Rc<Worker>, stream: TcpStream, slot: Slot, is_https: bool) {

@@ -16,10 +16,11 @@ use gantry_model::spec::UpstreamProtocol;
 use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::{Request, Response, Uri, Version};
 
-use crate::body::{BodyError, BodyProgress, ClientBody, ReplicaBody};
 use crate::headers::{self, Outgoing};
 use crate::http1::{Connection, ExchangeError, Timeouts};
 use crate::limits::Limits;
+use crate::request_body::{BodyError, BodyProgress, ClientBody};
+use crate::response_body::ReplicaBody;
 use crate::routing::{BackendHint, MatchedRoute};
 use crate::upstream::{ConnectError, Lease, Upstream, micros};
 use crate::with_source;

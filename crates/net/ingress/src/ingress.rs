@@ -16,12 +16,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::access_log::AccessLog;
 use crate::certificates::{self, CertificateResolver, Certificates};
+use crate::context::Shared;
+use crate::event_loop::{self, Command};
 use crate::limits::{Limits, WORKERS_MAX};
 use crate::listener;
 use crate::routing::TableWithStats;
 use crate::stats::{Report, ResponseCounts, RouteStats};
 use crate::table::Table;
-use crate::worker::{self, Command, Shared};
 
 /// Capacity of a worker's command queue.
 const COMMAND_QUEUE_LEN: usize = 16;
@@ -245,7 +246,7 @@ impl Ingress {
             let common = Arc::clone(&self.common);
             let thread = std::thread::Builder::new().name(format!("ingress-{index}"));
             thread
-                .spawn(move || worker::run(common, connections_per_worker, received))
+                .spawn(move || event_loop::run(common, connections_per_worker, received))
                 .map_err(IngressError::Worker)?;
             Ok(commands)
         };

@@ -20,10 +20,12 @@
 //! Out of scope: the definition of rules (`model`, `leader`) and their delivery to the node (`agent`).
 
 mod access_log;
-mod activity;
-mod body;
+mod access_record;
 mod certificates;
+mod client;
 mod connection;
+mod context;
+mod event_loop;
 mod forward;
 mod grpc;
 mod headers;
@@ -34,7 +36,10 @@ mod listener;
 mod peek;
 pub mod process;
 mod request;
+mod request_body;
+mod response_body;
 mod routing;
+mod slots;
 mod snapshot;
 mod socket;
 mod stats;

@@ -1,103 +1,27 @@
 //! Handles one request: routing, forwarding and logging.
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use gantry_model::ReplicaId;
 use gantry_model::spec::{IngressRedirect, IngressRule, UpstreamProtocol};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER, SET_COOKIE, UPGRADE};
 use hyper::http::request::Parts;
-use hyper::{Method, Response, StatusCode, Uri, Version};
+use hyper::{Method, Response, StatusCode, Version};
 
-use crate::access_log::LogEntry;
-use crate::activity::InFlight;
-use crate::body::{BodyError, BodyLimits, ClientBody, ReplicaBody, ServerBody};
-use crate::connection::Client;
+use crate::access_record::{AccessRecord, RequestTrace};
+use crate::client::{Client, InFlight};
 use crate::forward::{ForwardError, Forwarded, RequestContext, forward};
 use crate::grpc;
 use crate::headers::{self, ClientInfo, Outgoing};
+use crate::request_body::{BodyError, BodyLimits, ClientBody};
+use crate::response_body::{ReplicaBody, ServerBody};
 use crate::routing::Routing;
 use crate::stats::RouteStats;
 use crate::target::{self, TargetError};
 use crate::upgrade;
-use crate::worker::{Shared, Worker};
-
-/// The access log data of a request, kept until its response completes.
-pub(crate) struct AccessRecord {
-    common: Arc<Shared>,
-    client: std::net::IpAddr,
-    scheme: &'static str,
-    method: Method,
-    host: String,
-    uri: Uri,
-    version: Version,
-    started_us: u64,
-    first_byte_us: u64,
-    status: u16,
-    service: String,
-    replica: Option<ReplicaId>,
-    attempts: u32,
-}
-
-impl AccessRecord {
-    fn new(worker: &Worker, client: &Client, request: &Parts, trace: &RequestTrace<'_>, status: u16) -> Self {
-        let host = target::host(request.version, &request.uri, &request.headers);
-        Self {
-            common: Arc::clone(&worker.common),
-            client: client.origin.address,
-            scheme: client.origin.scheme(),
-            method: request.method.clone(),
-            host: host.unwrap_or_default().into_owned(),
-            uri: request.uri.clone(),
-            version: request.version,
-            started_us: trace.started_us,
-            first_byte_us: trace.first_byte_us,
-            status,
-            service: trace.service.to_string(),
-            replica: trace.replica,
-            attempts: trace.attempts,
-        }
-    }
-
-    /// Writes the entry if the access log is enabled.
-    pub(crate) fn write(&self, bytes: u64) {
-        let Some(log) = &self.common.log else { return };
-        log.write(&LogEntry {
-            time_ms: self.common.env.now().0,
-            client: self.client,
-            method: self.method.as_str(),
-            scheme: self.scheme,
-            host: &self.host,
-            path: self.uri.path_and_query().map_or("*", |path| path.as_str()),
-            version: match self.version {
-                Version::HTTP_10 => "1.0",
-                Version::HTTP_2 => "2",
-                _ => "1.1",
-            },
-            status: self.status,
-            bytes,
-            duration_us: self.common.env.monotonic_us().saturating_sub(self.started_us),
-            first_byte_us: self.first_byte_us.saturating_sub(self.started_us),
-            service: &self.service,
-            replica: self.replica.map(|replica| replica.to_string()),
-            attempts: self.attempts,
-        });
-    }
-}
-
-/// The routing and timing data collected for a request.
-#[derive(Default)]
-struct RequestTrace<'a> {
-    started_us: u64,
-    first_byte_us: u64,
-    service: &'a str,
-    stats: Option<&'a RouteStats>,
-    replica: Option<ReplicaId>,
-    attempts: u32,
-}
+use crate::worker::Worker;
 
 /// Handles a request. Always produces a response.
 pub(crate) async fn handle(
@@ -122,7 +46,7 @@ pub(crate) async fn handle(
         None => drop(worker.common.unrouted.fetch_add(1, Relaxed)),
     }
     if worker.common.log.is_some() {
-        let record = AccessRecord::new(worker, client, request, &trace, status);
+        let record = AccessRecord::new(&worker.common, client, request, &trace, status);
         response.body_mut().record(Box::new(record));
     }
     response

@@ -6,7 +6,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::connection::Client;
+use crate::client::Client;
 use crate::upstream::Lease;
 
 /// Connects both ends once the client has switched protocols. The lease counts the connection as in flight on the

@@ -10,14 +10,14 @@ use std::time::Duration;
 use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
 use hyper::client::conn::http2;
+use hyper::rt::Executor;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::body::ClientBody;
-use crate::connection::LocalExecutor;
 use crate::http1::{Connection, ResponseBody};
 use crate::limits::TCP_KEEPALIVE;
+use crate::request_body::ClientBody;
 use crate::table::Backend;
 
 /// A multiplexed HTTP/2 request sender.
@@ -25,6 +25,18 @@ pub(crate) type Http2 = http2::SendRequest<ClientBody>;
 
 /// HTTP/2 flow control window of a stream.
 const WINDOW_BYTES: u32 = 1 << 20;
+
+/// An executor that runs futures on the current thread.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LocalExecutor;
+
+impl<F: Future + 'static> Executor<F> for LocalExecutor {
+    fn execute(&self, future: F) {
+        tokio::task::spawn_local(async move {
+            future.await;
+        });
+    }
+}
 
 /// An error in connecting to a replica.
 #[derive(Debug, thiserror::Error)]

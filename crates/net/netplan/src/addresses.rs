@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use gantry_model::net::Ipv4Net;
 use gantry_model::pools;
 
-use crate::{NodeNetwork, Plan};
+use crate::NodeNetwork;
 
 /// The first address of each node's subnet. All subnets have the same prefix length.
 pub(crate) const SUBNETS: &str = "subnets";
@@ -38,14 +38,6 @@ impl NodeNetwork {
     }
 }
 
-impl Plan {
-    /// Returns the fewest networks that cover the subnets of all nodes.
-    #[must_use]
-    pub fn subnets(&self) -> Vec<Ipv4Net> {
-        Ipv4Net::aggregate(self.routes.keys().copied().chain([self.gateway.subnet]))
-    }
-}
-
 /// Returns an nft value that matches any of the networks.
 pub(crate) fn any_of(networks: &[Ipv4Net]) -> String {
     match networks {
@@ -54,4 +46,28 @@ pub(crate) fn any_of(networks: &[Ipv4Net]) -> String {
         [network] => network.to_string(),
         _ => format!("{{ {} }}", pools::list(networks)),
     }
+}
+
+/// The kernel stores marks in host byte order, and copies addresses into them in network byte order.
+pub(crate) fn mark(address: Ipv4Addr) -> u32 {
+    u32::from_ne_bytes(address.octets())
+}
+
+/// Returns, for each pool, the comparison of a mark with those of the tunnels to its subnets.
+pub(crate) fn marks<'a>(pools: &'a [Ipv4Net], operator: &'a str) -> impl Iterator<Item = String> + 'a {
+    pools.iter().map(move |pool| {
+        let mask = mark(pool.netmask());
+        format!("mark & {mask:#010x} {operator} {:#010x}", mark(pool.base()))
+    })
+}
+
+/// Matches packets that are not being tunneled with the client's address.
+pub(crate) fn unmarked(network: &NodeNetwork) -> String {
+    let conditions = marks(&network.replica_pools, "!=").map(|foreign| format!("meta {foreign}"));
+    conditions.collect::<Vec<_>>().join(" ")
+}
+
+/// Returns alternatives that match connections that another node translated and sent here through its tunnel, with the client's address.
+pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> impl Iterator<Item = String> + '_ {
+    marks(&network.replica_pools, "==").map(|ours| format!("ct status & dnat == 0 ct {ours}"))
 }

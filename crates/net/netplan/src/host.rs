@@ -14,9 +14,8 @@ use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, AGENT_PORT, SERVER_PORT};
 
-use crate::isolation::{Table, members_set};
-use crate::rules::Family;
-use crate::{Key, Plan, SetKind};
+use crate::table::{Family, Table, members_set};
+use crate::{Key, SetKind};
 
 /// Matches a packet for which the host has a socket, transparent or not.
 pub const HAS_SOCKET: &str = "socket transparent <= 1";
@@ -26,7 +25,7 @@ const HOST_PORTS: &str = "host_ports";
 /// Ports on which a host program listens on a specific address.
 const HOST_PORTS_AT: &str = "host_ports_at";
 /// Ports on which the HTTP ingress listens.
-const INGRESS_PORTS: &str = "ingress_ports";
+pub(crate) const INGRESS_PORTS: &str = "ingress_ports";
 /// Non-default control ports at every address of this node.
 const CONTROL_PORTS: &str = "control_ports";
 /// Non-default control ports at one address.
@@ -131,23 +130,6 @@ impl Host {
         for port in &self.ingress_ports {
             table.element(INGRESS_PORTS, Key::Port(Protocol::Tcp, *port), None);
         }
-    }
-}
-
-impl Plan {
-    /// Returns [`Host::ingress_ports`].
-    #[must_use]
-    pub fn ingress_ports(&self) -> BTreeSet<u16> {
-        let set = self.ruleset.sets.get(INGRESS_PORTS);
-        let keys = set.into_iter().flat_map(|set| set.elements.keys());
-        keys.filter_map(|key| {
-            if let Key::Port(_, port) = key {
-                Some(*port)
-            } else {
-                None
-            }
-        })
-        .collect()
     }
 }
 

@@ -18,6 +18,7 @@ use gantry_model::{ReplicaId, ServiceId};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
+use crate::address_counts::AddressRefCounts;
 use crate::policy::SHARED_CHAIN;
 use crate::ruleset::differing;
 use crate::{LocalReplica, NodeNetwork, Plan, Ruleset, Zone};
@@ -29,43 +30,6 @@ const REPLICAS_MAX: usize = 64;
 
 /// The old and new version of a service.
 type ServiceUpdate<'a> = (&'a Arc<FrontendAssignment>, &'a Arc<FrontendAssignment>);
-
-/// The number of services that claim each address. A frontend with a selector claims none: its part has nothing keyed by them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct AddressRefCounts(OrdMap<Ipv4Addr, u32>);
-
-impl AddressRefCounts {
-    pub(crate) fn of<'a>(services: impl IntoIterator<Item = &'a Arc<FrontendAssignment>>) -> Self {
-        let mut counts = Self::default();
-        let owners = services.into_iter().filter(|service| !service.has_selector);
-        for address in owners.flat_map(|service| claimed_addresses(service)) {
-            *counts.0.entry(address).or_default() += 1;
-        }
-        counts
-    }
-
-    /// Updates the addresses that a service claims. Returns `None` if another service also claims a changed address.
-    fn update(&mut self, (old, new): ServiceUpdate<'_>) -> Option<()> {
-        if new.has_selector {
-            return Some(());
-        }
-        let before = claimed_addresses(old);
-        let after = claimed_addresses(new);
-        for address in changed_addresses(old, new) {
-            let was_claimed = before.contains(&address);
-            let is_claimed = after.contains(&address);
-            if self.0.get(&address).copied().unwrap_or_default() != u32::from(was_claimed) {
-                return None;
-            }
-            if is_claimed {
-                self.0.insert(address, 1);
-            } else {
-                self.0.remove(&address);
-            }
-        }
-        Some(())
-    }
-}
 
 impl NodeNetwork {
     /// Computes the plan from the previous input and its plan, which is cheap if little has changed.
@@ -82,7 +46,7 @@ impl NodeNetwork {
         let mut plan = plan.clone();
         // Apply service changes first, then replica changes. Each step yields the plan of the intermediate state.
         for (old, new) in updated_services(&before.services, &self.services)? {
-            plan.address_ref_counts.update((old, new))?;
+            plan.address_ref_counts.update(old, new)?;
             if plan.policy_peers.contains(&new.id) {
                 return None;
             }
@@ -229,23 +193,6 @@ fn updated_services<'a>(
     });
     let updated_services: Vec<ServiceUpdate<'_>> = differing.collect::<Option<_>>()?;
     (updated_services.len() <= SERVICES_MAX).then_some(updated_services)
-}
-
-/// Returns the addresses that a service claims.
-fn claimed_addresses(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
-    let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
-    endpoints.chain(service.members.values().flatten().copied()).collect()
-}
-
-fn changed_addresses(old: &FrontendAssignment, new: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
-    let endpoints = |service: &FrontendAssignment| service.endpoints.iter().cloned().collect::<BTreeSet<_>>();
-    let members = |service: &FrontendAssignment| service.members.values().flatten().copied().collect::<BTreeSet<_>>();
-    let before = endpoints(old);
-    let after = endpoints(new);
-    let endpoints = before.symmetric_difference(&after).map(|endpoint| endpoint.address);
-    let before = members(old);
-    let after = members(new);
-    endpoints.chain(before.symmetric_difference(&after).copied()).collect()
 }
 
 /// Applies the difference between two partial plans to `plan`. Returns `None` if `plan` does not match the old part.

@@ -19,33 +19,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 
 use gantry_model::ServiceId;
-use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::PolicyRule;
 
-use crate::addresses::{SUBNETS, any_of};
-use crate::network::LocalReplica;
-use crate::policy::{DIRECT, PEER_SET, Policies, Side};
-use crate::{Command, Key, NodeNetwork, Plan, SetKind, link_local, probes, render_commands, tunnel};
-
-/// Map from a local replica's address to its egress chain.
-pub(crate) const FROM: &str = "from";
-/// Map from a local replica's address to its ingress chain.
-pub(crate) const TO: &str = "to";
-/// Map from the address of a local or published replica to the policy chain of its service.
-pub(crate) const POLICED: &str = "policed";
-/// Map from a local pod's address to the chain of its egress policy.
-pub(crate) const LIMITED: &str = "limited";
-/// Addresses of the other nodes, used by their host processes and by connections to their published ports.
-pub(crate) const NODES: &str = "nodes";
-/// Those of the nodes that run the ingress.
-pub(crate) const INGRESS_NODES: &str = "ingress_nodes";
-/// Local replicas that are only on internal networks.
-pub(crate) const CONFINED: &str = "confined";
-/// Virtual IPs outside [`NodeNetwork::vip_ranges`].
-pub(crate) const FIXED: &str = "fixed";
+use crate::addresses::{SUBNETS, any_of, arrived_by_tunnel};
+use crate::network::{LocalReplica, members, workloads};
+use crate::policy::{DIRECT, Policies, Side};
+use crate::table::{ADDRESSES, CONFINED, FIXED, FROM, INGRESS_NODES, LIMITED, NODES, POLICED, TO, Table, members_set};
+use crate::{Key, NodeNetwork, SetKind, probes};
 
 /// Maps 0.0.0.0 to the drop chain while the table is active. This is a verdict map because its elements disappear as
 /// soon as the table is deleted, whereas a set keeps its elements until it is freed.
@@ -53,7 +35,6 @@ const DROPPING: &str = "dropping";
 /// The same for the reject chain.
 const REFUSING: &str = "refusing";
 
-pub(crate) const ADDRESSES: SetKind = SetKind::Keys("ipv4_addr");
 const CHAINS: SetKind = SetKind::Verdicts("ipv4_addr");
 
 /// The sets that exist on every node.
@@ -70,13 +51,6 @@ pub(crate) const BASE_SETS: [(&str, SetKind); 11] = [
     (DROPPING, CHAINS),
     (REFUSING, CHAINS),
 ];
-
-/// A sink for isolation sets and chains.
-pub(crate) trait Table {
-    fn set(&mut self, name: &str, kind: SetKind);
-    fn element(&mut self, set: &str, key: Key, chain: Option<String>);
-    fn chain(&mut self, name: String, rules: Vec<String>);
-}
 
 struct Isolation<'a, T> {
     network: &'a NodeNetwork,
@@ -132,7 +106,7 @@ pub(crate) fn base_rules(network: &NodeNetwork) -> [(&'static str, Vec<String>);
         // A node translates virtual IPs itself. If this one did it, the replica would take the connection for this node's.
         format!("{DIRECT} ip saddr @{NODES} return"),
     ];
-    let tunneled = tunnel::arrived_by_tunnel(network);
+    let tunneled = arrived_by_tunnel(network);
     ingress.extend(tunneled.map(|tunneled| format!("ip saddr {outside} {tunneled} return")));
     ingress.extend([
         // Also towards other nodes, which trust what arrives through the tunnel or from a node's address.
@@ -168,12 +142,6 @@ pub(crate) fn published(network: &NodeNetwork) -> String {
     format!("ct status dnat ct original ip daddr != {vips} ct original ip daddr != @{FIXED}")
 }
 
-/// Returns the assignments that own their replicas. Selecting a replica never makes it a member of a network or a peer of a policy.
-pub(crate) fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &FrontendAssignment> {
-    let all = network.services.values().map(Arc::as_ref);
-    all.filter(|service| !service.has_selector)
-}
-
 fn facts(network: &NodeNetwork) -> BTreeMap<&str, NetworkProperties<'_>> {
     let mut facts: BTreeMap<&str, NetworkProperties<'_>> = BTreeMap::new();
     for service in network.services.values() {
@@ -197,29 +165,6 @@ pub(crate) fn internal_networks(network: &NodeNetwork) -> BTreeSet<&str> {
     facts
         .filter(|(_, facts)| facts.internal)
         .map(|(name, _)| name)
-        .collect()
-}
-
-/// Returns a service's addresses on a network. Falls back to its endpoints if the assignment lists no members.
-pub(crate) fn members<'a>(service: &'a FrontendAssignment, network: &str) -> impl Iterator<Item = Ipv4Addr> + 'a {
-    let declared = service.members.get(network).map_or(&[][..], Vec::as_slice);
-    let endpoints = if service.members.is_empty() && service.networks.contains_key(network) {
-        service.endpoints.as_slice()
-    } else {
-        &[]
-    };
-    declared
-        .iter()
-        .copied()
-        .chain(endpoints.iter().map(|endpoint| endpoint.address))
-}
-
-/// Returns a service's addresses on all networks.
-pub(crate) fn all_members(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
-    let networks: BTreeSet<&String> = service.networks.keys().chain(service.members.keys()).collect();
-    networks
-        .into_iter()
-        .flat_map(|network| members(service, network))
         .collect()
 }
 
@@ -315,31 +260,4 @@ impl<'a, T: Table> Isolation<'a, T> {
         }
         rules
     }
-}
-
-/// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
-fn is_allow_list(name: &str) -> bool {
-    [SUBNETS, NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
-        || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
-}
-
-/// Renders commands that add the plan's allow list entries to the active table.
-///
-/// During a full table replacement, both the old and the new table filter each connection. The old table would
-/// otherwise reject replicas added since it was created, for example during an agent restart, although the new table
-/// sends clients to them.
-#[must_use]
-pub fn render_allow_lists(plan: &Plan, table: &str) -> String {
-    let sets = plan.ruleset.sets.iter().filter(|(name, _)| is_allow_list(name));
-    let commands = sets.flat_map(|(name, set)| {
-        let elements: Vec<_> = set.elements.iter().map(|(key, chain)| (*key, chain.clone())).collect();
-        let add = (!elements.is_empty()).then(|| Command::AddElements(name.clone(), elements));
-        std::iter::once(Command::AddSet(name.clone(), set.kind)).chain(add)
-    });
-    render_commands(&commands.collect::<Vec<_>>(), table)
-}
-
-/// Returns the name of the address set of a network.
-pub(crate) fn members_set(network: &str) -> String {
-    format!("net_{network}")
 }

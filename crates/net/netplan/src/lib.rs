@@ -11,6 +11,7 @@
 //!
 //! Out of scope: netlink, processes, sockets and clocks (`gantry-datapath`), and address allocation (the leader).
 
+mod address_counts;
 mod addresses;
 mod anchor;
 mod balance;
@@ -21,6 +22,7 @@ mod host;
 mod incremental;
 mod ipv6;
 mod isolation;
+mod key;
 mod link_local;
 mod mtu;
 mod network;
@@ -31,8 +33,10 @@ mod render;
 mod rules;
 mod ruleset;
 mod stale;
+mod table;
 mod transport;
 mod tunnel;
+mod warning;
 mod zone;
 
 pub use anchor::AnchorRules;
@@ -42,16 +46,17 @@ pub use diff::{Change, Transaction, diff};
 pub use flows::{UDP_ENDPOINTS_SET, flows_marker, render_flows};
 pub use host::{HAS_SOCKET, Host, HostListener};
 pub use ipv6::{ipv6_equivalent, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
-pub use isolation::render_allow_lists;
+pub use key::Key;
 pub use mtu::MtuSearch;
 pub use network::{LocalReplica, NodeNetwork, Peer, dns_servers};
-pub use plan::{Gateway, Plan, Warning};
+pub use plan::{Gateway, Plan};
 pub use probes::ProbeAddresses;
-pub use render::{render_commands, render_ipv6, render_nft};
-pub use ruleset::{Chain, Command, Key, Rule, Ruleset, Set, SetKind};
+pub use render::{render_allow_lists, render_commands, render_ipv6, render_nft};
+pub use ruleset::{Chain, Command, Rule, Ruleset, Set, SetKind};
 pub use stale::StaleFlows;
 pub use transport::{PeerPath, PeerTransport};
 pub use tunnel::{TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6};
+pub use warning::Warning;
 pub use zone::{
     AddressOwner, AddressOwners, Client, HostEntry, NameTable, OwnServers, SrvTarget, Zone, ZoneDelta, ZoneEntry,
     ZoneReplica, ZoneService,

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use gantry_model::net::METADATA_ADDRESSES;
 
-use crate::isolation::{ADDRESSES, Table, all_members, workloads};
-use crate::rules::Family;
+use crate::network::{all_members, workloads};
+use crate::table::{ADDRESSES, Family, Table};
 use crate::{Key, NodeNetwork};
 
 /// The chain for a container's new connections to link-local addresses and [`METADATA_ADDRESSES`].

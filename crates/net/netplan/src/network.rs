@@ -261,3 +261,32 @@ pub fn dns_servers(container: &ContainerSpec) -> Vec<IpAddr> {
     let addresses = container.dns.iter().filter_map(|address| address.parse().ok());
     addresses.take(DNS_SERVERS_MAX).collect()
 }
+
+/// Returns the assignments that own their replicas. Selecting a replica never makes it a member of a network or a peer of a policy.
+pub(crate) fn workloads(network: &NodeNetwork) -> impl Iterator<Item = &FrontendAssignment> {
+    let all = network.services.values().map(Arc::as_ref);
+    all.filter(|service| !service.has_selector)
+}
+
+/// Returns a service's addresses on a network. Falls back to its endpoints if the assignment lists no members.
+pub(crate) fn members<'a>(service: &'a FrontendAssignment, network: &str) -> impl Iterator<Item = Ipv4Addr> + 'a {
+    let declared = service.members.get(network).map_or(&[][..], Vec::as_slice);
+    let endpoints = if service.members.is_empty() && service.networks.contains_key(network) {
+        service.endpoints.as_slice()
+    } else {
+        &[]
+    };
+    declared
+        .iter()
+        .copied()
+        .chain(endpoints.iter().map(|endpoint| endpoint.address))
+}
+
+/// Returns a service's addresses on all networks.
+pub(crate) fn all_members(service: &FrontendAssignment) -> BTreeSet<Ipv4Addr> {
+    let networks: BTreeSet<&String> = service.networks.keys().chain(service.members.keys()).collect();
+    networks
+        .into_iter()
+        .flat_map(|network| members(service, network))
+        .collect()
+}

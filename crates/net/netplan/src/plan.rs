@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
-use gantry_model::spec::PortSpec;
-use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
+use gantry_model::{Encryption, KeyEpoch, ReplicaId, ServiceId, TunnelKey};
 
-use crate::incremental::AddressRefCounts;
-use crate::rules::{Family, Rules};
-use crate::{HostListener, NodeNetwork, Ruleset, Zone};
+use crate::address_counts::AddressRefCounts;
+use crate::host::INGRESS_PORTS;
+use crate::rules::Rules;
+use crate::table::Family;
+use crate::{HostListener, Key, NodeNetwork, Ruleset, Warning, Zone};
 
 /// The desired state of a node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,48 +65,6 @@ pub struct Gateway {
     pub address: Ipv4Addr,
     /// The subnet of the local replicas.
     pub subnet: Ipv4Net,
-}
-
-/// Requested configuration that this node cannot apply. The rest of the plan is still valid.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Warning {
-    /// Two services publish the same port.
-    #[error(
-        "published port {port} of service {namespace}/{service} is already taken by service {owner}: publish another port"
-    )]
-    PortTaken {
-        /// The port.
-        port: PortSpec,
-        /// Namespace of the rejected service.
-        namespace: Name,
-        /// The rejected service.
-        service: Name,
-        /// The service that owns the port, as `namespace/name`.
-        owner: String,
-    },
-    /// A service without IPv6 binds a port to an IPv6 address.
-    #[error(
-        "published port {port} of service {namespace}/{service} is bound to host address {address}, but the service \
-         has no IPv6: attach it to a network with `enable_ipv6: true`"
-    )]
-    HostAddress {
-        /// The port.
-        port: PortSpec,
-        /// Namespace of the service.
-        namespace: Name,
-        /// The service.
-        service: Name,
-        /// The address.
-        address: IpAddr,
-    },
-    /// Two nodes have the same subnet.
-    #[error("node {node} has the same subnet {subnet} as another node: its replicas are unreachable from this node")]
-    SubnetTaken {
-        /// The node that gets no route.
-        node: NodeId,
-        /// The subnet.
-        subnet: Ipv4Net,
-    },
 }
 
 impl NodeNetwork {
@@ -197,5 +156,26 @@ impl Plan {
     #[must_use]
     pub fn endpoints(&self) -> BTreeSet<Ipv4Addr> {
         self.ruleset.lb_table.targets().collect()
+    }
+
+    /// Returns the fewest networks that cover the subnets of all nodes.
+    #[must_use]
+    pub fn subnets(&self) -> Vec<Ipv4Net> {
+        Ipv4Net::aggregate(self.routes.keys().copied().chain([self.gateway.subnet]))
+    }
+
+    /// Returns [`Host::ingress_ports`](crate::Host::ingress_ports).
+    #[must_use]
+    pub fn ingress_ports(&self) -> BTreeSet<u16> {
+        let set = self.ruleset.sets.get(INGRESS_PORTS);
+        let keys = set.into_iter().flat_map(|set| set.elements.keys());
+        keys.filter_map(|key| {
+            if let Key::Port(_, port) = key {
+                Some(*port)
+            } else {
+                None
+            }
+        })
+        .collect()
     }
 }

@@ -16,7 +16,8 @@ use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol};
 use gantry_model::{Name, ServiceId};
 use sha2::{Digest, Sha256};
 
-use crate::isolation::{ADDRESSES, INGRESS_NODES, LIMITED, NODES, POLICED, Table, all_members, workloads};
+use crate::network::{all_members, workloads};
+use crate::table::{ADDRESSES, INGRESS_NODES, LIMITED, NODES, POLICED, Table};
 use crate::{Key, NodeNetwork, host};
 
 /// The start of the names of all chains of this module.

@@ -4,7 +4,10 @@
 
 use std::fmt::Write as _;
 
-use crate::{Command, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6};
+use crate::addresses::SUBNETS;
+use crate::policy::PEER_SET;
+use crate::table::{INGRESS_NODES, NODES};
+use crate::{Command, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
 
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
@@ -133,4 +136,26 @@ fn expressions(rule: &Rule) -> Vec<String> {
 
 fn join(parts: impl Iterator<Item = String>) -> String {
     parts.collect::<Vec<_>>().join(", ")
+}
+
+/// Renders commands that add the plan's allow list entries to the active table.
+///
+/// During a full table replacement, both the old and the new table filter each connection. The old table would
+/// otherwise reject replicas added since it was created, for example during an agent restart, although the new table
+/// sends clients to them.
+#[must_use]
+pub fn render_allow_lists(plan: &Plan, table: &str) -> String {
+    let sets = plan.ruleset.sets.iter().filter(|(name, _)| is_allow_list(name));
+    let commands = sets.flat_map(|(name, set)| {
+        let elements: Vec<_> = set.elements.iter().map(|(key, chain)| (*key, chain.clone())).collect();
+        let add = (!elements.is_empty()).then(|| Command::AddElements(name.clone(), elements));
+        std::iter::once(Command::AddSet(name.clone(), set.kind)).chain(add)
+    });
+    render_commands(&commands.collect::<Vec<_>>(), table)
+}
+
+/// Returns whether a set is an allow list, so that adding addresses only accepts more traffic.
+fn is_allow_list(name: &str) -> bool {
+    [SUBNETS, NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
+        || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
 }

@@ -19,11 +19,13 @@ use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
 
-use crate::addresses::any_of;
+use crate::addresses::{any_of, unmarked};
 use crate::host::{self, HAS_SOCKET};
-use crate::isolation::{self, BASE_SETS, CONFINED, FIXED, LIMITED, NODES, POLICED, Table};
+use crate::isolation::{self, BASE_SETS};
+use crate::network::members;
+use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
-use crate::{link_local, probes, tunnel};
+use crate::{link_local, probes};
 
 /// Published ports without a ready replica.
 pub(crate) const CLOSED: &str = "closed";
@@ -35,13 +37,6 @@ const CLOSED_BY: &str = "closed_by";
 const LOOPBACK: &str = "loopback";
 /// Local replicas, each paired with itself.
 const HAIRPIN: &str = "hairpin";
-
-/// The address family of a ruleset.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Family {
-    Ipv4,
-    Ipv6,
-}
 
 /// A ruleset under construction, with its by-products.
 pub(crate) struct Rules {
@@ -139,7 +134,7 @@ impl Rules {
             if vips.is_empty() {
                 continue;
             }
-            let members: BTreeSet<Ipv4Addr> = isolation::members(service, name).collect();
+            let members: BTreeSet<Ipv4Addr> = members(service, name).collect();
             let targets: Vec<Ipv4Addr> = all
                 .iter()
                 .copied()
@@ -386,7 +381,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
     let text = |text: &str| text.to_string();
     let lookup = |by: MatchKey| format!("{} vmap @{}", by.expression(), by.map());
     let published = isolation::published(network);
-    let unmarked = tunnel::unmarked(network);
+    let unmarked = unmarked(network);
     let mut chains = BTreeMap::from([
         chain(
             "pre_nat",

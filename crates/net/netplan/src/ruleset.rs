@@ -11,13 +11,9 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use gantry_model::net::LinkName;
-use gantry_model::spec::Protocol;
-
+use crate::Key;
 use crate::balance::{LbChain, LbTable, MatchKey, Target};
 
 /// An nftables table.
@@ -49,23 +45,6 @@ pub enum SetKind {
     Verdicts(&'static str),
     /// A map of load-balancer targets.
     Targets(MatchKey),
-}
-
-/// Key of a set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
-    /// A destination address.
-    Address(Ipv4Addr),
-    /// A native IPv6 destination address, not mapped from IPv4.
-    Ipv6(Ipv6Addr),
-    /// A destination port.
-    Port(Protocol, u16),
-    /// A destination address and port.
-    AddressPort(IpAddr, Protocol, u16),
-    /// An input interface and destination port.
-    LinkPort(LinkName, Protocol, u16),
-    /// A source and a destination address.
-    Pair(Ipv4Addr, Ipv4Addr),
 }
 
 /// A chain.
@@ -245,23 +224,6 @@ pub(crate) fn differing<'a, K: Ord, V: Eq>(
             && old != new
         {
             found.push((name, old, new));
-        }
-    }
-}
-
-impl fmt::Display for Key {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => write!(formatter, "{address}"),
-            Self::Ipv6(address) => write!(formatter, "{address}"),
-            Self::Port(protocol, port) => write!(formatter, "{protocol} . {port}"),
-            Self::AddressPort(address, protocol, port) => {
-                write!(formatter, "{address} . {protocol} . {port}")
-            }
-            Self::LinkPort(link, protocol, port) => {
-                write!(formatter, "\"{link}\" . {protocol} . {port}")
-            }
-            Self::Pair(source, destination) => write!(formatter, "{source} . {destination}"),
         }
     }
 }

@@ -24,7 +24,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_model::net::Ipv4Net;
 use gantry_model::pools;
 
-use crate::{NodeNetwork, Plan, ipv6, mapped_ipv6};
+use crate::addresses::{mark, marks};
+use crate::{Plan, ipv6, mapped_ipv6};
 
 /// The VXLAN UDP port on every node, next to the server (7600) and agent (7601) ports.
 pub const VXLAN_PORT: u16 = gantry_model::system_ports::VXLAN_PORT;
@@ -83,30 +84,6 @@ impl Plan {
         });
         ends.collect()
     }
-}
-
-/// The kernel stores marks in host byte order, and copies addresses into them in network byte order.
-fn mark(address: Ipv4Addr) -> u32 {
-    u32::from_ne_bytes(address.octets())
-}
-
-/// Returns, for each pool, the comparison of a mark with those of the tunnels to its subnets.
-fn marks<'a>(pools: &'a [Ipv4Net], operator: &'a str) -> impl Iterator<Item = String> + 'a {
-    pools.iter().map(move |pool| {
-        let mask = mark(pool.netmask());
-        format!("mark & {mask:#010x} {operator} {:#010x}", mark(pool.base()))
-    })
-}
-
-/// Matches packets that are not being tunneled with the client's address.
-pub(crate) fn unmarked(network: &NodeNetwork) -> String {
-    let conditions = marks(&network.replica_pools, "!=").map(|foreign| format!("meta {foreign}"));
-    conditions.collect::<Vec<_>>().join(" ")
-}
-
-/// Returns alternatives that match connections that another node translated and sent here through its tunnel, with the client's address.
-pub(crate) fn arrived_by_tunnel(network: &NodeNetwork) -> impl Iterator<Item = String> + '_ {
-    marks(&network.replica_pools, "==").map(|ours| format!("ct status & dnat == 0 ct {ours}"))
 }
 
 /// The rules that route each packet of a tunneled connection, for the marks of each pool.

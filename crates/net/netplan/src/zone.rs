@@ -26,6 +26,7 @@ use gantry_model::{Name, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::network::members;
 use crate::{NodeNetwork, isolation, mapped_ipv6};
 
 pub use delta::ZoneDelta;
@@ -312,7 +313,7 @@ impl Zone {
     }
 
     fn add_service(&mut self, network: &str, service: &Arc<FrontendAssignment>, attached: &ServiceNetwork) {
-        let members: BTreeSet<Ipv4Addr> = isolation::members(service, network).collect();
+        let members: BTreeSet<Ipv4Addr> = members(service, network).collect();
         let (replicas, unready) = replicas_among(service, &members);
         let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|replica| replica.address).collect();
         let resolved = match (service.endpoint_mode, attached.vip) {

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use gantry_model::spec::Protocol;
+use gantry_model::system_ports::WIREGUARD_PORTS;
 use gantry_netplan::VXLAN_PORT;
 
 use super::accepts::{Accept, Edit};
 use super::rule::{Family, contains};
 use super::table::{Denial, Hook, ManagedPorts, Table, Tool};
 use super::{BlockingRule, Packet, PacketPath};
-use crate::encrypted::PORTS;
 
 /// Lets other programs add rules to the table of firewalld 2.2 and later.
 const FIREWALLD_REMEDY: &str = "set NftablesTableOwner=no in /etc/firewalld/firewalld.conf and restart firewalld";
@@ -74,7 +74,10 @@ pub(super) fn closed_tunnel_ports(table: &Table, peer: IpAddr) -> Vec<String> {
         let is_closed = |port: &u16| {
             table.denial(base, &packet(*port)) == Some(Denial::Default) && !table.may_accept(base, &packet(*port))
         };
-        let closed: Vec<u16> = std::iter::once(VXLAN_PORT).chain(PORTS).filter(is_closed).collect();
+        let closed: Vec<u16> = std::iter::once(VXLAN_PORT)
+            .chain(WIREGUARD_PORTS)
+            .filter(is_closed)
+            .collect();
         if !closed.is_empty() {
             hints.push(format!(
                 "chain {} drops by default and no rule accepts UDP {}, used by tunnels from other nodes: run `{}`",

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::accepts::{Accept, Edit};
 use super::program;
 use super::rule::{AddressRange, Family, Field, Rule, Verdict, parse_addresses, parse_ports};
-use super::table::{Chain, Hook, Table, Tool};
+use super::table::{Backend, Chain, Hook, Table, Tool};
 use crate::NetworkError;
 
 /// How often the legacy backend is read if it is in use. The kernel sends no events for it.
@@ -46,18 +46,6 @@ const LIMIT_OPTIONS: [&str; 10] = [
     "--seconds",
     "--set",
 ];
-
-/// The programs for one family in one backend.
-#[derive(Debug)]
-pub(super) struct Backend {
-    pub(super) name: &'static str,
-    family: Family,
-    /// The program with the backend in its name, and the one that systems with a single backend have.
-    save: [&'static str; 2],
-    restore: [&'static str; 2],
-    /// The file that lists the tables of the legacy backend.
-    legacy_tables: Option<&'static str>,
-}
 
 pub(super) static NFT_BACKENDS: [Backend; 2] = [
     Backend {

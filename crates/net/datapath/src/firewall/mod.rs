@@ -29,15 +29,13 @@ use gantry_netplan::{Plan, mapped_ipv6_net};
 use ipnet::IpNet;
 
 use crate::NetworkError;
+use crate::node::{MIRROR_SUFFIX, is_own};
 use accepts::Edit;
 use table::{Hook, ManagedPorts, Table, Tool};
 
 pub(crate) use anchor::Anchor;
 pub(crate) use iptables::poll_legacy;
 pub use packet::{BlockingRule, Packet, PacketPath};
-
-/// The end of the name of a network's table with the copied denies.
-const MIRROR_SUFFIX: &str = "_firewall";
 
 /// The host firewall integration of one network.
 pub(crate) struct Firewall {
@@ -259,15 +257,4 @@ async fn apply(table: &Table, edit: &Edit<'_>) -> Result<(), NetworkError> {
     let chain = table.path(edit.chain);
     tracing::info!(chain, ?added, ?removed, "changed the accept rules in the host firewall");
     Ok(())
-}
-
-/// Returns whether a change to a table calls for [`Firewall::allow`]. `own` is a table of the network.
-pub(crate) fn is_foreign(table: &str, own: &str) -> bool {
-    !is_own(table, own) || table.ends_with(MIRROR_SUFFIX)
-}
-
-/// Returns whether a table belongs to the service network or the local network, one of which has the table `own`.
-fn is_own(table: &str, own: &str) -> bool {
-    let suffix = table.strip_prefix(own.strip_suffix("_local").unwrap_or(own));
-    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('_'))
 }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::Packet;
-use super::iptables::Backend;
 use super::rule::{Condition, Family, Field, PortRange, Rule, Transport, Verdict};
 
 /// The table of firewalld's nftables backend.
@@ -33,6 +32,18 @@ pub(super) enum Tool {
     Iptables(&'static Backend),
     /// A table, given by its family and name.
     Nftables(String),
+}
+
+/// The programs for one family in one backend.
+#[derive(Debug)]
+pub(super) struct Backend {
+    pub(super) name: &'static str,
+    pub(super) family: Family,
+    /// The program with the backend in its name, and the one that systems with a single backend have.
+    pub(super) save: [&'static str; 2],
+    pub(super) restore: [&'static str; 2],
+    /// The file that lists the tables of the legacy backend.
+    pub(super) legacy_tables: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Default)]

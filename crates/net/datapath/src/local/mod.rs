@@ -26,16 +26,16 @@ use gantry_netplan::{Gateway, HostListener, StaleFlows};
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;
 
-use crate::conntrack_cleaner::RemovedEndpoints;
+use crate::conntrack::{self, RemovedEndpoints};
 use crate::endpoint::{self, Endpoint, HostEntries};
-use crate::firewall::{Firewall, Requirements};
+use crate::firewall::{Firewall, Requirements, poll_legacy};
 use crate::inventory::Inventory;
-use crate::links::Links;
+use crate::links::{LOCAL_PROTOCOL, Links};
 use crate::netfilter::Netfilter;
 use crate::node::{self, Names};
-use crate::routes::{LOCAL_PROTOCOL, Target};
+use crate::routes::Target;
 use crate::watch::{Drift, DriftKind, DriftWatcher};
-use crate::{Config, HostSocket, NetworkError, RecentListeners, conntrack, namespace, nft, nft_comparison, sysctl};
+use crate::{Config, HostSocket, NetworkError, RecentListeners, namespace, nft, nft_comparison, sysctl};
 use addresses::AddressAllocator;
 
 pub use rules::LocalPort;
@@ -128,7 +128,12 @@ impl LocalNetwork {
         };
         let netfilter = Arc::new(Netfilter::default());
         Ok(Self {
-            watch: DriftWatcher::start(vec![names.table.clone()], LOCAL_PROTOCOL.into(), Arc::clone(&netfilter))?,
+            watch: DriftWatcher::start(
+                vec![names.table.clone()],
+                LOCAL_PROTOCOL.into(),
+                Arc::clone(&netfilter),
+                poll_legacy,
+            )?,
             firewall: Firewall::new(&names.table),
             names: Names::new(names, "gl")?,
             configured: config.pool,

@@ -17,8 +17,8 @@ use super::decode::Decoder;
 use super::head::Head;
 use super::upload::Upload;
 use super::{ExchangeError, encode};
-use crate::body::ClientBody;
 use crate::headers::Outgoing;
+use crate::request_body::ClientBody;
 
 /// An idle HTTP/1.1 connection to a replica.
 pub(crate) struct Connection {

@@ -7,9 +7,9 @@ use hyper::body::Body;
 use hyper::header::TRAILER;
 use hyper::{HeaderMap, Method};
 
-use crate::body::{BodyError, ClientBody};
 use crate::headers::{self, Outgoing};
 use crate::limits::TRAILERS_MAX;
+use crate::request_body::{BodyError, ClientBody};
 
 /// Initial capacity of the head buffer, enough for a typical browser request.
 const HEAD_BYTES: usize = 1024;

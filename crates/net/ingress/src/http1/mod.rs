@@ -26,7 +26,7 @@ use std::io;
 
 pub(crate) use connection::{Connection, ResponseBody, Timeouts};
 
-use crate::body::BodyError;
+use crate::request_body::BodyError;
 
 /// A protocol error in a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

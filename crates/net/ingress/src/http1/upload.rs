@@ -16,7 +16,7 @@ use tokio::net::tcp::OwnedWriteHalf;
 
 use super::ExchangeError;
 use super::encode::Encoder;
-use crate::body::ClientBody;
+use crate::request_body::ClientBody;
 
 /// An in-progress request with a body.
 pub(super) struct Upload {

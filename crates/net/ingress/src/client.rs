@@ -1,14 +1,29 @@
-//! Detects an idle HTTP/2 connection by its requests.
+//! The state of a client connection. An idle HTTP/2 connection is detected by its requests.
 //!
 //! Pings cannot do that: a client that reads a response slowly finds the ping only after the data that was sent before it, and would be
 //! disconnected while it is still reading.
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::connection::Client;
+use gantry_model::spec::HostPattern;
+
+use crate::headers::Origin;
 use crate::limits::{BUFFERED_BYTES_MAX, READ_BYTES_PER_SECOND_MIN};
+use crate::slots::Slot;
+use crate::socket::CloseState;
+
+/// State shared by the requests of one connection.
+pub(crate) struct Client {
+    pub(crate) origin: Origin,
+    /// The pattern of the certificate presented to the client, or `None` without TLS.
+    pub(crate) certificate: Option<HostPattern>,
+    pub(crate) slot: Slot,
+    pub(crate) activity: Activity,
+    pub(crate) close_state: Arc<CloseState>,
+}
 
 /// What the requests of a connection have done.
 #[derive(Default)]

@@ -1,0 +1,152 @@
+//! The bodies of responses, with the upstream connections that they come from.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+use crate::access_record::AccessRecord;
+use crate::client::InFlight;
+use crate::http1::ResponseBody;
+use crate::request_body::{BodyProgress, ResponseState};
+use crate::upstream::Lease;
+
+/// The body of a replica's response.
+pub(crate) enum ReplicaBody {
+    Http1(ResponseBody),
+    Http2(Incoming),
+}
+
+/// The body of a response to the client, from a replica or generated locally.
+pub(crate) struct ServerBody {
+    kind: Kind,
+    sent: u64,
+    /// Written when the body completes or is dropped.
+    record: Option<Box<AccessRecord>>,
+    /// The request's body, whose timeout depends on the response.
+    request_body: Option<Rc<BodyProgress>>,
+    in_flight: Option<InFlight>,
+}
+
+enum Kind {
+    /// The fully buffered remainder of the body.
+    Buffered(Bytes),
+    Http1(Box<ResponseBody>, Lease),
+    Http2 {
+        inner: Box<Incoming>,
+        _lease: Lease,
+    },
+}
+
+impl ServerBody {
+    const fn new(kind: Kind) -> Self {
+        Self {
+            kind,
+            sent: 0,
+            record: None,
+            request_body: None,
+            in_flight: None,
+        }
+    }
+
+    pub(crate) const fn text(text: Bytes) -> Self {
+        Self::new(Kind::Buffered(text))
+    }
+
+    pub(crate) fn from_replica(body: ReplicaBody, lease: Lease) -> Self {
+        Self::new(match body {
+            ReplicaBody::Http1(mut reply) => match reply.take_buffered() {
+                Some(whole) => {
+                    lease.finish(reply);
+                    Kind::Buffered(whole)
+                }
+                None => Kind::Http1(Box::new(reply), lease),
+            },
+            ReplicaBody::Http2(inner) => Kind::Http2 {
+                inner: Box::new(inner),
+                _lease: lease,
+            },
+        })
+    }
+
+    /// Returns whether the body is fully buffered.
+    pub(crate) const fn is_buffered(&self) -> bool {
+        matches!(self.kind, Kind::Buffered(_))
+    }
+
+    pub(crate) fn record(&mut self, record: Box<AccessRecord>) {
+        self.record = Some(record);
+    }
+
+    /// Reports the progress of this response to the body of its request.
+    pub(crate) fn report_to(&mut self, request_body: Rc<BodyProgress>) {
+        request_body.response.set(ResponseState::Open);
+        self.request_body = Some(request_body);
+    }
+
+    /// Keeps the request in flight until this body is dropped.
+    pub(crate) fn hold(&mut self, in_flight: InFlight) {
+        self.in_flight = Some(in_flight);
+    }
+}
+
+impl Drop for ServerBody {
+    fn drop(&mut self) {
+        if let Some(record) = self.record.take() {
+            record.write(self.sent);
+        }
+        if let Some(request_body) = &self.request_body {
+            request_body.response.set(ResponseState::Ended);
+        }
+        if let Some(in_flight) = &self.in_flight {
+            in_flight.add_sent(self.sent);
+        }
+    }
+}
+
+impl Body for ServerBody {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let frame = match &mut self.kind {
+            Kind::Buffered(rest) => (!rest.is_empty()).then(|| Frame::data(std::mem::take(rest))),
+            Kind::Http1(reply, _) => ready!(reply.poll_frame(context)).transpose()?,
+            Kind::Http2 { inner, .. } => ready!(Pin::new(&mut **inner).poll_frame(context)).transpose()?,
+        };
+        if self.is_end_stream()
+            && let Kind::Http1(reply, lease) = std::mem::replace(&mut self.kind, Kind::Buffered(Bytes::new()))
+        {
+            lease.finish(*reply);
+        }
+        if let Some(request_body) = &self.request_body {
+            request_body.is_response_active.set(true);
+        }
+        self.sent += frame
+            .as_ref()
+            .and_then(Frame::data_ref)
+            .map_or(0, |data| data.len() as u64);
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.kind {
+            Kind::Buffered(rest) => rest.is_empty(),
+            Kind::Http1(reply, _) => reply.is_done(),
+            Kind::Http2 { inner, .. } => inner.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.kind {
+            Kind::Buffered(rest) => SizeHint::with_exact(rest.len() as u64),
+            Kind::Http1(reply, _) => reply.size_hint(),
+            Kind::Http2 { inner, .. } => inner.size_hint(),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Counts a worker's connections, to limit them and to wait for their end.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use tokio::sync::Notify;
+
+use crate::context::Shared;
+
+/// The connections of one worker.
+pub(crate) struct Slots {
+    common: Arc<Shared>,
+    connections: Cell<usize>,
+    upgraded: Cell<usize>,
+    connections_max: usize,
+    freed: Notify,
+}
+
+impl Slots {
+    pub(crate) fn new(common: Arc<Shared>, connections_max: usize) -> Self {
+        Self {
+            common,
+            connections: Cell::new(0),
+            upgraded: Cell::new(0),
+            connections_max,
+            freed: Notify::new(),
+        }
+    }
+
+    /// Waits until the worker is below its limit.
+    pub(crate) async fn available(&self) {
+        while self.connections.get() >= self.connections_max {
+            self.freed.notified().await;
+        }
+    }
+
+    /// Waits until all connections are closed, except upgraded ones.
+    pub(crate) async fn drained(&self) {
+        while self.connections.get() > self.upgraded.get() {
+            self.freed.notified().await;
+        }
+    }
+
+    /// Reserves a connection slot, unless the client has reached its limit.
+    pub(crate) fn reserve(self: &Rc<Self>, client: IpAddr) -> Option<Slot> {
+        let client = client.to_canonical();
+        let mut by_client = self.by_client();
+        let count = by_client.entry(client).or_default();
+        if *count >= self.common.limits.connections_per_client {
+            return None;
+        }
+        *count += 1;
+        drop(by_client);
+        self.connections.set(self.connections.get() + 1);
+        self.common.connections.fetch_add(1, Relaxed);
+        Some(Slot {
+            slots: Rc::clone(self),
+            client,
+            is_upgraded: Cell::new(false),
+        })
+    }
+
+    fn by_client(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
+        self.common.by_client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A connection slot, released on drop.
+pub(crate) struct Slot {
+    slots: Rc<Slots>,
+    pub(crate) client: IpAddr,
+    is_upgraded: Cell<bool>,
+}
+
+impl Slot {
+    /// Marks the connection as upgraded, so that it carries no more requests.
+    pub(crate) fn upgraded(&self) {
+        if !self.is_upgraded.replace(true) {
+            self.slots.upgraded.set(self.slots.upgraded.get() + 1);
+            self.slots.freed.notify_waiters();
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let slots = &self.slots;
+        let mut by_client = slots.by_client();
+        if let Some(count) = by_client.get_mut(&self.client) {
+            *count -= 1;
+            if *count == 0 {
+                by_client.remove(&self.client);
+            }
+        }
+        drop(by_client);
+        slots.connections.set(slots.connections.get().saturating_sub(1));
+        if self.is_upgraded.get() {
+            slots.upgraded.set(slots.upgraded.get().saturating_sub(1));
+        }
+        slots.common.connections.fetch_sub(1, Relaxed);
+        slots.freed.notify_waiters();
+    }
+}

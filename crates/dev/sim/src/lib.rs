@@ -12,22 +12,14 @@
 //! **Invariant:** the same script always produces a bit-identical run.
 
 mod bugs;
-mod check;
-mod client;
 pub mod data;
-mod faults;
-mod net;
-mod node;
-mod raft;
 mod rng;
 mod run;
 mod script;
-mod server;
 mod specs;
-mod trace;
 mod world;
 
 pub use bugs::InjectedBug;
-pub use check::Violation;
 pub use run::{RunResult, run, run_all, shrink};
 pub use script::{Fault, Host, Script, ScriptAction, Step};
+pub use world::check::Violation;

@@ -4,10 +4,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::bugs::InjectedBug;
-use crate::check::Violation;
 use crate::script::{Script, Step};
-use crate::trace::Trace;
 use crate::world::World;
+use crate::world::check::Violation;
+use crate::world::trace::Trace;
 
 /// The result of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use gantry_model::{DurationMs, NodeId, ReplicaId};
 use gantry_state::{Change, Object, Op, Outcome, State, Transaction};
 
 use crate::bugs;
-use crate::net::ConnectionId;
-use crate::raft::{Entry, LEASE_MS, LeaderProgress, Log, Message, Origin};
 use crate::script::SERVERS;
 use crate::specs;
+use crate::world::net::ConnectionId;
+use crate::world::raft::{Entry, LEASE_MS, LeaderProgress, Log, Message, Origin};
 use crate::world::{Event, World};
 
 /// Tick interval of a server, for Raft heartbeats, elections, leases and timers.

@@ -9,7 +9,7 @@ use gantry_model::{ReplicaId, ServiceId};
 use gantry_state::Backend;
 
 use super::Checker;
-use crate::node::Node;
+use crate::world::node::Node;
 
 impl Checker {
     /// Returns the replicas that a frontend should route to, without using the state's label index.

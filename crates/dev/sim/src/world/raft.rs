@@ -11,9 +11,8 @@ use std::sync::Arc;
 use gantry_state::{Outcome, Transaction};
 use imbl::Vector;
 
-use crate::client::TaskId;
 use crate::script::{Fault, Host, SERVERS};
-use crate::world::{Event, World};
+use crate::world::{Event, TaskId, World};
 
 /// The leader lease and minimum election timeout, in milliseconds. Production's `election_max_ms`.
 pub const LEASE_MS: u64 = 750;

@@ -4,8 +4,8 @@ use gantry_lifecycle::{CheckKind, HookKind, Operation};
 use gantry_model::assignment::ReplicaAssignment;
 
 use super::Checker;
-use crate::node::{Container, ContainerKey, Node};
 use crate::specs::members;
+use crate::world::node::{Container, ContainerKey, Node};
 
 impl Checker {
     /// Checks that a container starts only after the init containers and sidecars before it, and after its dependency.

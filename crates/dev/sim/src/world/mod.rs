@@ -2,6 +2,15 @@
 //!
 //! **Invariant:** a run depends only on its script: there is one queue and one RNG, and all maps are ordered.
 
+pub mod check;
+pub mod client;
+pub mod faults;
+pub mod net;
+pub mod node;
+pub mod raft;
+pub mod server;
+pub mod trace;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -10,15 +19,18 @@ use gantry_model::{ReplicaId, SessionId, Timestamp};
 use gantry_state::Outcome;
 
 use crate::bugs::InjectedBug;
-use crate::check::Checker;
-use crate::client::{Task, TaskId};
-use crate::net::{Connection, ConnectionId};
-use crate::node::{ContainerKey, Node, WorkerEvent};
-use crate::raft::{Log, Message, Proposal, ProposalId};
 use crate::rng::Rng;
 use crate::script::{Host, NODES, SERVERS, SPARE_NODES, Script, ScriptAction};
-use crate::server::Server;
-use crate::trace::Trace;
+use crate::world::check::Checker;
+use crate::world::client::Task;
+use crate::world::net::{Connection, ConnectionId};
+use crate::world::node::{ContainerKey, Node, WorkerEvent};
+use crate::world::raft::{Log, Message, Proposal, ProposalId};
+use crate::world::server::Server;
+use crate::world::trace::Trace;
+
+/// Identifies a task of a client.
+pub type TaskId = u64;
 
 /// A scheduled event.
 #[derive(Debug, Clone)]

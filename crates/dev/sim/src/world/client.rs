@@ -14,13 +14,10 @@ use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
 use crate::bugs::InjectedBug;
-use crate::raft::Origin;
 use crate::script::{Host, SERVERS, ScriptAction, node_labels};
 use crate::specs;
-use crate::world::{Event, World};
-
-/// Identifies a task.
-pub type TaskId = u64;
+use crate::world::raft::Origin;
+use crate::world::{Event, TaskId, World};
 
 /// Maximum number of attempts per write, as in production.
 const ATTEMPTS_MAX: u32 = 16;
@@ -281,7 +278,7 @@ pub(crate) fn register_of(state: &State, node: gantry_model::NodeId) -> Option<u
     state.node(node)?.labels.get("register")?.parse().ok()
 }
 
-fn node_info(number: usize, node: &crate::node::Node) -> NodeInfo {
+fn node_info(number: usize, node: &crate::world::node::Node) -> NodeInfo {
     NodeInfo {
         id: node.id,
         name: format!("node{number}"),

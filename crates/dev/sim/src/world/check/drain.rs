@@ -7,7 +7,7 @@ use gantry_model::object::{NodeStatus, Replica, StopCause};
 use gantry_model::phase::Phase;
 
 use super::Checker;
-use crate::node::{Node, Routes};
+use crate::world::node::{Node, Routes};
 
 impl Checker {
     /// When a serving replica is stopped, checks that no node that has been ready since the drain started still routes

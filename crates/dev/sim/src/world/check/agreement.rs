@@ -3,8 +3,8 @@
 use gantry_state::{Change, State};
 
 use super::Checker;
-use crate::node::Node;
-use crate::raft::Entry;
+use crate::world::node::Node;
+use crate::world::raft::Entry;
 
 /// Number of entries between state comparisons.
 const COMPARE_EVERY: usize = 8;

@@ -28,7 +28,7 @@ use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Change, Object, State};
 
 use crate::bugs;
-use crate::node::Node;
+use crate::world::node::Node;
 
 /// Maximum number of entries by which a decision can trail a concurrent write that it did not see.
 const RACE_ENTRIES: usize = 4;

@@ -15,10 +15,10 @@ use gantry_model::spec::Usage;
 use gantry_model::{MilliCpu, NodeId, ReplicaId, ServiceId, Timestamp};
 
 use crate::bugs::InjectedBug;
-use crate::net::{AgentMessage, ConnectionId, ServerMessage};
 use crate::rng::Rng;
 use crate::script::{Host, SERVERS};
 use crate::specs::Behavior;
+use crate::world::net::{AgentMessage, ConnectionId, ServerMessage};
 use crate::world::{Event, World};
 
 /// Possible wall clock skews of nodes: none, a few seconds, or a time zone.

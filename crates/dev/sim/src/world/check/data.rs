@@ -11,7 +11,7 @@ use gantry_model::spec::{MountKind, ServiceSpec, VOLUME_SLOT, VolumeRule};
 use gantry_model::{NodeId, ReplicaId, ServiceId};
 
 use super::Checker;
-use crate::node::Node;
+use crate::world::node::Node;
 
 /// The state of the data check. Indexes are log indexes.
 #[derive(Default)]

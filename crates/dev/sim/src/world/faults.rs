@@ -2,9 +2,9 @@
 
 use gantry_model::object::{Availability, NodeStatus};
 
-use crate::client::TaskRequest;
-use crate::node::Node;
 use crate::script::{Fault, LATE_NODE, ScriptAction};
+use crate::world::client::TaskRequest;
+use crate::world::node::Node;
 use crate::world::{Event, World};
 
 /// Delay between the end of the faults and the repair phase.

@@ -13,24 +13,18 @@
 //! Out of scope: gRPC and TLS (the caller supplies a [`Transport`]), what is written (`control-plane`), and its meaning
 //! (`state`).
 
-mod catch_up;
-mod change;
 mod cipher;
 mod clock;
 mod codec;
 mod commit_coalescer;
 mod dir;
 mod error;
-mod fast_failover;
 mod feed;
 #[cfg(test)]
 mod golden;
-mod health;
 mod keyring;
-mod leader;
 mod leadership;
 mod log_cache;
-mod log_reader;
 mod log_store;
 mod machine;
 mod members;
@@ -38,8 +32,6 @@ mod network;
 mod new_cluster;
 mod options;
 mod proposal;
-mod propose;
-mod read;
 mod read_index_batcher;
 mod recovery;
 mod replicated;
@@ -47,7 +39,6 @@ mod resource_history;
 mod rocksdb_version;
 mod runtime;
 mod segments;
-mod serve;
 mod snapshot;
 #[cfg(test)]
 mod suite;
@@ -58,15 +49,13 @@ pub mod wire;
 pub use dir::{check_version, lock_file};
 pub use error::{ChangeError, HandleError, OpenError, ProposeError, ReadError};
 pub use feed::{ChangeFeed, FEED_UPDATES_MAX, FeedError, Update};
-pub use health::Health;
 pub use keyring::Keyring;
 pub use leadership::{Leader, Leadership};
 pub use log_store::DiskStats;
 pub use members::{Member, Members, Voting};
 pub use new_cluster::{LocalHistory, read_history, write_new_cluster};
 pub use options::Options;
-pub use propose::Proposed;
-pub use replicated::Replicated;
+pub use replicated::{Health, Proposed, Replicated};
 pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceHistory, Topic};
 pub use transport::{Peer, Transport, TransportError};
-pub use wire::PROPOSAL_BYTES_MAX;
+pub use types::PROPOSAL_BYTES_MAX;

@@ -5,15 +5,13 @@ use std::convert::Infallible;
 use gantry_state::Outcome;
 
 use crate::ChangeError;
-pub use crate::change::Change;
 use crate::types::TypeConfig;
-pub use crate::types::{Entry, LogId, Proposal, ServerAddress, SnapshotMeta, StoredMembership, Vote};
+pub use crate::types::{
+    Entry, LogId, PROPOSAL_BYTES_MAX, Proposal, ServerAddress, SnapshotMeta, StoredMembership, Vote,
+};
 
 /// Maximum size of the entries in one append. gRPC rejects messages over 4 MiB by default.
 pub(crate) const APPEND_BYTES_MAX: usize = 1024 * 1024;
-
-/// Maximum encoded size of a transaction. An append carries at least one entry, so it must fit into one message.
-pub const PROPOSAL_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// Bytes of one chunk of a snapshot.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
@@ -71,6 +69,40 @@ pub enum Response {
     ReadIndex(Attempt<u64, Infallible>),
     /// Whether the change was committed.
     ChangeMembers(Attempt<(), ChangeError>),
+}
+
+/// A change of the membership or of the leader.
+#[derive(Debug, Clone)]
+pub enum Change {
+    /// Adds a learner, or updates the address of a member.
+    Add {
+        /// The server.
+        id: u64,
+        /// Its address.
+        address: String,
+    },
+    /// Makes a learner a voter.
+    Promote {
+        /// The server.
+        id: u64,
+    },
+    /// Makes a voter a learner.
+    Demote {
+        /// The server.
+        id: u64,
+    },
+    /// Removes a member.
+    Remove {
+        /// The server.
+        id: u64,
+    },
+    /// Transfers leadership.
+    Transfer {
+        /// The successor; `None` for the most up-to-date voter.
+        to: Option<u64>,
+        /// The leader at the time of the request; 0 if unknown.
+        from: u64,
+    },
 }
 
 /// What precedes the chunks of a snapshot.

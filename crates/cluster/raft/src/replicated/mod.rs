@@ -1,5 +1,14 @@
 //! A server's Raft handle: startup, local reads, watches and shutdown.
 
+mod catch_up;
+mod change;
+mod fast_failover;
+mod health;
+mod leader;
+mod propose;
+mod read;
+mod serve;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
@@ -23,14 +32,17 @@ use crate::machine::StateMachine;
 use crate::members::Members;
 use crate::network::Network;
 use crate::options::Options;
-use crate::read::ReadIndexResult;
 use crate::read_index_batcher::ReadIndexBatcher;
 use crate::recovery::{Recovery, Stage};
+use crate::replicated::read::ReadIndexResult;
 use crate::runtime::Runtime;
 use crate::snapshot::{LoadedSnapshot, Snapshots};
 use crate::transport::Transport;
 use crate::types::{Metrics, ServerAddress, TypeConfig};
-use crate::{ChangeError, OpenError, catch_up};
+use crate::{ChangeError, OpenError};
+
+pub use health::Health;
+pub use propose::Proposed;
 
 /// Timeout of the leadership transfer at shutdown. If it expires, the other servers hold an election.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

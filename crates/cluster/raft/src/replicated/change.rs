@@ -12,11 +12,11 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
-use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::members::{Members, Voting};
 use crate::replicated::Inner;
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::types::{Metrics, ServerAddress};
-use crate::wire::{Attempt, Forwarded, Request, Response};
+use crate::wire::{Attempt, Change, Forwarded, Request, Response};
 use crate::{ChangeError, Replicated};
 
 /// Maximum lag in entries for promoting a learner; a fraction of a second of a busy log.
@@ -26,40 +26,6 @@ const PROMOTE_LAG_MAX: u64 = 1000;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 type ChangeAttempt = Attempt<(), ChangeError>;
-
-/// A change of the membership or of the leader.
-#[derive(Debug, Clone)]
-pub enum Change {
-    /// Adds a learner, or updates the address of a member.
-    Add {
-        /// The server.
-        id: u64,
-        /// Its address.
-        address: String,
-    },
-    /// Makes a learner a voter.
-    Promote {
-        /// The server.
-        id: u64,
-    },
-    /// Makes a voter a learner.
-    Demote {
-        /// The server.
-        id: u64,
-    },
-    /// Removes a member.
-    Remove {
-        /// The server.
-        id: u64,
-    },
-    /// Transfers leadership.
-    Transfer {
-        /// The successor; `None` for the most up-to-date voter.
-        to: Option<u64>,
-        /// The leader at the time of the request; 0 if unknown.
-        from: u64,
-    },
-}
 
 impl LeaderRequest for Change {
     const RETRY_AFTER: Option<Duration> = Some(Duration::from_secs(15));

@@ -6,6 +6,8 @@
 //! unacknowledged writes and never leaves a gap.
 //! Out of scope: snapshots, which are separate files.
 
+mod reader;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -326,7 +328,7 @@ impl LogStore {
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
-    type LogReader = crate::log_reader::LogReader;
+    type LogReader = reader::LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let purged: Option<LogId> = self.database.get_metadata(PURGED)?;
@@ -345,7 +347,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
-        crate::log_reader::LogReader::new(self.database.clone(), self.cache.clone())
+        reader::LogReader::new(self.database.clone(), self.cache.clone())
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {

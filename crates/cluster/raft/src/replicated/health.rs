@@ -8,8 +8,8 @@ use std::time::Duration;
 use gantry_model::ServerId;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::leader::Deadline;
-use crate::read::ReadIndexResult;
+use crate::replicated::leader::Deadline;
+use crate::replicated::read::ReadIndexResult;
 use crate::{Member, Replicated};
 
 /// The health of one server. The default has no quorum.

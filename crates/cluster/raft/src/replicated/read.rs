@@ -7,8 +7,8 @@ use gantry_state::State;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
 
-use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::replicated::Inner;
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::wire::{Attempt, Forwarded, Request, Response};
 use crate::{ReadError, Replicated};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use gantry_state::{Outcome, Transaction};
 use openraft::errors::{ClientWriteError, RaftError};
 
-use crate::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::replicated::Inner;
+use crate::replicated::leader::{Deadline, LeaderRequest, Routed, hint_of};
 use crate::types::Proposal;
 use crate::wire::{Attempt, Forwarded, PROPOSAL_BYTES_MAX, Request, Response};
 use crate::{ProposeError, Replicated};

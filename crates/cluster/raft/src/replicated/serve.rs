@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use gantry_model::ServerId;
 
-use crate::leader::LeaderRequest;
-use crate::read::ReadIndex;
 use crate::replicated::Inner;
+use crate::replicated::leader::LeaderRequest;
+use crate::replicated::read::ReadIndex;
 use crate::snapshot::{Snapshot, SnapshotFile};
 use crate::wire::{Attempt, Request, Response, SnapshotHeader, Vote};
 use crate::{HandleError, Replicated};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use gantry_model::spec::ServiceAffinityRule;
 use gantry_model::{ServiceId, SmallMap, Timestamp};
 
-use crate::nodes::NodeIx;
+use crate::NodeIx;
 use crate::reservation::Reservation;
 
 /// The resources allocated to a placed replica.

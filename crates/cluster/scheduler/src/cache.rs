@@ -18,7 +18,6 @@ use crate::allocations::Allocations;
 use crate::classes::Classes;
 use crate::image::Image;
 use crate::nodes::Nodes;
-use crate::place::{Binding, Decision, Request};
 use crate::reservation::Reservation;
 use crate::topology::Topologies;
 
@@ -179,13 +178,6 @@ impl SchedulerCache {
         }
     }
 
-    /// Releases the reservations that [`SchedulerCache::place`] made for uncommitted decisions.
-    pub fn undo(&mut self, decisions: &[Decision]) {
-        for decision in decisions.iter().filter(|decision| decision.result.is_ok()) {
-            self.remove_replica(decision.replica);
-        }
-    }
-
     /// Resets these replicas to their committed state, discarding decisions about them.
     pub fn restore(&mut self, state: &State, replicas: &[ReplicaId]) {
         for id in replicas {
@@ -236,22 +228,6 @@ impl SchedulerCache {
             }
         }
         found
-    }
-
-    /// Assumes a decision before it is committed. Applying the committed change later is idempotent.
-    pub(crate) fn reserve(&mut self, request: &Request, placed: &Binding, reservation: &Arc<Reservation>) {
-        let held = Allocation {
-            node: self.nodes.ensure(placed.node),
-            service: request.service,
-            revision: request.revision,
-            address: Some(placed.address),
-            reservation: reservation.clone(),
-            holds: true,
-            wanted: true,
-            serves: false,
-            failed_at: None,
-        };
-        self.hold(request.replica, held);
     }
 
     fn update_replica(&mut self, replica: &Replica) {

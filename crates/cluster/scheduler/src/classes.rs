@@ -9,8 +9,9 @@ use gantry_model::object::Node;
 use gantry_model::spec::{Placement, ServiceSpec, TaintEffect, WEIGHT_MAX};
 use std::collections::HashMap;
 
+use crate::NodeIx;
 use crate::constraint::{holds, missing_device, static_failure, untolerated};
-use crate::nodes::{NodeIx, Nodes};
+use crate::nodes::Nodes;
 
 /// Maximum number of cached classes. A class for 10,000 nodes takes 1 to 21 KB.
 const CLASSES_MAX: usize = 4096;

@@ -2,7 +2,7 @@
 
 use gantry_model::id_map::IdMap;
 
-use crate::nodes::NodeIx;
+use crate::NodeIx;
 
 /// Replicas of the service on a node.
 #[derive(Debug, Clone, Copy, Default)]

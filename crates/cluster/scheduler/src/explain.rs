@@ -4,14 +4,13 @@ use gantry_model::explain::{Explanation, NODES_NAMED_MAX, NodeRejection};
 use gantry_model::spec::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp, plural};
 
-use crate::SchedulerCache;
 use crate::constraint::{StaticFilterFailure, describe};
 use crate::context::SchedulingContext;
 use crate::filter::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE, FilterFailure};
 use crate::node_usage::NodeUsage;
-use crate::nodes::NodeIx;
-use crate::place::Request;
+use crate::request::Request;
 use crate::verbs::Verbs;
+use crate::{NodeIx, SchedulerCache};
 
 /// The resource that is counted in bytes.
 const DISK: &str = "disk";

@@ -6,11 +6,12 @@ use gantry_model::object::{Availability, NodeCondition, NodeStatus};
 use gantry_model::spec::{ServiceAffinityRule, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
 
+use crate::NodeIx;
 use crate::address;
 use crate::constraint::{StaticFilterFailure, missing_device, static_failure};
 use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
-use crate::nodes::{NodeIx, Nodes};
+use crate::nodes::Nodes;
 use crate::reservation::{HostPort, Reservation};
 
 /// The filter that rejects a node whose host port is in use.

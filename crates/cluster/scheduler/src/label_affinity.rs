@@ -4,8 +4,8 @@ use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{ConstraintKey, LabelAffinity, ServiceAffinityRule, ServiceSpec};
 use gantry_model::{Name, ServiceId};
 
+use crate::NodeIx;
 use crate::cache::SchedulerCache;
-use crate::nodes::NodeIx;
 
 /// A rule with the nodes that run the replicas it is about.
 pub(crate) struct LabelTerm {

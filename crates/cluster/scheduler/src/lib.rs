@@ -29,8 +29,8 @@ mod place;
 mod preempt;
 mod queue;
 mod rebalance;
+mod request;
 mod reservation;
-mod score;
 mod topology;
 mod verbs;
 mod volumes;
@@ -38,12 +38,15 @@ mod what_if;
 
 pub use cache::SchedulerCache;
 pub use constraint::{attribute, eligible, may_stay, meets_constraints};
+pub use context::score::{FAILURE_WINDOW, FAILURES_MAX};
 pub use explain::{NodeVerdict, explain_removed_directory};
 pub use filter::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE};
 pub use packing::Backlog;
-pub use place::{Binding, Decision, ExplanationCache, FILTER_VOLUME_DATA, PlacementReason, Request, ScoringRule};
+pub use place::{Binding, Decision, ExplanationCache, FILTER_VOLUME_DATA, PlacementReason, ScoringRule};
 pub use preempt::Preemption;
 pub use rebalance::RebalanceTarget;
-pub use score::{FAILURE_WINDOW, FAILURES_MAX};
-pub use volumes::VolumeDemand;
+pub use request::{Request, VolumeDemand};
 pub use what_if::{Headroom, NodeRemovalImpact};
+
+/// The index of a node within one cache.
+type NodeIx = u32;

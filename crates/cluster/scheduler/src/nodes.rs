@@ -9,10 +9,8 @@ use gantry_model::id_map::IdMap;
 use gantry_model::object::Node;
 use gantry_model::{ByteSize, MilliCpu, NodeId};
 
+use crate::NodeIx;
 use crate::node_usage::{HotFields, NodeUsage};
-
-/// The index of a node within one cache.
-pub(crate) type NodeIx = u32;
 
 /// All nodes that have a record or allocations.
 #[derive(Debug, Clone, Default)]

@@ -5,47 +5,19 @@ use std::sync::Arc;
 
 use gantry_model::explain::{Explanation, NodeRejection};
 use gantry_model::id_map::IdMap;
-use gantry_model::object::Slot;
-use gantry_model::spec::{ServiceSpec, Strategy, VolumeRule};
-use gantry_model::{Name, NodeId, ReplicaId, ServiceId, Timestamp, plural};
+use gantry_model::spec::{Strategy, VolumeRule};
+use gantry_model::{NodeId, ReplicaId, Timestamp, plural};
 use gantry_state::{Op, State};
 
-use crate::SchedulerCache;
+use crate::allocation::Allocation;
+use crate::context::score::Candidate;
 use crate::context::{FreshNodes, SchedulingContext, Shortlist, SpareNodes};
-use crate::nodes::NodeIx;
 use crate::packing::{Backlog, Demand};
 use crate::queue::{Queue, SpreadDomains, best_of};
-use crate::score::Candidate;
-use crate::volumes::{VolumeBindings, VolumeDemand};
-
-/// A replica that needs a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
-    /// The replica.
-    pub replica: ReplicaId,
-    /// Its service.
-    pub service: ServiceId,
-    /// Namespace of the service.
-    pub namespace: Name,
-    /// Name of the service.
-    pub service_name: Name,
-    /// The position it fills.
-    pub slot: Slot,
-    /// Its revision.
-    pub revision: u32,
-    /// The spec of its revision.
-    pub spec: Arc<ServiceSpec>,
-    /// The target node, for a global service or job.
-    pub node: Option<NodeId>,
-    /// Nodes on which earlier replicas of this slot failed. Used only as a last resort.
-    pub avoid: Vec<NodeId>,
-    /// Nodes that are preferred because they have the data of this slot.
-    pub volumes_on: Vec<NodeId>,
-    /// What its node-local data requires.
-    pub volumes: VolumeDemand,
-    /// Whether it may preempt lower-priority replicas. False if its slot was itself preempted, to prevent cascades.
-    pub may_preempt: bool,
-}
+use crate::request::Request;
+use crate::reservation::Reservation;
+use crate::volumes::VolumeBindings;
+use crate::{NodeIx, SchedulerCache};
 
 /// A successful placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -192,6 +164,29 @@ enum Search {
 }
 
 impl SchedulerCache {
+    /// Releases the reservations that [`SchedulerCache::place`] made for uncommitted decisions.
+    pub fn undo(&mut self, decisions: &[Decision]) {
+        for decision in decisions.iter().filter(|decision| decision.result.is_ok()) {
+            self.remove_replica(decision.replica);
+        }
+    }
+
+    /// Assumes a decision before it is committed. Applying the committed change later is idempotent.
+    pub(crate) fn reserve(&mut self, request: &Request, placed: &Binding, reservation: &Arc<Reservation>) {
+        let held = Allocation {
+            node: self.nodes.ensure(placed.node),
+            service: request.service,
+            revision: request.revision,
+            address: Some(placed.address),
+            reservation: reservation.clone(),
+            holds: true,
+            wanted: true,
+            serves: false,
+            failed_at: None,
+        };
+        self.hold(request.replica, held);
+    }
+
     /// Schedules the requests and reserves their resources, so that later decisions see earlier ones. Decisions are
     /// returned in request order but do not depend on it: requests are processed by priority, then size, namespace,
     /// service and slot.

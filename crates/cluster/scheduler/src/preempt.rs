@@ -12,14 +12,13 @@ use gantry_model::spec::{Mode, ServiceAffinityRule};
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
-use crate::SchedulerCache;
 use crate::allocation::Allocation;
 use crate::context::SchedulingContext;
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
-use crate::nodes::NodeIx;
-use crate::place::Request;
+use crate::request::Request;
 use crate::reservation::Reservation;
+use crate::{NodeIx, SchedulerCache};
 
 /// Number of nodes, those with the smallest shortfall, that are searched for the cheapest set of victims.
 const NODES_MAX: usize = 64;

@@ -10,8 +10,8 @@ use std::collections::BinaryHeap;
 
 use gantry_model::spec::{PREFERENCES_MAX, Preference};
 
-use crate::nodes::NodeIx;
-use crate::score::{Candidate, NodeKey, Tier};
+use crate::NodeIx;
+use crate::context::score::{Candidate, NodeKey, Tier};
 use crate::topology::{Domain, DomainIx, ROOT, Topology};
 
 /// Replica counts of a node's enclosing domains, outermost first.

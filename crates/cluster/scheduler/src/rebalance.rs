@@ -13,12 +13,11 @@ use gantry_model::object::Replica;
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::{NodeId, Timestamp};
 
-use crate::SchedulerCache;
 use crate::context::SchedulingContext;
-use crate::nodes::NodeIx;
+use crate::context::score::{Candidate, FULL, affinity_part, is_avoided, utilization};
 use crate::queue::best_of;
 use crate::reservation::Reservation;
-use crate::score::{Candidate, FULL, affinity_part, is_avoided, utilization};
+use crate::{NodeIx, SchedulerCache};
 
 /// The target's load after a move must be this many thousandths below the source's load before it.
 const LOAD_MARGIN_PERMILLE: u32 = 100;

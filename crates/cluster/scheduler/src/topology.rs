@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use gantry_model::object::Node;
 use gantry_model::spec::ConstraintKey;
 
+use crate::NodeIx;
 use crate::constraint::attribute;
-use crate::nodes::{NodeIx, Nodes};
+use crate::nodes::Nodes;
 
 /// Maximum number of cached topologies. Each takes a few bytes per node.
 const TOPOLOGIES_MAX: usize = 256;

@@ -5,30 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::{ByteSize, MilliCpu, NodeId};
+use gantry_model::NodeId;
 
 use crate::SchedulerCache;
-use crate::place::Request;
+use crate::request::Request;
 
-/// What node-local data requires of a replica's node.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct VolumeDemand {
-    /// The only acceptable nodes; `None` accepts all.
-    pub nodes: Option<Vec<NodeId>>,
-    /// The data of the replica and of all replicas that must share its node. Requests with a common key are placed together.
-    pub keys: Vec<String>,
-    /// The total reservation of those replicas. The first placement prefers a node that fits all of them.
-    pub reserved: (MilliCpu, ByteSize),
-    /// The replica replaces one that has terminated on the only acceptable node. Node pressure does not reject it,
-    /// since it adds no replica there.
-    pub is_successor: bool,
-    /// Its predecessor was stopped for a volume move. A paused or drained node takes it back if the move was aborted.
-    pub is_resuming: bool,
-    /// For messages: `volume shop_data`.
-    pub description: String,
-}
-
-/// The nodes that a batch has chosen so far, by [key](VolumeDemand::keys).
+/// The nodes that a batch has chosen so far, by [key](crate::VolumeDemand::keys).
 #[derive(Debug, Default)]
 pub(crate) struct VolumeBindings(BTreeMap<String, NodeId>);
 

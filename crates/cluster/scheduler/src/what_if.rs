@@ -11,7 +11,7 @@ use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::State;
 
 use crate::SchedulerCache;
-use crate::place::Request;
+use crate::request::Request;
 
 /// How many more replicas of a service fit.
 #[derive(Debug, Clone, PartialEq, Eq)]

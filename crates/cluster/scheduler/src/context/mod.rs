@@ -2,19 +2,20 @@
 //!
 //! Only node allocations and the service's own replica counts change while a group is placed.
 
+pub(crate) mod score;
+
 use std::sync::Arc;
 
 use gantry_model::spec::{ConstraintKey, Mode, ServiceAffinityRule};
 use gantry_model::{ServiceId, Timestamp};
 
-use crate::SchedulerCache;
+use crate::context::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, ScoringParams};
 use crate::counts::{Counts, NodeCount};
-use crate::nodes::NodeIx;
 use crate::packing::{Backlog, Demand};
-use crate::place::Request;
+use crate::request::Request;
 use crate::reservation::Reservation;
-use crate::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, ScoringParams};
 use crate::topology::{ROOT, Topology};
+use crate::{NodeIx, SchedulerCache};
 
 /// The inputs for scheduling one group of requests.
 #[derive(Debug)]
@@ -65,7 +66,7 @@ pub(crate) struct Shortlist {
     pub(crate) best: Vec<Candidate>,
     /// Number of feasible nodes.
     pub(crate) fitting: u32,
-    /// If false, the list is valid only while its best node [beats spare nodes](crate::score::NodeKey::beats_spare).
+    /// If false, the list is valid only while its best node [beats spare nodes](crate::context::score::NodeKey::beats_spare).
     pub(crate) is_complete: bool,
 }
 

@@ -8,10 +8,10 @@
 use gantry_model::spec::Strategy;
 use gantry_model::{DurationMs, NodeId};
 
+use crate::NodeIx;
 use crate::context::SchedulingContext;
 use crate::counts::NodeCount;
 use crate::node_usage::HotFields;
-use crate::nodes::NodeIx;
 use crate::packing::AHEAD_COST;
 use crate::reservation::Reservation;
 use crate::topology::DomainIx;

@@ -1,0 +1,54 @@
+//! What the scheduler is asked to place.
+
+use std::sync::Arc;
+
+use gantry_model::object::Slot;
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ByteSize, MilliCpu, Name, NodeId, ReplicaId, ServiceId};
+
+/// A replica that needs a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Its service.
+    pub service: ServiceId,
+    /// Namespace of the service.
+    pub namespace: Name,
+    /// Name of the service.
+    pub service_name: Name,
+    /// The position it fills.
+    pub slot: Slot,
+    /// Its revision.
+    pub revision: u32,
+    /// The spec of its revision.
+    pub spec: Arc<ServiceSpec>,
+    /// The target node, for a global service or job.
+    pub node: Option<NodeId>,
+    /// Nodes on which earlier replicas of this slot failed. Used only as a last resort.
+    pub avoid: Vec<NodeId>,
+    /// Nodes that are preferred because they have the data of this slot.
+    pub volumes_on: Vec<NodeId>,
+    /// What its node-local data requires.
+    pub volumes: VolumeDemand,
+    /// Whether it may preempt lower-priority replicas. False if its slot was itself preempted, to prevent cascades.
+    pub may_preempt: bool,
+}
+
+/// What node-local data requires of a replica's node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VolumeDemand {
+    /// The only acceptable nodes; `None` accepts all.
+    pub nodes: Option<Vec<NodeId>>,
+    /// The data of the replica and of all replicas that must share its node. Requests with a common key are placed together.
+    pub keys: Vec<String>,
+    /// The total reservation of those replicas. The first placement prefers a node that fits all of them.
+    pub reserved: (MilliCpu, ByteSize),
+    /// The replica replaces one that has terminated on the only acceptable node. Node pressure does not reject it,
+    /// since it adds no replica there.
+    pub is_successor: bool,
+    /// Its predecessor was stopped for a volume move. A paused or drained node takes it back if the move was aborted.
+    pub is_resuming: bool,
+    /// For messages: `volume shop_data`.
+    pub description: String,
+}

@@ -10,6 +10,7 @@
 //! consistent snapshot without a lock.
 //! Out of scope: replicating and storing entries (`raft`), deciding what to write (`reconcile`, `scheduler`).
 
+mod accessors;
 mod allocation_index;
 mod apply;
 mod audit;
@@ -35,13 +36,19 @@ mod replica_labels;
 mod resources;
 mod rewind;
 mod snapshot;
-mod state;
 mod tables;
 mod transaction;
 mod trie;
 mod volume_copies;
 mod volume_moves;
 mod volumes;
+
+use std::sync::Arc;
+
+use audit::AuditLog;
+use history::History;
+use index::Indexes;
+use tables::Tables;
 
 pub use allocation_index::Claim;
 pub use budgets::SharedBudgetStatus;
@@ -53,8 +60,19 @@ pub use image_quota::ImageQuota;
 pub use invariant::Violation;
 pub use object::{Key, Object, RegistryKey, RegistryObject, Table};
 pub use snapshot::{SNAPSHOT_FORMAT, SnapshotError};
-pub use state::State;
 pub use tables::Stored;
 pub use transaction::{NewEvent, Op, Outcome, Precondition, PreconditionFailure, Transaction};
 pub use trie::Trie;
 pub use volumes::{EVENT_WARNING, VolumeClaim};
+
+/// The replicated state of the cluster. Clones are cheap and independent.
+#[derive(Debug, Clone, Default)]
+pub struct State {
+    /// Index of the last entry applied.
+    revision: u64,
+    objects: Tables,
+    history: History,
+    audit: AuditLog,
+    /// Shared as a whole, because a request clones the state several times and each index has a reference count.
+    indexes: Arc<Indexes>,
+}

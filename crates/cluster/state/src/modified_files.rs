@@ -4,8 +4,10 @@
 //! **Invariant:** a modified file has a record for as long as its volume and its service exist, even if the slot has left it behind.
 //! Only a modification pins: most writable shipped files are configuration, and their services must be able to fail over.
 
-use gantry_model::object::{Node, Replica, Slot, VolumeRecord};
-use gantry_model::spec::{LocalKind, ProjectMount, ServiceSpec, VolumeRule, anonymous_prefix, is_anonymous_volume};
+use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
+use gantry_model::spec::{
+    LocalKind, Mode, ProjectMount, ServiceSpec, VolumeRule, anonymous_prefix, is_anonymous_volume,
+};
 use gantry_model::{NodeId, QualifiedName, ServiceId, Timestamp};
 
 use crate::{Change, EVENT_WARNING, Key, NewEvent, State, VolumeClaim};
@@ -26,11 +28,25 @@ fn abandoned_key(record: &VolumeRecord) -> String {
 }
 
 /// Whether the record describes a modified file that its slot still uses.
-pub(crate) fn is_modified_file(record: &VolumeRecord) -> bool {
+fn is_modified_file(record: &VolumeRecord) -> bool {
     is_anonymous_volume(&record.name) && record.key != abandoned_key(record)
 }
 
 impl State {
+    /// Whether data on the node pins an existing service to it. Excludes global services, which have a copy on every node.
+    #[must_use]
+    pub fn has_pinned_service(&self, node: NodeId) -> bool {
+        let stays = |service: &Service| {
+            service.spec.placement.volumes == VolumeRule::Stay
+                && !matches!(service.spec.mode, Mode::Global | Mode::GlobalJob)
+        };
+        self.volumes_pinned_to(node).any(|record| {
+            // The record of a shared volume reflects only the rule of the user that was placed last.
+            let pins = record.pinned || is_modified_file(record);
+            self.volume_users(&record.key).any(stays) || (pins && self.users_of(record).into_iter().any(stays))
+        })
+    }
+
     /// Returns the records of a slot's modified files, except those that it has left behind.
     #[must_use]
     pub fn modified_files(&self, service: ServiceId, slot: Slot) -> Vec<VolumeRecord> {

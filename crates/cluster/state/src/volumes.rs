@@ -12,12 +12,10 @@ use std::sync::Arc;
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
-    Delivery, LocalKind, Mode, ProjectMount, ServiceSpec, VOLUME_SLOT, VolumeRule, anonymous_prefix,
-    anonymous_service_prefix,
+    Delivery, LocalKind, ProjectMount, ServiceSpec, VOLUME_SLOT, VolumeRule, anonymous_prefix, anonymous_service_prefix,
 };
 use gantry_model::{Name, NodeId, QualifiedName, ServiceId, Timestamp};
 
-use crate::modified_files::is_modified_file;
 use crate::{Change, Key, NewEvent, Object, State};
 
 /// The kind of the event that reports a start without the predecessor's data.
@@ -109,20 +107,6 @@ impl State {
         let here = move |record: &&VolumeRecord| record.node == node && record.lost.is_none();
         let kept = self.volumes("").filter(|record| record.deleted_at.is_none());
         kept.filter(here).filter(is_needed)
-    }
-
-    /// Whether data on the node pins an existing service to it. Excludes global services, which have a copy on every node.
-    #[must_use]
-    pub fn has_pinned_service(&self, node: NodeId) -> bool {
-        let stays = |service: &Service| {
-            service.spec.placement.volumes == VolumeRule::Stay
-                && !matches!(service.spec.mode, Mode::Global | Mode::GlobalJob)
-        };
-        self.volumes_pinned_to(node).any(|record| {
-            // The record of a shared volume reflects only the rule of the user that was placed last.
-            let pins = record.pinned || is_modified_file(record);
-            self.volume_users(&record.key).any(stays) || (pins && self.users_of(record).into_iter().any(stays))
-        })
     }
 
     /// The data that a replica with `spec` uses in a slot of the service, each key once.

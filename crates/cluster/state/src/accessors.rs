@@ -1,4 +1,4 @@
-//! The state and its read accessors.
+//! The read accessors of the state.
 
 use std::sync::Arc;
 
@@ -12,23 +12,8 @@ use gantry_model::spec::DataKind;
 use gantry_model::version::ClusterVersion;
 use gantry_model::{DataId, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
 
-use crate::audit::AuditLog;
-use crate::history::History;
 use crate::index::Indexes;
-use crate::tables::Tables;
-use crate::{ClusterCounts, Key, Object, Stored, Table};
-
-/// The replicated state of the cluster. Clones are cheap and independent.
-#[derive(Debug, Clone, Default)]
-pub struct State {
-    /// Index of the last entry applied.
-    pub(crate) revision: u64,
-    pub(crate) objects: Tables,
-    pub(crate) history: History,
-    pub(crate) audit: AuditLog,
-    /// Shared as a whole, because a request clones the state several times and each index has a reference count.
-    pub(crate) indexes: Arc<Indexes>,
-}
+use crate::{ClusterCounts, Key, Object, State, Stored, Table};
 
 macro_rules! getter {
     ($(#[$doc:meta])* $name:ident, $key:expr, $variant:ident, $type:ty, ($($argument:ident : $argument_type:ty),*)) => {

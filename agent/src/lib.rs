@@ -33,6 +33,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod usage;
+mod volume_users;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -57,7 +58,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::Disk;
 use crate::drivers::Drivers;
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::drivers::dns::DnsProcess;
 use crate::drivers::images::NodeImages;
@@ -70,8 +70,8 @@ use crate::grpc::NodeService;
 use crate::grpc::local::LocalSocket;
 use crate::grpc::registry::Registries;
 use crate::grpc::upgrade::UpgradeService;
-use crate::host::capacity;
 use crate::host::clock::Clock;
+use crate::host::{blocking, capacity};
 use crate::limits::{INCOMING_QUEUE_CAPACITY, LINK_NAME_MAX};
 use crate::moves::Moves;
 use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
@@ -81,7 +81,8 @@ use crate::node::context::Shared;
 use crate::node::ingress::NodeIngress;
 use crate::node::lease::Lease;
 use crate::node::outbox::StatusOutbox;
-use crate::node::report::{self, NodeDynamicInfo};
+use crate::node::report::NodeDynamicInfo;
+use crate::node::scans;
 use crate::replica::supervisor::{self, Ack, Core};
 use crate::session::identity::{self, Member};
 use crate::session::membership::{self, Rejected};
@@ -219,12 +220,12 @@ impl Agent {
             dynamic_info: watch::Sender::new(NodeDynamicInfo {
                 tunnels,
                 volumes: volumes.last_used(),
-                devices: report::device_names(),
+                devices: scans::device_names(),
                 ..NodeDynamicInfo::default()
             }),
         });
         // The first session may allocate the node's subnet.
-        report::scan_routes(&shared).await;
+        scans::scan_routes(&shared).await;
         moves::restore(&shared, &config.data_dir).await?;
         let mut pressure = pressure::Monitor::new(&config, Arc::clone(&shared), containers.clone());
         pressure.check().await;
@@ -333,8 +334,8 @@ impl Agent {
         let shared = Arc::clone(&self.shared);
         let stop = scope.clone();
         tasks.spawn_boxed(async move {
-            let devices = report::monitor_devices(&shared.dynamic_info);
-            let monitors = futures::future::join(devices, report::monitor_routes(&shared));
+            let devices = scans::monitor_devices(&shared.dynamic_info);
+            let monitors = futures::future::join(devices, scans::monitor_routes(&shared));
             stop.run_until_cancelled(monitors).await;
             Ok(())
         });
@@ -522,7 +523,7 @@ impl Agent {
         let probes = Arc::clone(&self.probes);
         let bridge = Arc::clone(&self.engine.context().bridge);
         tasks.spawn_boxed(async move {
-            let files = drivers::volumes::shipped::monitor(data_dir, &shared.dynamic_info);
+            let files = scans::monitor_shipped_files(data_dir, &shared.dynamic_info);
             let all = futures::future::join5(
                 files,
                 pressure.run(),

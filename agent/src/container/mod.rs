@@ -1,4 +1,5 @@
 //! The container driver: what the replica workers and the standalone engine both do to a container.
 
+pub(crate) mod attach;
 pub(crate) mod probe;
 pub(crate) mod process;

@@ -54,7 +54,7 @@ impl Process {
                 return Some(ContainerEvent::HooksFinished { attempt, kind, error });
             }
             Operation::Signal { signal, thaw } => self.signal(signal.unwrap_or(self.stop_signal), thaw).await,
-            Operation::Kill => self.runtime.kill(id, attempt).await,
+            Operation::Kill => self.runtime.kill(id).await,
         };
         if let Err(error) = sent {
             tracing::warn!(%error, container = %id, "failed to signal container");
@@ -72,7 +72,7 @@ impl Process {
 
     async fn wait(&self) -> Exit {
         loop {
-            match self.runtime.wait(self.id, self.attempt).await {
+            match self.runtime.wait(self.id).await {
                 Ok(exit) => return exit,
                 Err(error) => {
                     tracing::error!(%error, container = %self.id, "failed to wait for container, retrying")
@@ -83,7 +83,7 @@ impl Process {
     }
 
     async fn signal(&self, signal: i32, thaw: bool) -> Result<(), ApiError> {
-        self.runtime.signal(self.id, self.attempt, signal).await?;
+        self.runtime.signal(self.id, signal).await?;
         if thaw {
             self.runtime.freeze(self.id, false).await?;
         }

@@ -238,6 +238,21 @@ impl Disk {
         read(&self.replica(id).join("record.json"))
     }
 
+    /// Loads the record of a replica by its ID or name, each optionally after `NAMESPACE/`.
+    ///
+    /// # Errors
+    /// Fails if the record is corrupt or unreadable.
+    pub fn find_record(&self, text: &str) -> Result<Option<Record>, ApiError> {
+        let (namespace, name) = text.split_once('/').unwrap_or(("", text));
+        // Servers authorize a call for the namespace that it names.
+        let is_within = |record: &Record| namespace.is_empty() || record.item.namespace.as_str() == namespace;
+        let is_named = |record: &Record| is_within(record) && record.item.name() == name;
+        match name.parse() {
+            Ok(id) => Ok(self.record(id)?.filter(is_within)),
+            Err(_) => Ok(self.records()?.into_iter().find(is_named)),
+        }
+    }
+
     /// Lists the replicas that have a directory.
     ///
     /// # Errors

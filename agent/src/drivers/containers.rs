@@ -31,12 +31,14 @@ use tokio::net::TcpSocket;
 use super::cdi::allocation;
 use super::exec::Kept;
 use super::freezer::{Claim, Freezer, Scope};
+use super::handle_error::{object, to_api_error};
 use super::user_ids::UserRanges;
 use super::{
-    AttachedOutput, AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
-    ReadySource, Runtime, StartedContainer, blocking, cdi, exec, log_driver, volumes,
+    AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource,
+    Runtime, StartedContainer, cdi, exec, log_driver, volumes,
 };
 use crate::config::AgentConfig;
+use crate::host::blocking;
 use crate::host::descriptor::register_fd;
 
 /// Launches and controls containers through shims.
@@ -421,11 +423,7 @@ impl Inner {
             image,
             resources: &launch.resources,
             hostname: launch.hostname.clone(),
-            network: match &launch.network {
-                LaunchNetwork::Path(path) => gantry_runtime::Network::Path(path.clone()),
-                LaunchNetwork::Empty => gantry_runtime::Network::Empty,
-                LaunchNetwork::Host => gantry_runtime::Network::Host,
-            },
+            network: launch.network.clone(),
             mounts: launch.mounts.iter().map(resolved).collect(),
             host_files: host.into_iter().map(host_file).collect(),
             data_files: data.into_iter().map(data_file).collect(),
@@ -481,26 +479,6 @@ impl Inner {
             },
             Err(error) => Err(to_api_error(replica, &error)),
         }
-    }
-}
-
-fn object(replica: ReplicaId) -> String {
-    format!("replica {replica}")
-}
-
-pub(crate) fn to_api_error(replica: ReplicaId, error: &HandleError) -> ApiError {
-    let code = match error {
-        HandleError::NotFound { .. } => ErrorCode::NotFound,
-        HandleError::Failed(_) => ErrorCode::Invalid,
-        HandleError::Exited { .. } => ErrorCode::Conflict,
-        HandleError::Io { .. } | HandleError::Record { .. } | HandleError::Shim { .. } | HandleError::Cgroup(_) => {
-            ErrorCode::Internal
-        }
-    };
-    match error {
-        // Omit the path, which is of no use to the user.
-        HandleError::Exited { .. } => ApiError::new(code, object(replica), "is not running: it has exited"),
-        error => ApiError::new(code, object(replica), error.to_string()),
     }
 }
 
@@ -638,10 +616,7 @@ impl Runtime for Containers {
 
     fn attach(&self, replica: ReplicaId, stdin: bool) -> BoxFuture<'_, Result<AttachedStreams, ApiError>> {
         let attach = move |handle: &Handle| -> Result<AttachedStreams, HandleError> {
-            let output = match handle.attach()? {
-                gantry_runtime::AttachedStreams::Terminal(terminal) => AttachedOutput::Terminal(terminal),
-                gantry_runtime::AttachedStreams::Pipes { stdout, stderr } => AttachedOutput::Pipes { stdout, stderr },
-            };
+            let output = handle.attach()?;
             let stdin = if stdin { Some(handle.stdin()?) } else { None };
             Ok(AttachedStreams { stdin, output })
         };
@@ -699,7 +674,7 @@ impl Runtime for Containers {
         .boxed()
     }
 
-    fn wait(&self, replica: ReplicaId, _attempt: Attempt) -> BoxFuture<'_, Result<Exit, ApiError>> {
+    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>> {
         let inner = Arc::clone(&self.inner);
         async move {
             loop {
@@ -717,7 +692,7 @@ impl Runtime for Containers {
         .boxed()
     }
 
-    fn signal(&self, replica: ReplicaId, _attempt: Attempt, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
         let inner = Arc::clone(&self.inner);
         blocking(move || {
             let handle = inner.handle(replica)?;
@@ -727,7 +702,7 @@ impl Runtime for Containers {
         .boxed()
     }
 
-    fn kill(&self, replica: ReplicaId, _attempt: Attempt) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         let inner = Arc::clone(&self.inner);
         blocking(move || {
             let handle = inner.handle(replica)?;

@@ -14,7 +14,8 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use super::containers::to_api_error;
+use super::handle_error::to_api_error;
+use crate::host::on_own_thread;
 use crate::limits::{EXEC_OUTPUT_WAIT, PROBE_OUTPUT_MAX};
 
 /// The part of a long output that is kept.
@@ -83,19 +84,6 @@ pub(super) async fn run(
     Ok(status.map(|status| (status, output)))
 }
 
-/// Runs a long operation outside the blocking pool, which is bounded and which saves, signals and kills depend on.
-pub(crate) async fn on_own_thread<T: Send + 'static>(
-    name: &str,
-    operation: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<T> {
-    let (sender, result) = oneshot::channel();
-    std::thread::Builder::new().name(name.to_string()).spawn(move || {
-        // The caller may have been cancelled.
-        let _ = sender.send(operation());
-    })?;
-    result.await.map_err(|_| io::Error::other("the thread panicked"))
-}
-
 fn wait(
     handle: &Handle,
     spec: &ExecSpec,
@@ -139,24 +127,4 @@ async fn read_capped(mut pipe: impl AsyncRead + Unpin, part: Kept) -> Vec<u8> {
         }
     }
     kept
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::on_own_thread;
-    use crate::drivers::blocking;
-
-    #[test]
-    fn waiting_for_a_command_leaves_the_blocking_pool_free() {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
-        let (sender, receiver) = std::sync::mpsc::channel();
-        let command = on_own_thread("exec", move || receiver.recv_timeout(Duration::from_secs(10)));
-        let kill = blocking(move || sender.send(9));
-        let (status, sent) = runtime.block_on(futures::future::join(command, kill));
-        assert_eq!(sent, Ok(()));
-        assert_eq!(status.expect("the thread starts"), Ok(9));
-    }
 }

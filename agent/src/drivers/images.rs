@@ -6,10 +6,9 @@ pub(crate) mod pinned;
 pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io::Read;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use gantry_image_store::{ImageError, ImageInfo, ManifestInfo, Store};
@@ -25,9 +24,10 @@ use gantry_proto::internal;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{LocateImageReply, LocateImageRequest, RecordImagesRequest};
 use gantry_rpc::{Channels, Idempotency, ServerPool, WithLimits};
-use tokio::sync::{RwLock, RwLockWriteGuard, mpsc, watch};
+use tokio::sync::{RwLock, RwLockWriteGuard, watch};
 
-use super::{Images, ReadyImage, blocking};
+use super::{Images, ReadyImage};
+use crate::host::blocking;
 use crate::limits::LOCATE_TIMEOUT;
 use names::AcknowledgedNames;
 use pinned::PinnedImages;
@@ -101,6 +101,15 @@ impl NodeImages {
         &self.store
     }
 
+    /// Runs a store operation on the blocking thread pool.
+    pub(crate) async fn with_store<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&Store) -> T + Send + 'static,
+    ) -> T {
+        let store = Arc::clone(&self.store);
+        blocking(move || operation(&store)).await
+    }
+
     /// Subscribes to the node's image inventory. Subscribers see the latest value first.
     pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Vec<api::ImageInfo>>> {
         self.inventory.subscribe()
@@ -152,8 +161,7 @@ impl NodeImages {
 
     async fn acknowledged(&self, reported: Vec<(String, Digest)>) {
         let names = self.names.clone();
-        let store = Arc::clone(&self.store);
-        blocking(move || names.record(&store, reported)).await;
+        self.with_store(move |store| names.record(store, reported)).await;
     }
 
     /// Returns the names that the cluster has not acknowledged, with their digests.
@@ -300,16 +308,14 @@ impl NodeImages {
             })?,
             None => self.resolve(reference)?,
         };
-        let store = Arc::clone(&self.store);
-        if blocking(move || store.info(digest)).await.is_err() {
+        if self.with_store(move |store| store.info(digest)).await.is_err() {
             self.fetch(digest, reference).await?;
         }
         if let Ok(parsed) = reference.parse::<ImageReference>() {
             let checked = self.check_pinned(&parsed, digest).await;
             checked.map_err(|error| failure(reference, error))?;
         }
-        let store = Arc::clone(&self.store);
-        let ready = blocking(move || -> Result<ReadyImage, ImageError> {
+        let ready = self.with_store(move |store| -> Result<ReadyImage, ImageError> {
             Ok(ReadyImage {
                 digest,
                 layers: store.unpack(digest)?,
@@ -395,9 +401,8 @@ impl NodeImages {
             self.fetch_named(digest, &name).await?;
         }
         if lookup.namespace.is_none() && lookup.reference.digest().is_none() {
-            let store = Arc::clone(&self.store);
             let reference = lookup.reference.clone();
-            blocking(move || store.tag(&reference, digest)).await?;
+            self.with_store(move |store| store.tag(&reference, digest)).await?;
             self.acknowledged(vec![(name, digest)]).await;
             self.refresh();
         }
@@ -419,9 +424,8 @@ impl NodeImages {
         });
         let reply = authorized.await?;
         let granted: Vec<Digest> = reply.digests.iter().filter_map(|digest| digest.parse().ok()).collect();
-        let store = Arc::clone(&self.store);
         // The cluster knows the blobs of a manifest only from the report of a node, so the manifest itself is read.
-        let is_covered = blocking(move || {
+        let is_covered = self.with_store(move |store| {
             let mut manifests = granted.iter().filter_map(|digest| store.manifest(*digest).ok());
             granted.contains(&blob)
                 || manifests.any(|(manifest, _)| manifest.blobs().iter().any(|listed| listed.digest == blob))
@@ -511,34 +515,5 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
 impl Images for NodeImages {
     fn ensure<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Result<ReadyImage, Failure>> {
         self.ready(container).boxed()
-    }
-}
-
-/// Adapts an asynchronous stream of chunks to a blocking reader.
-pub(crate) struct ChunkReader {
-    source: mpsc::Receiver<Result<Bytes, io::Error>>,
-    chunk: Bytes,
-}
-
-impl ChunkReader {
-    pub(crate) fn new(source: mpsc::Receiver<Result<Bytes, io::Error>>) -> Self {
-        Self {
-            source,
-            chunk: Bytes::new(),
-        }
-    }
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !self.chunk.has_remaining() {
-            match self.source.blocking_recv() {
-                Some(chunk) => self.chunk = chunk?,
-                None => return Ok(0),
-            }
-        }
-        let length = self.chunk.len().min(buffer.len());
-        self.chunk.copy_to_slice(&mut buffer[..length]);
-        Ok(length)
     }
 }

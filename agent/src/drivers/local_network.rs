@@ -14,9 +14,10 @@ use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::{Gateway, Zone};
 use tokio::time::MissedTickBehavior;
 
+use super::Bridge;
 use super::service_network::to_api_error;
-use super::{Bridge, blocking};
 use crate::drivers::dns::DnsProcess;
+use crate::host::blocking;
 use crate::limits::{DATAPATH_CHECK_INTERVAL, DATAPATH_REPAIR_PAUSE, DATAPATH_RETRY, HOST_PORTS_POLL_INTERVAL};
 
 /// The bridge network of standalone containers.

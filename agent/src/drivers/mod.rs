@@ -7,6 +7,7 @@ pub(crate) mod containers;
 pub(crate) mod dns;
 mod exec;
 pub(crate) mod freezer;
+pub(crate) mod handle_error;
 pub(crate) mod images;
 pub(crate) mod local_network;
 mod log_driver;
@@ -14,7 +15,6 @@ pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;
 
-use std::any::Any;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -35,7 +35,7 @@ use gantry_runtime::{ExecSpec, LaunchOptions};
 use tokio::net::TcpSocket;
 use volumes::MountGuard;
 
-pub(crate) use exec::on_own_thread;
+pub(crate) use gantry_runtime::{AttachedStreams as AttachedOutput, Network as LaunchNetwork};
 
 /// The set of drivers used by workers.
 #[derive(Clone)]
@@ -158,17 +158,6 @@ pub struct LaunchSpec {
     pub options: LaunchOptions,
 }
 
-/// The network namespace of a container.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LaunchNetwork {
-    /// A new namespace with only a loopback interface.
-    Empty,
-    /// The namespace at this path.
-    Path(PathBuf),
-    /// The host's namespace.
-    Host,
-}
-
 /// A failed container start. No process of the container is running.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LaunchFailure {
@@ -178,6 +167,29 @@ pub struct LaunchFailure {
     pub retryable: bool,
     /// Shell-style exit code: 127 if the program was not found, 126 if it is not executable, otherwise 125.
     pub exit_code: i32,
+}
+
+/// Exit status of a container that failed to start for another reason than its program, as in the Docker CLI.
+pub(crate) const EXIT_NOT_RUN: i32 = 125;
+
+impl LaunchFailure {
+    /// Returns a final failure for which the container's program is not to blame.
+    pub(crate) const fn not_run(reason: String) -> Self {
+        Self {
+            reason,
+            retryable: false,
+            exit_code: EXIT_NOT_RUN,
+        }
+    }
+}
+
+impl From<Failure> for LaunchFailure {
+    fn from(failure: Failure) -> Self {
+        Self {
+            retryable: failure.retryable,
+            ..Self::not_run(failure.reason)
+        }
+    }
 }
 
 impl From<LaunchFailure> for Failure {
@@ -221,20 +233,6 @@ pub struct AttachedStreams {
     pub stdin: Option<OwnedFd>,
     /// The container's output from now on.
     pub output: AttachedOutput,
-}
-
-/// The output of an attached container.
-#[derive(Debug)]
-pub enum AttachedOutput {
-    /// Combined output from a terminal.
-    Terminal(OwnedFd),
-    /// Separate stdout and stderr.
-    Pipes {
-        /// Standard output.
-        stdout: OwnedFd,
-        /// Standard error.
-        stderr: OwnedFd,
-    },
 }
 
 /// Runs containers, one at a time per replica.
@@ -283,14 +281,14 @@ pub trait Runtime: Send + Sync + 'static {
     /// Waits for a container's init process to exit, which happens before its exit status is persisted.
     fn wait_process(&self, pid: u32) -> BoxFuture<'_, Result<(), ApiError>>;
 
-    /// Waits until the container of the given attempt has exited and its exit status is persisted.
-    fn wait(&self, replica: ReplicaId, attempt: Attempt) -> BoxFuture<'_, Result<Exit, ApiError>>;
+    /// Waits until the container has exited and its exit status is persisted.
+    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>>;
 
     /// Sends a signal to the container's init process.
-    fn signal(&self, replica: ReplicaId, attempt: Attempt, signal: i32) -> BoxFuture<'_, Result<(), ApiError>>;
+    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Kills all processes in the container.
-    fn kill(&self, replica: ReplicaId, attempt: Attempt) -> BoxFuture<'_, Result<(), ApiError>>;
+    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
 
     /// Runs a command in the container and returns its exit status and output. On timeout, kills the command and
     /// returns an error.
@@ -532,22 +530,4 @@ pub trait Bridge: Send + Sync + 'static {
 
     /// Lists the containers that have a network namespace.
     fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>>;
-}
-
-/// Runs an operation on the blocking thread pool.
-pub(crate) async fn blocking<T: Send + 'static>(operation: impl FnOnce() -> T + Send + 'static) -> T {
-    // The operations have a hundred types of result, and Tokio would compile its task for each of them.
-    let result = run_blocking(Box::new(|| Box::new(operation()))).await;
-    *result.downcast().expect("the operation returns this type")
-}
-
-async fn run_blocking(operation: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
-    match tokio::task::spawn_blocking(operation).await {
-        Ok(value) => value,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // A blocking task is only cancelled during runtime shutdown, when the result is no longer needed.
-            Err(_) => std::future::pending().await,
-        },
-    }
 }

@@ -16,8 +16,9 @@ use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_netplan::Plan;
 use tokio::sync::watch;
 
-use super::{Network, blocking};
+use super::Network;
 use crate::drivers::dns::DnsProcess;
+use crate::host::blocking;
 use crate::limits::NAMES_SERVED_TIMEOUT;
 
 /// This node's part of the cluster network.

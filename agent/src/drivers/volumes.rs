@@ -39,7 +39,8 @@ use gantry_model::{ApiError, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid}
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::Notify;
 
-use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes, blocking};
+use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes};
+use crate::host::blocking;
 
 pub(crate) use device::MountGuard;
 use device::Mounts;
@@ -501,13 +502,20 @@ pub(crate) fn label(data: &Path, key: &str, namespace: &Name) -> Result<(), Fail
     write(&path, &BTreeMap::from([(key, namespace.as_str())]))
 }
 
-/// Returns the on-node names of a container's volumes, excluding anonymous ones.
-pub(crate) fn named(namespace: Option<&Name>, container: &ContainerSpec) -> Vec<String> {
+/// Returns the on-node names of the volumes that a container's spec mounts by name.
+pub(crate) fn mounted(namespace: Option<&Name>, container: &ContainerSpec) -> Vec<String> {
     let names = container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume { name, node_name, .. } => name_on_node(namespace, name.as_ref(), node_name.as_deref()),
         MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
     });
-    names.filter(|name| !is_generated_name(name)).collect()
+    names.collect()
+}
+
+/// Like [`mounted`], without the generated names of anonymous volumes.
+pub(crate) fn named(namespace: Option<&Name>, container: &ContainerSpec) -> Vec<String> {
+    let mut names = mounted(namespace, container);
+    names.retain(|name| !is_generated_name(name));
+    names
 }
 
 /// Returns whether the name was generated for an anonymous volume that was shared or outlived its container.

@@ -9,68 +9,23 @@ mod operations;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage, StopOptions};
+use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
-use gantry_model::spec::{Resources, RestartPolicy};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::command::{Command, ContainerUpdate, Reply, Stop};
 use super::context::{ContainerView, EngineContext};
 use super::journal::Attributes;
-use super::launch::{AttachRequest, Launched};
+use super::launch::Launched;
 use super::membership;
-use super::networks::Addresses;
-use super::record::Record;
+use super::record::{Addresses, Record};
+use crate::container::attach::AttachRequest;
 use crate::drivers::{LaunchFailure, ReadyImage};
+use crate::host::blocking;
 use crate::limits::SHUTDOWN_GRACE;
-
-/// Receives the result of a command.
-pub(crate) type Reply = oneshot::Sender<Result<(), ApiError>>;
-
-/// A request to a container's actor.
-#[derive(Debug)]
-pub(crate) enum Command {
-    /// Start the container.
-    Start {
-        watcher: Option<AttachRequest>,
-        reply: Reply,
-    },
-    /// Stop the container, and restart it if `then_start` is set.
-    Stop { stop: Stop, then_start: bool, reply: Reply },
-    /// Send a signal to the init process.
-    Kill { signal: i32, reply: Reply },
-    /// Pause or unpause the container.
-    Freeze { frozen: bool, reply: Reply },
-    /// Remove the container. With `force`, also if it is running.
-    Remove { force: bool, volumes: bool, reply: Reply },
-    /// Rename the container.
-    Rename { name: String, reply: Reply },
-    /// Connect the container to a network.
-    Connect { joined: NetworkMembership, reply: Reply },
-    /// Disconnect the container from a network.
-    Disconnect { network: String, reply: Reply },
-    /// Reply once the record has been synced to disk.
-    Persist { reply: Reply },
-    /// Update the resource limits and restart policy.
-    Update {
-        changes: Box<ContainerUpdate>,
-        reply: Reply,
-    },
-}
-
-/// An update to a container. `None` fields are left unchanged.
-#[derive(Debug, Default)]
-pub(crate) struct ContainerUpdate {
-    /// Only the limits that are set are changed.
-    pub(crate) resources: Option<Resources>,
-    /// The restart policy, and whether an explicit stop disables it (`unless-stopped`).
-    pub(crate) restart: Option<(RestartPolicy, bool)>,
-}
-
-/// Options for stopping a container.
-pub(crate) type Stop = StopOptions;
 
 /// Work that surrounds the runs of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +68,7 @@ pub(crate) struct Actor {
 }
 
 /// Serializes operations.
-pub(super) type Lock = Arc<tokio::sync::Mutex<()>>;
+type Lock = Arc<tokio::sync::Mutex<()>>;
 
 /// Only one save runs at a time. Changes made during a save are coalesced into one further save.
 #[derive(Debug, Default)]
@@ -554,16 +509,11 @@ impl Actor {
         }
         let store = self.context.store.clone();
         let record = self.record;
-        let _saved = crate::drivers::blocking(move || store.save(&record)).await;
+        let _saved = blocking(move || store.save(&record)).await;
     }
 }
 
 /// Sends the result, ignoring the error if the caller has disconnected.
 fn respond(reply: Reply, result: Result<(), ApiError>) {
     drop(reply.send(result));
-}
-
-/// Returns the error for a container whose actor has exited.
-pub(crate) fn removed_error(id: ReplicaId) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("container {id}"), "has been removed")
 }

@@ -14,10 +14,9 @@ use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use tokio::sync::{mpsc, watch};
 
-use super::actor::Command;
+use super::command::Command;
 use super::journal::Journal;
 use super::names;
-use super::networks::namespace_of;
 use super::ports::{PortAllocator, cluster_owner};
 use super::record::Record;
 use super::relay::Relays;
@@ -57,6 +56,13 @@ struct Table {
 pub(crate) struct ContainerHandle {
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) view: watch::Receiver<ContainerView>,
+}
+
+impl ContainerHandle {
+    /// Returns the container's current record.
+    pub(crate) fn record(&self) -> Arc<Record> {
+        Arc::clone(&self.view.borrow().record)
+    }
 }
 
 /// A snapshot of a container's state.
@@ -154,7 +160,7 @@ impl EngineContext {
         let is_match =
             |mount: &Mount| matches!(&mount.kind, MountKind::Volume { node_name: Some(name), .. } if name == volume);
         self.entries().iter().any(|entry| {
-            let record = Arc::clone(&entry.view.borrow().record);
+            let record = entry.record();
             record.id != except && record.spec.container.mounts.iter().any(is_match)
         })
     }
@@ -220,7 +226,7 @@ impl EngineContext {
     /// Returns the PID of the init process of a running container or replica.
     pub(super) fn process_of(&self, text: &str) -> Result<u32, ApiError> {
         let pid = match self.find(text)? {
-            Some((_, entry)) => entry.view.borrow().record.lifecycle.state.pid,
+            Some((_, entry)) => entry.record().lifecycle.state.pid,
             None => self
                 .replica(text)?
                 .machine
@@ -239,13 +245,8 @@ impl EngineContext {
     }
 
     /// Loads the record of a replica by ID or name.
-    pub(super) fn replica(&self, text: &str) -> Result<ReplicaRecord, ApiError> {
-        let records = self.shared.disk.records()?;
-        let found = records.into_iter().find(|record| {
-            let id = record.item.id.to_string();
-            let name = record.item.name();
-            id == text || name == text || format!("{}/{name}", record.item.namespace) == text
-        });
+    fn replica(&self, text: &str) -> Result<ReplicaRecord, ApiError> {
+        let found = self.shared.disk.find_record(text)?;
         found.ok_or_else(|| {
             let reason = format!("container {text} not found on this node");
             ApiError::new(ErrorCode::NotFound, format!("container {text}"), reason)
@@ -258,7 +259,7 @@ impl EngineContext {
         let Some((id, entry)) = self.find(text)? else {
             return Ok((Some(namespace_of(pid)), text.to_string()));
         };
-        let record = Arc::clone(&entry.view.borrow().record);
+        let record = entry.record();
         let hostname = record.spec.container.hostname.clone().unwrap_or_else(|| id.to_string());
         match record.spec.network {
             NetworkMode::Host => Ok((None, self.host_name.clone())),
@@ -341,6 +342,11 @@ fn socket_address(text: &str) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from))
         .ok()
+}
+
+/// Returns the path of a process's network namespace.
+pub(super) fn namespace_of(pid: u32) -> PathBuf {
+    PathBuf::from(format!("/proc/{pid}/ns/net"))
 }
 
 #[cfg(test)]

@@ -6,41 +6,27 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use gantry_lifecycle::Failure;
 use gantry_model::container::NetworkMode;
 use gantry_model::spec::{NamespaceMode, PortSpec};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_runtime::{LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
-use tokio::sync::oneshot;
+use tokio::sync::Mutex;
 
-use super::actor::Lock;
 use super::context::EngineContext;
-use super::networks::{self, Addresses, Attachment};
-use super::record::Record;
+use super::networks::{self, Attachment};
+use super::record::{Addresses, Record};
+use crate::container::attach::AttachRequest;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
-    AttachedStreams, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, StartedContainer, VolumeOwner,
-    blocking, volumes,
+    InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, StartedContainer, VolumeOwner,
+    volumes,
 };
+use crate::host::blocking;
 use crate::replica::files;
 
 /// Maximum size of a name resolution file copied from another container.
 const RESOLUTION_BYTES_MAX: u64 = 1 << 20;
-
-/// Exit status of a container that failed to start because of an engine error, as in the Docker CLI.
-const EXIT_ENGINE_ERROR: i32 = 125;
-
-/// A request to attach to a container before it produces any output.
-#[derive(Debug)]
-pub(crate) struct AttachRequest {
-    /// Receives the streams before the program runs.
-    pub(crate) streams: oneshot::Sender<AttachedStreams>,
-    /// Whether to attach stdin as well.
-    pub(crate) stdin: bool,
-    /// Terminal size in rows and columns.
-    pub(crate) size: Option<(u16, u16)>,
-}
 
 /// A successfully started container.
 #[derive(Debug)]
@@ -67,14 +53,14 @@ pub(super) async fn launch(
     record: Record,
     ready: Option<ReadyImage>,
     attach: Option<AttachRequest>,
-    dir_lock: &Lock,
+    dir_lock: &Mutex<()>,
 ) -> Result<Launched, LaunchFailure> {
     let store = context.store.clone();
     let saved = record.clone();
     let save = async move {
         let _guard = dir_lock.lock().await;
         let saved = blocking(move || store.save_starting(&saved)).await;
-        saved.map_err(|error| engine_failure(&error))
+        saved.map_err(engine_failure)
     };
     let content = content(context, &record, ready);
     // Await all of them even if one fails: a half-finished operation could not be cleaned up.
@@ -82,7 +68,7 @@ pub(super) async fn launch(
     let (image, mounts) = content?;
     let attachment = attachment?;
     let () = saved?;
-    let options = options(context, &record, attach.as_ref()).map_err(|error| engine_failure(&error))?;
+    let options = options(context, &record).map_err(engine_failure)?;
     let launch = LaunchSpec {
         id: record.id,
         name: record.object(),
@@ -95,19 +81,12 @@ pub(super) async fn launch(
         files: injected_files(context, &record, &attachment),
         options,
     };
-    let mut running = context
-        .runtime
-        .launch(Arc::new(launch), record.lifecycle.attempt())
-        .await?;
-    if let Some(attach) = attach {
-        let started = attach_and_start(context, &record, attach).await;
-        if started.is_err() {
-            // The container is waiting for a start that will never come. Killing it is harmless if it has already
-            // exited.
-            drop(context.runtime.kill(record.id, record.lifecycle.attempt()).await);
-        }
-        running.started_at = started?;
-    }
+    let runtime = context.runtime.as_ref();
+    let attempt = record.lifecycle.attempt();
+    let running = match attach {
+        Some(attach) => attach.launch(runtime, launch, attempt).await?,
+        None => runtime.launch(Arc::new(launch), attempt).await?,
+    };
     Ok(Launched {
         running,
         addresses: attachment
@@ -117,19 +96,6 @@ pub(super) async fn launch(
         ports: attachment.ports,
         image,
     })
-}
-
-/// Hands the streams to the attached client, then lets the program run.
-async fn attach_and_start(
-    context: &EngineContext,
-    record: &Record,
-    attach: AttachRequest,
-) -> Result<Timestamp, LaunchFailure> {
-    let attached = context.runtime.attach(record.id, attach.stdin).await;
-    let attached = attached.map_err(|error| engine_failure(&error))?;
-    // The client may have disconnected.
-    drop(attach.streams.send(attached));
-    context.runtime.start_created(record.id).await
 }
 
 /// Returns a launch spec that is sufficient to assemble the rootfs of a container that has never started. Shared
@@ -163,38 +129,22 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
     })
 }
 
-fn engine_failure(error: &ApiError) -> LaunchFailure {
-    let hint = match error.hint.as_str() {
-        "" => String::new(),
-        hint => format!(" ({hint})"),
-    };
-    LaunchFailure {
-        reason: format!("{}{hint}", error.reason),
-        retryable: false,
-        exit_code: EXIT_ENGINE_ERROR,
-    }
-}
-
-fn from_failure(failure: Failure) -> LaunchFailure {
-    LaunchFailure {
-        reason: failure.reason,
-        retryable: failure.retryable,
-        exit_code: EXIT_ENGINE_ERROR,
-    }
+fn engine_failure(error: ApiError) -> LaunchFailure {
+    LaunchFailure::not_run(match error.hint.as_str() {
+        "" => error.reason,
+        hint => format!("{} ({hint})", error.reason),
+    })
 }
 
 async fn content(
     context: &EngineContext,
     record: &Record,
     ready: Option<ReadyImage>,
-) -> Result<(ReadyImage, Vec<crate::drivers::ReadyMount>), LaunchFailure> {
+) -> Result<(ReadyImage, Vec<ReadyMount>), LaunchFailure> {
     let container = &record.spec.container;
     let image = match ready {
         Some(image) => image,
-        None => {
-            let ensured = context.shared.drivers.images.ensure(container).await;
-            ensured.map_err(from_failure)?
-        }
+        None => context.shared.drivers.images.ensure(container).await?,
     };
     let owner = VolumeOwner {
         id: record.id,
@@ -203,8 +153,7 @@ async fn content(
         slot: None,
         external: Vec::new(),
     };
-    let mounts = context.volumes.ensure(&owner, &container.mounts, &image.config).await;
-    let mounts = mounts.map_err(from_failure)?;
+    let mounts = context.volumes.ensure(&owner, &container.mounts, &image.config).await?;
     report_volumes(context, record);
     Ok((image, mounts))
 }
@@ -237,7 +186,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
             Ok(on_no_network(LaunchNetwork::Host, hostname))
         }
         NetworkMode::Container(other) => {
-            let (path, hostname) = context.network_of(other).map_err(|error| engine_failure(&error))?;
+            let (path, hostname) = context.network_of(other).map_err(engine_failure)?;
             let network = path.map_or(LaunchNetwork::Host, LaunchNetwork::Path);
             Ok(on_no_network(network, hostname))
         }
@@ -247,11 +196,9 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
                 true => networks::dns_addresses(context).await,
                 false => Vec::new(),
             };
-            let ports = context
-                .claim_ports(record, &own)
-                .map_err(|error| engine_failure(&error))?;
+            let ports = context.claim_ports(record, &own).map_err(engine_failure)?;
             let attachment = networks::attach(context, record, &ports).await;
-            let attachment = attachment.map_err(|error| engine_failure(&error))?;
+            let attachment = attachment.map_err(engine_failure)?;
             let path = attachment
                 .as_ref()
                 .map(|attachment| LaunchNetwork::Path(attachment.namespace.clone()));
@@ -301,25 +248,20 @@ fn injected_files(context: &EngineContext, record: &Record, setup: &NetworkSetup
     }
 }
 
-fn options(
-    context: &EngineContext,
-    record: &Record,
-    attach: Option<&AttachRequest>,
-) -> Result<LaunchOptions, ApiError> {
+fn options(context: &EngineContext, record: &Record) -> Result<LaunchOptions, ApiError> {
     let container = &record.spec.container;
     let peer = |mode: &NamespaceMode| match mode {
         NamespaceMode::Container(other) => context.process_of(other).map(Some),
         NamespaceMode::Private | NamespaceMode::Shareable | NamespaceMode::Host | NamespaceMode::None => Ok(None),
     };
     Ok(LaunchOptions {
-        hold: attach.is_some(),
         peers: NamespacePeers {
             pid: peer(&container.pid)?,
             ipc: peer(&container.ipc)?,
             uts: peer(&container.uts)?,
             cgroup: peer(&container.cgroup)?,
         },
-        console_size: attach.and_then(|attach| attach.size),
+
         ..LaunchOptions::default()
     })
 }

@@ -10,18 +10,18 @@
 //! **Invariant:** containers outlive the agent. Their records survive a reboot, after which restart policies apply.
 //! Out of scope: the API (`grpc`), and how containers and networks are created (`drivers`).
 
-pub(crate) mod actor;
+mod actor;
+pub(crate) mod command;
 mod context;
 pub(crate) mod filters;
 pub(crate) mod journal;
-pub(crate) mod launch;
+mod launch;
 mod membership;
 mod names;
 mod networks;
 mod ports;
 pub(crate) mod record;
 mod relay;
-mod replica;
 mod sharing;
 pub(crate) mod status;
 pub(crate) mod store;
@@ -44,15 +44,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::container::attach::AttachRequest;
 use crate::data_dir::ImageMetadata;
-use crate::drivers::{LaunchSpec, ReadyImage, StandaloneContainers, blocking};
+use crate::drivers::{LaunchSpec, ReadyImage, StandaloneContainers};
+use crate::host::blocking;
 use crate::node::context::Shared;
-use actor::{Actor, Command, ContainerUpdate, Reply, Stop, removed_error};
+use actor::Actor;
+use command::{Command, ContainerUpdate, Reply, Stop, removed_error};
 use context::EngineContext;
 pub(crate) use context::{ContainerHandle, ContainerView, EngineDrivers};
 use filters::Filters;
 use journal::Attributes;
-use launch::AttachRequest;
 use record::Record;
 
 /// Capacity of an actor's command queue. Actors dequeue commands immediately.
@@ -209,7 +211,7 @@ impl Engine {
     /// Syncs the record to disk so that the container survives a power loss.
     async fn persist(&self, entry: &ContainerHandle) -> Result<(), ApiError> {
         let store = self.context.store.clone();
-        let record = Arc::clone(&entry.view.borrow().record);
+        let record = entry.record();
         blocking(move || store.sync(&record)).await
     }
 
@@ -260,7 +262,7 @@ impl Engine {
         let Some((_, entry)) = self.context.find(&id.to_string())? else {
             return Ok(None);
         };
-        let record = entry.view.borrow().record.as_ref().clone();
+        let record = entry.record().as_ref().clone();
         launch::rootfs_spec(&self.context, record).await.map(Some)
     }
 
@@ -275,33 +277,18 @@ impl Engine {
         self.context.find(text)
     }
 
-    /// Returns the API view of a standalone container or a replica.
+    /// Returns the API view of a container.
     pub(crate) fn inspect(&self, text: &str) -> Result<Container, ApiError> {
-        let context = &self.context;
-        let (mut found, volumes) = match context.find(text)? {
-            Some((_, entry)) => (self.to_container(&entry), &context.volumes),
-            None => match context.replica(text) {
-                Ok(record) => (
-                    replica::to_container(&context.shared, &record, &context.node),
-                    &context.shared.drivers.volumes,
-                ),
-                Err(error) if error.code == ErrorCode::NotFound => return Err(not_found(text, &context.node)),
-                Err(error) => return Err(error),
-            },
-        };
-        found.anonymous_volumes = volumes.anonymous(found.id);
-        Ok(found)
+        let (id, entry) = self.find(text)?;
+        Ok(Container {
+            anonymous_volumes: self.context.volumes.anonymous(id),
+            ..self.to_container(&entry)
+        })
     }
 
     /// Returns the API view of a container that was already looked up.
     pub(crate) fn to_container(&self, entry: &ContainerHandle) -> Container {
-        entry.view.borrow().record.to_container(&self.context.node)
-    }
-
-    /// Parses user-supplied list filters.
-    pub(crate) fn filters(&self, texts: &[String]) -> Result<Filters, ApiError> {
-        let created_at = |named: &str| self.inspect(named).map(|found| found.created_at);
-        Filters::parse(texts, self.context.shared.clock.now(), created_at)
+        entry.record().to_container(&self.context.node)
     }
 
     /// Lists the containers that match the filters, newest first.
@@ -319,10 +306,7 @@ impl Engine {
     /// Returns all container records.
     pub(crate) fn records(&self) -> Vec<Arc<Record>> {
         let entries = self.context.entries();
-        entries
-            .iter()
-            .map(|entry| Arc::clone(&entry.view.borrow().record))
-            .collect()
+        entries.iter().map(|entry| entry.record()).collect()
     }
 
     /// Returns the images that containers were created from.
@@ -373,7 +357,7 @@ impl Engine {
     /// Stops a container, and restarts it if `then_start` is set.
     pub(crate) async fn stop(&self, text: &str, stop: Stop, then_start: bool) -> Result<Container, ApiError> {
         let (id, entry) = self.find(text)?;
-        let is_running = !entry.view.borrow().record.lifecycle.is_stopped();
+        let is_running = !entry.record().lifecycle.is_stopped();
         let stop = |reply| Command::Stop {
             stop,
             then_start,
@@ -381,7 +365,7 @@ impl Engine {
         };
         self.send(id, &entry, stop).await?;
         if is_running || then_start {
-            let record = Arc::clone(&entry.view.borrow().record);
+            let record = entry.record();
             let action = if then_start { "restart" } else { "stop" };
             self.context.journal.emit_container(&record, action, Attributes::new());
         }
@@ -418,7 +402,7 @@ impl Engine {
     /// Renames a container.
     pub(crate) async fn rename(&self, text: &str, name: &str) -> Result<Container, ApiError> {
         let (id, entry) = self.find(text)?;
-        if entry.view.borrow().record.name == name {
+        if entry.record().name == name {
             let reason = "already has this name";
             return Err(ApiError::new(ErrorCode::Conflict, format!("container {name}"), reason));
         }

@@ -12,41 +12,13 @@ use gantry_datapath::LocalPort;
 use gantry_model::container::{NetworkMembership, NetworkMode};
 use gantry_model::spec::PortSpec;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
-use serde::{Deserialize, Serialize};
 
-use super::context::EngineContext;
+use super::context::{EngineContext, namespace_of};
 use super::membership;
-use super::record::Record;
-use crate::drivers::blocking;
+use super::record::{Addresses, Record};
+use crate::host::blocking;
 use crate::host::resolv_conf::ResolvConf;
 use crate::replica::files::HostInfo;
-
-/// The addresses of a running container.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Addresses {
-    /// The address on the node's bridge network.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) bridge: Option<Ipv4Addr>,
-    /// The address on all cluster networks that it has joined.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) cluster: Option<Ipv4Addr>,
-}
-
-impl Addresses {
-    /// Returns the address on a joined network.
-    pub(crate) fn on(&self, joined: &NetworkMembership) -> Option<Ipv4Addr> {
-        match joined.is_bridge() {
-            true => self.bridge,
-            false => self.cluster,
-        }
-    }
-
-    /// Returns the address that published ports forward to.
-    fn published(&self) -> Option<Ipv4Addr> {
-        self.bridge.or(self.cluster)
-    }
-}
 
 /// A container's network namespace and addresses.
 #[derive(Debug, Clone)]
@@ -340,9 +312,4 @@ fn replace(dir: &Path, before: &str, after: &str) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the path of a process's network namespace.
-pub(super) fn namespace_of(pid: u32) -> PathBuf {
-    PathBuf::from(format!("/proc/{pid}/ns/net"))
 }

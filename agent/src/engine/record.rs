@@ -1,14 +1,13 @@
 //! The persisted form of a standalone container, stored in `containers/ID/record.json`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_lifecycle::{ContainerAction, ContainerEvent, ContainerPolicy, Role};
-use gantry_model::container::{Container, RunSpec};
+use gantry_model::container::{Container, NetworkMembership, RunSpec};
 use gantry_model::spec::PortSpec;
 use gantry_model::{ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::networks::Addresses;
 use super::status::ContainerLifecycle;
 use crate::data_dir::ImageMetadata;
 
@@ -85,5 +84,32 @@ impl Record {
     /// Returns the container's name for messages, e.g. `container web`.
     pub(crate) fn object(&self) -> String {
         format!("container {}", self.name)
+    }
+}
+
+/// The addresses of a running container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Addresses {
+    /// The address on the node's bridge network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) bridge: Option<Ipv4Addr>,
+    /// The address on all cluster networks that it has joined.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<Ipv4Addr>,
+}
+
+impl Addresses {
+    /// Returns the address on a joined network.
+    pub(crate) fn on(&self, joined: &NetworkMembership) -> Option<Ipv4Addr> {
+        match joined.is_bridge() {
+            true => self.bridge,
+            false => self.cluster,
+        }
+    }
+
+    /// Returns the address that published ports forward to.
+    pub(super) fn published(&self) -> Option<Ipv4Addr> {
+        self.bridge.or(self.cluster)
     }
 }

@@ -36,7 +36,7 @@ async fn shared_mounts(context: &EngineContext, container: &str, except: &[Mount
     let (id, entry) = context
         .find(container)?
         .ok_or_else(|| super::not_found(container, &context.node))?;
-    let record = entry.view.borrow().record.as_ref().clone();
+    let record = entry.record().as_ref().clone();
     let declared = record.spec.container.mounts.clone();
     // The container may never have started, and its image may declare volumes.
     let launch = launch::rootfs_spec(context, record).await?;

@@ -9,7 +9,7 @@ use gantry_model::{ByteSize, DurationMs, ErrorCode, MilliCpu, ReplicaId};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
-use super::actor::{ContainerUpdate, Stop};
+use super::command::{ContainerUpdate, Stop};
 use super::filters::Filters;
 use super::store::RecordStore;
 use super::testing::run_spec;
@@ -482,7 +482,8 @@ async fn list_is_filtered_and_prune_removes_stopped_containers() {
     agent.create(run_spec("made")).await;
     let names = |all, filters: &[&str]| {
         let texts: Vec<String> = filters.iter().map(ToString::to_string).collect();
-        let filters = agent.engine.filters(&texts).expect("valid");
+        let created_at = |name: &str| agent.engine.inspect(name).map(|found| found.created_at);
+        let filters = Filters::parse(&texts, agent.engine.context().shared.clock.now(), created_at).expect("valid");
         let mut names: Vec<_> = agent
             .engine
             .list(all, &filters)

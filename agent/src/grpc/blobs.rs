@@ -4,11 +4,9 @@
 //! **Invariant:** bytes that leave the store are verified as they are read ([`gantry_image_store::VerifiedReader`]).
 //! Out of scope: repository authorization. Servers call these RPCs on behalf of registry clients.
 
-use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gantry_image_store::{GcNode, Selector, Store, UploadId};
 use gantry_model::object::Role;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
@@ -18,15 +16,12 @@ use gantry_proto::internal::{
     UploadStart, upload_piece,
 };
 use gantry_rpc::Caller;
-use gantry_rpc::status::to_error;
-use gantry_rpc::task;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Streaming};
 
-use super::images::{read_error, send_bytes};
-use super::{NodeService, ResponseStream, STREAM_BUFFER, is_local};
-use crate::drivers::blocking;
-use crate::drivers::images::ChunkReader;
+use super::chunks::{read_error, receive_bytes, send_bytes};
+use super::{NodeService, ResponseStream, first_message, is_local, no_start};
+use crate::host::{ChunkReader, blocking};
 use crate::limits::{BLOB_READERS_MAX, BLOB_SMALL_BYTES, BLOB_TIMEOUT, UPLOAD_TTL};
 
 /// Limits the number of concurrent blob transfers.
@@ -99,8 +94,7 @@ fn upload_id(text: &str) -> Result<UploadId, ApiError> {
 
 /// Starts an upload.
 pub(super) async fn begin(service: &NodeService) -> Result<UploadReply, ApiError> {
-    let store = Arc::clone(service.images.store());
-    let id = blocking(move || store.begin_upload()).await?;
+    let id = service.images.with_store(move |store| store.begin_upload()).await?;
     Ok(UploadReply {
         upload: id.to_string(),
         size: 0,
@@ -109,9 +103,8 @@ pub(super) async fn begin(service: &NodeService) -> Result<UploadReply, ApiError
 
 /// Returns the current size of an upload.
 pub(super) async fn status(service: &NodeService, request: &UploadRequest) -> Result<UploadReply, ApiError> {
-    let store = Arc::clone(service.images.store());
     let id = upload_id(&request.upload)?;
-    let size = blocking(move || store.upload_len(id)).await?;
+    let size = service.images.with_store(move |store| store.upload_len(id)).await?;
     Ok(UploadReply {
         upload: id.to_string(),
         size,
@@ -120,55 +113,26 @@ pub(super) async fn status(service: &NodeService, request: &UploadRequest) -> Re
 
 /// Cancels an upload.
 pub(super) async fn cancel(service: &NodeService, request: &UploadRequest) -> Result<(), ApiError> {
-    let store = Arc::clone(service.images.store());
     let id = upload_id(&request.upload)?;
-    Ok(blocking(move || store.cancel_upload(id)).await?)
+    Ok(service.images.with_store(move |store| store.cancel_upload(id)).await?)
 }
 
 /// Appends a chunk to an upload. Data received before an interruption is kept.
 pub(super) async fn write(service: &NodeService, mut input: Streaming<UploadPiece>) -> Result<UploadReply, ApiError> {
-    let first = input.message().await;
-    let first = first.map_err(|status| to_error(&status, "upload"))?;
-    let Some(upload_piece::Piece::Start(start)) = first.and_then(|first| first.piece) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "upload",
-            "expected a start message first",
-        ));
+    let Some(upload_piece::Piece::Start(start)) = first_message(&mut input, "upload").await?.piece else {
+        return Err(no_start("upload"));
     };
-    let (chunks, source) = mpsc::channel(STREAM_BUFFER);
     let store = Arc::clone(service.images.store());
-    // This future is dropped if the caller disconnects, so only a separate task can signal to the store that the stream
-    // was cut short.
-    let receiving = task::spawn(receive(input, chunks));
-    let appended = blocking(move || append(&store, &start, ChunkReader::new(source))).await;
-    let received = receiving.await.unwrap_or(Ok(()));
+    let data = |message: UploadPiece| match message.piece? {
+        upload_piece::Piece::Data(data) => Some(data),
+        upload_piece::Piece::Start(_) => None,
+    };
+    let write = move |source: ChunkReader| append(&store, &start, source);
+    let (received, appended) = receive_bytes(input, "upload", data, write).await;
     match appended {
         // Prefer the stream's own error to the reader's less specific one.
         Err(error) if error.code == ErrorCode::Unavailable => Err(received.err().unwrap_or(error)),
         other => other,
-    }
-}
-
-async fn receive(mut input: Streaming<UploadPiece>, chunks: mpsc::Sender<io::Result<Bytes>>) -> Result<(), ApiError> {
-    loop {
-        match input.message().await {
-            Ok(Some(UploadPiece {
-                piece: Some(upload_piece::Piece::Data(data)),
-            })) => {
-                // If the store stops reading, it reports its own error.
-                if chunks.send(Ok(data)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            Ok(Some(_)) => {}
-            Ok(None) => return Ok(()),
-            Err(status) => {
-                let error = to_error(&status, "upload");
-                let _ = chunks.send(Err(io::Error::other(error.to_string()))).await;
-                return Err(error);
-            }
-        }
     }
 }
 
@@ -198,21 +162,23 @@ fn append(store: &Store, start: &UploadStart, source: impl Read) -> Result<Uploa
 
 /// Retains an existing blob for as long as an upload.
 pub(super) async fn retain_blob(service: &NodeService, request: &RetainBlobRequest) -> Result<UploadReply, ApiError> {
-    let store = Arc::clone(service.images.store());
     let digest = parse(&request.digest)?;
-    blocking(move || -> Result<UploadReply, ApiError> {
-        let lease = store.lease(UPLOAD_TTL)?;
-        lease.retain(GcNode::Blob(digest))?;
-        let size = store.blob_size(digest);
-        let size =
-            size.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("blob {digest}"), "not found on this node"))?;
-        let _ = lease.detach();
-        Ok(UploadReply {
-            upload: String::new(),
-            size,
+    service
+        .images
+        .with_store(move |store| -> Result<UploadReply, ApiError> {
+            let lease = store.lease(UPLOAD_TTL)?;
+            lease.retain(GcNode::Blob(digest))?;
+            let size = store.blob_size(digest);
+            let size = size.ok_or_else(|| {
+                ApiError::new(ErrorCode::NotFound, format!("blob {digest}"), "not found on this node")
+            })?;
+            let _ = lease.detach();
+            Ok(UploadReply {
+                upload: String::new(),
+                size,
+            })
         })
-    })
-    .await
+        .await
 }
 
 /// Stores a manifest.
@@ -240,20 +206,15 @@ pub(super) async fn unpin_image(service: &NodeService, request: &PinImageRequest
     let _removal = service.images.lock_for_removal().await;
     let now = service.shared.clock.now();
     let no_uploads = service.images.uploads().lock_for_unpin(digest, now)?;
-    let shared = Arc::clone(&service.shared);
-    let store = Arc::clone(service.images.store());
     let pinned = service.images.pinned().clone();
-    let containers = service.engine.images();
-    let dropped = blocking(move || -> Result<(), ApiError> {
+    let dropped = service.with_used_images(move |store, mut used| {
         // The deletion continues if the request is cancelled.
         let _no_uploads = no_uploads;
-        pinned.set(&store, digest, false)?;
-        let mut used: BTreeSet<Digest> = super::images::in_use(&shared, &store)?;
-        used.extend(containers);
+        pinned.set(store, digest, false)?;
         // Other pinned manifests stay, even if they belong to the same index.
         used.extend(pinned.all());
         let below = store.images_below(digest);
-        let named = |image: &Digest| store.info(*image).is_ok_and(|info| is_named(&store, &info, digest));
+        let named = |image: &Digest| store.info(*image).is_ok_and(|info| is_named(store, &info, digest));
         if used.contains(&digest) || below.iter().any(|image| used.contains(image) || named(image)) {
             return Ok(());
         }
@@ -277,8 +238,10 @@ fn is_named(store: &Store, info: &gantry_image_store::ImageInfo, digest: Digest)
 
 /// Removes abandoned uploads.
 pub(super) async fn expire_uploads(service: &NodeService) -> Result<(), ApiError> {
-    let store = Arc::clone(service.images.store());
-    let freed = blocking(move || store.expire_uploads(DurationMs(UPLOAD_TTL.0))).await?;
+    let freed = service
+        .images
+        .with_store(move |store| store.expire_uploads(DurationMs(UPLOAD_TTL.0)))
+        .await?;
     if freed.0 > 0 {
         tracing::info!(%freed, "removed abandoned uploads");
     }

@@ -30,11 +30,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::registry::Registries;
-use super::{NodeService, ResponseStream, STREAM_BUFFER};
-use crate::drivers::blocking;
+use super::{NodeService, ResponseStream, STREAM_BUFFER, first_message, no_start};
 use crate::drivers::containers::Containers;
 use crate::drivers::images::{NodeImages, wire_info};
 use crate::engine::Engine;
+use crate::host::blocking;
 use providers::{BaseImageProvider, LocalNetworks};
 use remote::RemoteClient;
 
@@ -81,13 +81,8 @@ pub(super) async fn open(
     service: &NodeService,
     mut input: Streaming<BuildInput>,
 ) -> Result<ResponseStream<BuildOutput>, ApiError> {
-    let first = input.message().await.map_err(|status| to_error(&status, "build"))?;
-    let Some(build_input::Input::Start(start)) = first.and_then(|first| first.input) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "build",
-            "expected a start message first",
-        ));
+    let Some(build_input::Input::Start(start)) = first_message(&mut input, "build").await?.input else {
+        return Err(no_start("build"));
     };
     let request = BuildRequest {
         is_local: service.registries.is_for_root(),
@@ -160,9 +155,11 @@ async fn interrupted(service: &NodeService, remote: &RemoteClient) {
 /// Reports the built image to the cluster. Of several platforms, the one that has the image's names on this node is listed first.
 async fn publish(service: &NodeService, result: &mut BuildResult) {
     service.images.refresh();
-    let store = Arc::clone(service.images.store());
     let digest = result.digest.parse();
-    let info = blocking(move || store.info(digest.ok()?).ok()).await;
+    let info = service
+        .images
+        .with_store(move |store| store.info(digest.ok()?).ok())
+        .await;
     if let Some(info) = info {
         let named = info.digest.to_string();
         result.images.sort_by_key(|digest| *digest != named);
@@ -175,8 +172,7 @@ async fn untag_caches(service: &NodeService, result: &BuildResult) {
     let own: BTreeSet<&str> = result.references.iter().map(String::as_str).collect();
     let caches = result.caches.iter().filter(|cache| !own.contains(cache.as_str()));
     let caches: Vec<ImageReference> = caches.filter_map(|cache| cache.parse().ok()).collect();
-    let store = Arc::clone(service.images.store());
-    let removed = blocking(move || {
+    let removed = service.images.with_store(move |store| {
         for cache in caches {
             store.remove(&Selector::Reference(cache), &BTreeSet::new())?;
         }

@@ -16,7 +16,8 @@ use gantry_proto::api::{DegradedPath, FailedConnection, MemberReport};
 use gantry_rpc::{Channels, Credentials, Remote, ServerPool};
 
 use crate::network::probes::NetworkProbes;
-use crate::node::context::{ClusterView, Shared};
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 
 /// How many other agents an agent connects to. Each takes its successors in the order of IDs, so every agent is also a target.
 const PEERS_PROBED_MAX: usize = 4;

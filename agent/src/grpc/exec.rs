@@ -9,27 +9,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::FusedFuture;
 use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
-use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::status::from_error;
 use gantry_rpc::task;
 use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use super::streams::{self, Output, Stream, dimensions, make_async, write_all};
-use super::{NodeService, ResponseStream, STREAM_BUFFER};
-use crate::drivers::blocking;
-use crate::drivers::containers::to_api_error;
+use super::streams::{InputEnd, Output, Outputs, Stdin, dimensions, drain};
+use super::{NodeService, ResponseStream, STREAM_BUFFER, Sender, first_message, no_start};
+use crate::drivers::AttachedOutput;
+use crate::drivers::handle_error::to_api_error;
+use crate::host::blocking;
 
 /// Interval at which the waiting thread checks whether the caller is still connected.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,17 +39,12 @@ pub(super) async fn open(
     service: &NodeService,
     mut input: Streaming<ExecInput>,
 ) -> Result<ResponseStream<ExecOutput>, ApiError> {
-    let first = input.message().await.map_err(|status| to_error(&status, "exec"))?;
-    let Some(exec_input::Input::Start(start)) = first.and_then(|first| first.input) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "exec",
-            "expected a start message first",
-        ));
+    let Some(exec_input::Input::Start(start)) = first_message(&mut input, "exec").await?.input else {
+        return Err(no_start("exec"));
     };
     let target = service.container_of(&start.replica, &start.container).await?;
     if let Some((_, entry)) = service.engine.try_find(&start.replica)?
-        && entry.view.borrow().record.lifecycle.state.status == ContainerStatus::Paused
+        && entry.record().lifecycle.state.status == ContainerStatus::Paused
     {
         let object = format!("container {}", target.name);
         return Err(ApiError::new(ErrorCode::Conflict, object, "is paused").hint("unpause it with `gantry unpause`"));
@@ -185,26 +180,16 @@ fn exec_failure(id: ReplicaId, error: HandleError) -> Result<Session, ApiError> 
     }
 }
 
-/// How an exec session ended.
-enum ExecOutcome {
-    Exited(Result<Result<i32, HandleError>, oneshot::error::RecvError>),
-    /// The caller detached, leaving the command running.
-    Detached,
-    /// The caller disconnected without detaching.
-    Abandoned,
-}
-
 async fn serve(
     started: Started,
-    exit: ExitReceiver,
+    mut exit: ExitReceiver,
     size: Option<TerminalSize>,
     input: Streaming<ExecInput>,
-    sender: mpsc::Sender<Result<ExecOutput, Status>>,
+    sender: Sender<ExecOutput>,
     cancel: CancellationToken,
 ) {
     let kill_guard = cancel.drop_guard();
-    let pid = started.pid;
-    let (stdin, outputs) = match split(started.streams) {
+    let (stdin, outputs, terminal) = match split(started.streams) {
         Ok(split) => split,
         Err(error) => {
             let reason = format!("failed to open the command's streams: {error}");
@@ -212,52 +197,52 @@ async fn serve(
             return drop(sender.send(Err(from_error(&error))).await);
         }
     };
-    let terminal = stdin.clone().filter(|_| outputs.len() == 1);
-    resize(terminal.as_deref(), size);
-    let output_fds: Vec<Stream> = outputs.iter().map(|(_, fd)| Arc::clone(fd)).collect();
-    let pumps = outputs.into_iter().map(|(stream, fd)| pump(stream, fd, sender.clone()));
-    let mut pumping = futures::future::join_all(pumps).boxed();
-    let feeding = forward_input(input, pid, stdin, terminal);
-    match follow(exit, &mut pumping, feeding, &sender).await {
-        ExecOutcome::Abandoned => {}
-        ExecOutcome::Detached => {
-            kill_guard.disarm();
-            drop((pumping, sender));
-            // Keep discarding the output, or the command would block on a full pipe.
-            let reading = output_fds
-                .into_iter()
-                .map(|fd| streams::pump(fd, |_| std::future::ready(true)));
-            futures::future::join_all(reading).await;
-        }
-        ExecOutcome::Exited(result) => {
-            streams::drain(pumping, &sender).await;
-            drop(sender.send(final_message(result)).await);
-        }
-    }
-}
-
-async fn follow(
-    exit: ExitReceiver,
-    pumping: &mut BoxFuture<'_, Vec<()>>,
-    feeding: impl Future<Output = InputEnd>,
-    sender: &mpsc::Sender<Result<ExecOutput, Status>>,
-) -> ExecOutcome {
-    let mut exit = std::pin::pin!(exit);
-    let mut feeding = std::pin::pin!(feeding);
-    let mut input_done = false;
-    let mut output_done = false;
+    resize(terminal.as_ref(), size);
+    let mut pumping = Box::pin(outputs.forward(&sender, output_message).fuse());
+    let mut feeding = Box::pin(forward_input(input, started.pid, stdin, terminal).fuse());
     loop {
         tokio::select! {
-            result = &mut exit => return ExecOutcome::Exited(result),
-            input_end = &mut feeding, if !input_done => match input_end {
-                InputEnd::Eof => input_done = true,
-                InputEnd::Detached => return ExecOutcome::Detached,
-                InputEnd::Disconnected => return ExecOutcome::Abandoned,
+            result = &mut exit => {
+                drop(feeding);
+                if !pumping.is_terminated() {
+                    drain(pumping, &sender).await;
+                }
+                return drop(sender.send(final_message(result)).await);
+            }
+            input_end = &mut feeding => match input_end {
+                InputEnd::Eof => {}
+                InputEnd::Detached => break,
+                InputEnd::Disconnected => return,
             },
-            _ = &mut *pumping, if !output_done => output_done = true,
-            () = sender.closed() => return ExecOutcome::Abandoned,
+            () = &mut pumping => {}
+            () = sender.closed() => return,
         }
     }
+    kill_guard.disarm();
+    drop(pumping);
+    drop(sender);
+    outputs.discard().await;
+}
+
+/// Returns the input and the outputs of a command, and its terminal if it has one.
+fn split(streams: ExecStreams) -> io::Result<(Stdin, Outputs, Option<OwnedFd>)> {
+    let (stdin, terminal, output) = match streams {
+        ExecStreams::Terminal(fd) => (
+            Some(fd.try_clone()?),
+            Some(fd.try_clone()?),
+            AttachedOutput::Terminal(fd),
+        ),
+        ExecStreams::Pipes { stdin, stdout, stderr } => (stdin, None, AttachedOutput::Pipes { stdout, stderr }),
+    };
+    Ok((Stdin::open(stdin)?, Outputs::open(output, |_| true)?, terminal))
+}
+
+fn output_message(output: Output, data: Bytes) -> ExecOutput {
+    let output = Some(match output {
+        Output::Stdout => exec_output::Output::Stdout(data),
+        Output::Stderr => exec_output::Output::Stderr(data),
+    });
+    ExecOutput { output }
 }
 
 /// Builds the final message: the exit status, or the reason it is unknown.
@@ -274,61 +259,19 @@ fn final_message(result: Result<Result<i32, HandleError>, oneshot::error::RecvEr
     Err(from_error(&error))
 }
 
-type Split = (Option<Stream>, Vec<(Output, Stream)>);
-
-fn split(streams: ExecStreams) -> io::Result<Split> {
-    match streams {
-        ExecStreams::Terminal(fd) => {
-            let fd = make_async(fd, Interest::READABLE | Interest::WRITABLE)?;
-            Ok((Some(Arc::clone(&fd)), vec![(Output::Stdout, fd)]))
-        }
-        ExecStreams::Pipes { stdin, stdout, stderr } => {
-            let stdin = stdin.map(|fd| make_async(fd, Interest::WRITABLE)).transpose()?;
-            let outputs = vec![
-                (Output::Stdout, make_async(stdout, Interest::READABLE)?),
-                (Output::Stderr, make_async(stderr, Interest::READABLE)?),
-            ];
-            Ok((stdin, outputs))
-        }
-    }
-}
-
-fn resize(terminal: Option<&AsyncFd<OwnedFd>>, size: Option<TerminalSize>) {
+fn resize(terminal: Option<&OwnedFd>, size: Option<TerminalSize>) {
     if let (Some(terminal), Some(size)) = (terminal, size) {
         let (rows, columns) = dimensions(size);
         // Resizing fails harmlessly if the command has exited.
-        let _ = gantry_sys::terminal::resize(terminal.get_ref(), rows, columns);
+        let _ = gantry_sys::terminal::resize(terminal, rows, columns);
     }
-}
-
-/// Forwards the command's output until the stream closes.
-async fn pump(output: Output, fd: Stream, sender: mpsc::Sender<Result<ExecOutput, Status>>) {
-    let forward = |data| {
-        let output = match output {
-            Output::Stdout => exec_output::Output::Stdout(data),
-            Output::Stderr => exec_output::Output::Stderr(data),
-        };
-        let sender = sender.clone();
-        async move { sender.send(Ok(ExecOutput { output: Some(output) })).await.is_ok() }
-    };
-    streams::pump(fd, forward).await;
-}
-
-/// How the caller's input stream ended.
-#[derive(PartialEq, Eq)]
-enum InputEnd {
-    /// The caller closed its input and is waiting for the exit.
-    Eof,
-    /// The caller detached, leaving the command running.
-    Detached,
-    Disconnected,
 }
 
 async fn forward_input(
     mut input: Streaming<ExecInput>,
     pid: u32,
-    mut stdin: Option<Stream>,
-    terminal: Option<Stream>,
+    mut stdin: Stdin,
+    terminal: Option<OwnedFd>,
 ) -> InputEnd {
     loop {
         let message = match input.message().await {
@@ -337,15 +280,11 @@ async fn forward_input(
             Err(_) => return InputEnd::Disconnected,
         };
         match message.input {
-            Some(exec_input::Input::Stdin(data)) => {
-                if let Some(fd) = &stdin
-                    && write_all(fd, &data).await.is_err()
-                {
-                    stdin = None;
-                }
+            Some(exec_input::Input::Stdin(data)) => stdin.write(&data).await,
+            Some(exec_input::Input::StdinClosed(_)) => {
+                stdin.close();
             }
-            Some(exec_input::Input::StdinClosed(_)) => stdin = None,
-            Some(exec_input::Input::Resize(size)) => resize(terminal.as_deref(), Some(size)),
+            Some(exec_input::Input::Resize(size)) => resize(terminal.as_ref(), Some(size)),
             Some(exec_input::Input::Signal(number)) => send_signal(pid, number),
             Some(exec_input::Input::Detach(true)) => return InputEnd::Detached,
             Some(exec_input::Input::Start(_) | exec_input::Input::Detach(false)) | None => {}

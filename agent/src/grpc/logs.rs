@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::{NodeService, ResponseStream, STREAM_BUFFER};
 use crate::data_dir::retained_logs::RetainedLogs;
-use crate::drivers::blocking;
+use crate::host::blocking;
 
 /// Number of records read per batch.
 const BATCH: usize = 256;

@@ -6,9 +6,11 @@
 
 mod blobs;
 pub(crate) mod build;
+mod chunks;
 mod diagnostics;
-pub(crate) mod engine;
+mod engine;
 mod exec;
+mod image_users;
 mod images;
 pub(crate) mod local;
 mod logs;
@@ -17,6 +19,7 @@ mod permits;
 mod pool_overlaps;
 mod port_forward;
 pub(crate) mod registry;
+mod replica_view;
 mod streams;
 pub(crate) mod upgrade;
 
@@ -37,16 +40,17 @@ use gantry_proto::internal::{
     RetainBlobRequest, SnapshotList, UploadPiece, UploadReply, UploadRequest, UsageQuery, UsageSums, VolumeRepository,
 };
 use gantry_rpc::require;
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, to_error};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::data_dir::Record;
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
 use crate::engine::{ContainerHandle, Engine};
+use crate::host::blocking;
 use crate::limits::{GC_INTERVAL, LOG_EXPIRY_INTERVAL};
 use crate::moves::Moves;
 use crate::node::context::Shared;
@@ -60,6 +64,9 @@ const STREAM_BUFFER: usize = 16;
 
 /// A stream of responses.
 type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
+
+/// The sending end of a [`ResponseStream`].
+type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Implements the node's gRPC services.
 #[derive(Clone)]
@@ -149,7 +156,7 @@ impl NodeService {
     }
 
     fn standalone(&self, id: ReplicaId, entry: ContainerHandle) -> Target {
-        let record = Arc::clone(&entry.view.borrow().record);
+        let record = entry.record();
         Target {
             id,
             name: record.name.clone(),
@@ -166,19 +173,7 @@ impl NodeService {
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
         let shared = Arc::clone(&self.shared);
         let wanted = text.to_string();
-        let record = blocking(move || -> Result<Option<Record>, ApiError> {
-            let (namespace, id) = wanted.split_once('/').unwrap_or(("", wanted.as_str()));
-            // Servers authorize a call for the namespace that it names.
-            let is_within = |record: &Record| namespace.is_empty() || record.item.namespace.as_str() == namespace;
-            match id.parse() {
-                Ok(id) => Ok(shared.disk.record(id)?.filter(is_within)),
-                Err(_) => Ok(shared
-                    .disk
-                    .records()?
-                    .into_iter()
-                    .find(|record| has_name(record, &wanted))),
-            }
-        });
+        let record = blocking(move || shared.disk.find_record(&wanted));
         record.await?.ok_or_else(|| {
             let reason = format!("not found on node {}", self.node);
             ApiError::new(ErrorCode::NotFound, format!("container or replica {text}"), reason)
@@ -228,11 +223,6 @@ pub(crate) async fn run_maintenance(service: &NodeService, shutdown: &Cancellati
     }
 }
 
-fn has_name(record: &Record, text: &str) -> bool {
-    let name = record.item.name();
-    name == text || format!("{}/{name}", record.item.namespace) == text
-}
-
 /// Returns whether the request came from root over the local socket.
 fn is_local<T>(request: &Request<T>) -> bool {
     request.extensions().get::<gantry_rpc::LocalRoot>().is_some()
@@ -248,6 +238,17 @@ fn authorize<T>(request: &Request<T>, roles: &[Role]) -> Result<(), Status> {
 
 fn respond<T>(outcome: Result<T, ApiError>) -> Result<Response<T>, Status> {
     outcome.map(Response::new).map_err(|error| from_error(&error))
+}
+
+/// Receives the first message of a request stream.
+async fn first_message<M>(input: &mut Streaming<M>, object: &str) -> Result<M, ApiError> {
+    let first = input.message().await.map_err(|status| to_error(&status, object))?;
+    first.ok_or_else(|| no_start(object))
+}
+
+/// Returns the error for a request stream that begins with another message than its start.
+fn no_start(object: &str) -> ApiError {
+    ApiError::new(ErrorCode::Invalid, object, "expected a start message first")
 }
 
 #[tonic::async_trait]

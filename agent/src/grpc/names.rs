@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{NodeService, images};
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::limits::{NAME_SYNC_DELAY, NAME_SYNC_RETRY};
 
 /// Synchronizes names until shutdown. `sessions` changes with each new session.

@@ -6,7 +6,8 @@ use gantry_datapath::LocalNetwork;
 use gantry_model::net::Ipv4Net;
 use gantry_proto::api::PoolOverlap;
 
-use crate::node::context::{ClusterView, Shared};
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 
 /// Maximum number of overlaps in a report.
 const OVERLAPS_MAX: usize = 64;

@@ -24,7 +24,6 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ResponseStream, STREAM_BUFFER};
-use crate::drivers::blocking;
 use crate::drivers::images::{Lookup, NodeImages, wire_info};
 
 /// Maximum lifetime of a compressed copy. It is released once the push completes or this process exits.
@@ -253,9 +252,10 @@ impl Transfer {
                 keychain: &self.keychain,
             };
             let sent = self.client.push(self.store(), request, progress.as_ref()).await?;
-            let store = Arc::clone(self.store());
             let name = reference.clone();
-            blocking(move || store.record_push(&name, sent.digest)).await?;
+            self.images
+                .with_store(move |store| store.record_push(&name, sent.digest))
+                .await?;
             let mut info = self.info(sent.digest).await?;
             // For an index, report the digest that others can pull by.
             info.digest = sent.digest;
@@ -279,14 +279,14 @@ impl Transfer {
             total: 0,
             message: String::new(),
         });
-        let store = Arc::clone(self.store());
         let reference = reference.clone();
         let lease = Arc::clone(lease);
-        blocking(move || {
-            let target = store.target(&reference);
-            Ok(target.map(|target| store.compressed(&lease, target)).transpose()?)
-        })
-        .await
+        self.images
+            .with_store(move |store| {
+                let target = store.target(&reference);
+                Ok(target.map(|target| store.compressed(&lease, target)).transpose()?)
+            })
+            .await
     }
 
     /// Returns the references to pull: the given one, or one per tag of its repository.
@@ -304,14 +304,15 @@ impl Transfer {
 
     /// Returns this node's references in the repository.
     async fn local_references(&self) -> Result<Vec<ImageReference>, ApiError> {
-        let store = Arc::clone(self.store());
         let wanted = self.reference.clone();
-        let local: Vec<_> = blocking(move || {
-            let all = store.list().into_iter().flat_map(|image| image.references);
-            all.filter(|local| local.registry() == wanted.registry() && local.repository() == wanted.repository())
-                .collect()
-        })
-        .await;
+        let local: Vec<_> = self
+            .images
+            .with_store(move |store| {
+                let all = store.list().into_iter().flat_map(|image| image.references);
+                all.filter(|local| local.registry() == wanted.registry() && local.repository() == wanted.repository())
+                    .collect()
+            })
+            .await;
         if local.is_empty() {
             let name = self.reference.familiar_repository();
             return Err(ApiError::new(
@@ -325,8 +326,10 @@ impl Transfer {
     }
 
     async fn info(&self, image: Digest) -> Result<ImageInfo, ApiError> {
-        let store = Arc::clone(self.store());
-        blocking(move || store.info(image)).await.map_err(ApiError::from)
+        self.images
+            .with_store(move |store| store.info(image))
+            .await
+            .map_err(ApiError::from)
     }
 
     fn store(&self) -> &Arc<Store> {

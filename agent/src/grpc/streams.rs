@@ -6,12 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use gantry_proto::api::TerminalSize;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
+use super::Sender;
+use crate::drivers::AttachedOutput;
 use crate::host::descriptor::register_fd;
 
 /// Maximum bytes per read.
@@ -21,7 +24,7 @@ const DRAIN_INTERVALS: u32 = 10;
 const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A file descriptor registered with the event loop.
-pub(super) type Stream = Arc<AsyncFd<OwnedFd>>;
+type Stream = Arc<AsyncFd<OwnedFd>>;
 
 /// An output stream of a process.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +33,80 @@ pub(super) enum Output {
     Stderr,
 }
 
-pub(super) fn make_async(fd: OwnedFd, interest: Interest) -> io::Result<Stream> {
+/// How the input stream of a client ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum InputEnd {
+    /// The client closed its input and is waiting for the exit.
+    Eof,
+    /// The client detached, leaving the process running.
+    Detached,
+    Disconnected,
+}
+
+/// The standard input of a process, until it is closed.
+pub(super) struct Stdin(Option<Stream>);
+
+impl Stdin {
+    pub(super) fn open(fd: Option<OwnedFd>) -> io::Result<Self> {
+        fd.map(|fd| make_async(fd, Interest::WRITABLE)).transpose().map(Self)
+    }
+
+    /// Writes the data. Once the process has closed its end, input is discarded.
+    pub(super) async fn write(&mut self, data: &[u8]) {
+        if let Some(fd) = &self.0
+            && write_all(fd, data).await.is_err()
+        {
+            self.0 = None;
+        }
+    }
+
+    /// Closes this writer, and returns whether it was open.
+    pub(super) fn close(&mut self) -> bool {
+        self.0.take().is_some()
+    }
+}
+
+/// The output streams of a process.
+pub(super) struct Outputs(Vec<(Output, Stream)>);
+
+impl Outputs {
+    /// Opens a terminal, which counts as standard output, or the pipes that are wanted.
+    pub(super) fn open(output: AttachedOutput, is_wanted: impl Fn(Output) -> bool) -> io::Result<Self> {
+        let fds = match output {
+            AttachedOutput::Terminal(fd) => vec![(Output::Stdout, fd)],
+            AttachedOutput::Pipes { stdout, stderr } => {
+                let both = [(Output::Stdout, stdout), (Output::Stderr, stderr)];
+                both.into_iter().filter(|(output, _)| is_wanted(*output)).collect()
+            }
+        };
+        let mut streams = Vec::new();
+        for (output, fd) in fds {
+            streams.push((output, make_async(fd, Interest::READABLE)?));
+        }
+        Ok(Self(streams))
+    }
+
+    /// Sends the output as messages, until the streams or the client close.
+    pub(super) async fn forward<T>(&self, sender: &Sender<T>, message: fn(Output, Bytes) -> T) {
+        let mut pumps = Vec::new();
+        for (output, fd) in &self.0 {
+            let send = move |data| async move { sender.send(Ok(message(*output, data))).await.is_ok() };
+            pumps.push(pump(Arc::clone(fd), send));
+        }
+        join_all(pumps).await;
+    }
+
+    /// Reads the output until the streams close, so that the process does not block on a full pipe.
+    pub(super) async fn discard(self) {
+        let mut pumps = Vec::new();
+        for (_, fd) in self.0 {
+            pumps.push(pump(fd, |_| std::future::ready(true)));
+        }
+        join_all(pumps).await;
+    }
+}
+
+fn make_async(fd: OwnedFd, interest: Interest) -> io::Result<Stream> {
     let flags = OFlag::from_bits_retain(fcntl(fd.as_fd(), FcntlArg::F_GETFL)?);
     fcntl(fd.as_fd(), FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     register_fd(fd, interest).map(Arc::new)
@@ -43,7 +119,7 @@ pub(super) fn dimensions(size: TerminalSize) -> (u16, u16) {
 }
 
 /// Forwards data from `fd` until EOF, or until `forward` returns false.
-pub(super) async fn pump<F: Future<Output = bool>>(fd: Stream, mut forward: impl FnMut(Bytes) -> F) {
+async fn pump<F: Future<Output = bool>>(fd: Stream, mut forward: impl FnMut(Bytes) -> F) {
     let mut buffer = vec![0; READ_BYTES];
     // Reading a terminal fails once its last process has exited.
     while let Ok(length @ 1..) = fd
@@ -68,7 +144,7 @@ pub(super) async fn drain<T>(pumps: impl Future, responses: &mpsc::Sender<T>) {
     }
 }
 
-pub(super) async fn write_all(fd: &AsyncFd<OwnedFd>, mut data: &[u8]) -> io::Result<()> {
+async fn write_all(fd: &AsyncFd<OwnedFd>, mut data: &[u8]) -> io::Result<()> {
     while !data.is_empty() {
         let written = fd
             .async_io(Interest::WRITABLE, |fd| Ok(nix::unistd::write(fd, data)?))

@@ -1,6 +1,11 @@
 //! Small services of the machine that the agent runs on. Nothing here knows about containers or the cluster.
 
 pub(crate) mod capacity;
+mod chunk_reader;
 pub(crate) mod clock;
 pub(crate) mod descriptor;
 pub(crate) mod resolv_conf;
+mod threads;
+
+pub(crate) use chunk_reader::ChunkReader;
+pub(crate) use threads::{blocking, on_own_thread};

@@ -23,8 +23,8 @@ use gantry_telemetry::{Refusal, Scrape, Visibility, describe_process};
 use hyper::HeaderMap;
 use tokio::sync::Semaphore;
 
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
+use crate::host::blocking;
 use crate::node::context::Shared;
 use tokens::TokenCache;
 

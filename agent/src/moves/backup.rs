@@ -23,10 +23,10 @@ use super::Moves;
 use super::repository::{
     TAG_ALLOCATED, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto, volume_problem, with_flag,
 };
-use crate::drivers::blocking;
 use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
 use crate::drivers::volumes::metadata;
+use crate::host::blocking;
 
 /// Timeout of a hook.
 const HOOK_TIMEOUT: DurationMs = DurationMs::secs(300);

@@ -14,8 +14,9 @@ use gantry_volume_sync::Control;
 
 use super::Moves;
 use super::stream::controlled;
+use crate::drivers::Volumes;
 use crate::drivers::volumes::{copies, metadata};
-use crate::drivers::{Volumes, blocking};
+use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
 

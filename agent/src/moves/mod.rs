@@ -36,10 +36,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::drivers::Images;
 use crate::drivers::containers::Containers;
 use crate::drivers::volumes::LocalVolumes;
-use crate::drivers::{Images, blocking};
 use crate::engine::Engine;
+use crate::host::blocking;
 use crate::node::context::Shared;
 use restore::PreparedRestore;
 use store::MoveStore;

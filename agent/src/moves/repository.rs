@@ -14,8 +14,8 @@ use gantry_volume_backup::{Credentials, Error, Location, Repository, Snapshot};
 use tokio_util::sync::CancellationToken;
 
 use super::Moves;
-use crate::drivers::on_own_thread;
 use crate::drivers::volumes::metadata;
+use crate::host::on_own_thread;
 
 /// Tag with the space that the volume occupied, in bytes. The size of a snapshot includes holes.
 pub(super) const TAG_ALLOCATED: &str = "gantry.allocated=";

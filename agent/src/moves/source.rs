@@ -23,7 +23,7 @@ use super::store::MoveStore;
 use super::stream::{CallStream, QUEUE_CAPACITY, controlled};
 use super::{Moves, conflict};
 use crate::drivers::volumes::metadata;
-use crate::grpc::engine::volumes::users;
+use crate::volume_users::{self, VolumeUser};
 
 /// How long a call waits for this node to reach the step that the target is at, and for its own first message.
 const CALL_WAIT_MAX: DurationMs = DurationMs::secs(10);
@@ -102,17 +102,24 @@ impl Moves {
     /// Fails if a volume cannot move. Returns the replicas that use the volumes and have not terminated.
     pub(super) async fn check_movable(&self, transfer: &Transfer) -> Result<Vec<String>, ApiError> {
         let names = self.plain_volumes(transfer).await?;
-        let all = names.iter().chain(&transfer.prefixes).map(String::as_str);
-        let mut users = users(&self.shared, &self.engine, &all.collect::<Vec<_>>(), false)?;
-        users.retain(|name, _| transfer.includes(name));
-        for (name, users) in &users {
-            // Only replicas have a namespace.
-            if let Some(container) = users.iter().find(|user| !user.contains('/')) {
-                let reason = format!("volume {name} is mounted by the standalone container {container}: remove it");
+        let moved_volume = |user: &VolumeUser| {
+            let mut all = user.volumes.iter().chain(&names).chain(&transfer.prefixes);
+            all.find(|name| transfer.includes(name) && user.mounts(name)).cloned()
+        };
+        let mut replicas = Vec::new();
+        let users = volume_users::list(&self.shared, &self.engine)?;
+        for user in users.iter().filter(|user| !user.is_terminated) {
+            let Some(name) = moved_volume(user) else { continue };
+            if user.service.is_none() {
+                let reason = format!(
+                    "volume {name} is mounted by the standalone container {}: remove it",
+                    user.name
+                );
                 return Err(conflict(transfer, reason));
             }
+            replicas.push(user);
         }
-        Ok(users.into_values().flatten().collect())
+        Ok(volume_users::names(replicas.into_iter()))
     }
 
     /// Returns the assignment if the request may be served now.

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::limits::CHUNK_BYTES;
 
 /// Number of outgoing chunks that may be queued.

@@ -20,8 +20,8 @@ use gantry_rpc::ServerPool;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use crate::drivers::blocking;
 use crate::drivers::dns::DNS_PORT;
+use crate::host::blocking;
 use crate::node::context::Shared;
 
 /// The state of the host's ports at the last check.

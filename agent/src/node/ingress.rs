@@ -19,7 +19,7 @@ use gantry_model::object::LABEL_INGRESS;
 use tokio::sync::Mutex;
 
 use crate::config::AgentConfig;
-use crate::node::context::ClusterView;
+use crate::node::cluster_view::ClusterView;
 
 /// Manages the node's ingress process.
 #[derive(Default)]

@@ -1,5 +1,6 @@
 //! The state in memory that the tasks of an agent share: what the cluster has assigned to the node, and what the node reports back.
 
+pub(crate) mod cluster_view;
 pub(crate) mod context;
 pub(crate) mod ingress;
 pub(crate) mod lease;
@@ -7,3 +8,4 @@ pub(crate) mod one_off;
 pub(crate) mod outbox;
 pub(crate) mod pod_tokens;
 pub(crate) mod report;
+pub(crate) mod scans;

@@ -8,16 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use gantry_lifecycle::{Attempt, Failure};
 use gantry_model::phase::Observed;
 use gantry_model::{DurationMs, ReplicaId};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::drivers::{AttachedStreams, LaunchFailure, LaunchSpec, Runtime, StartedContainer};
+use crate::container::attach::AttachRequest;
+use crate::drivers::{LaunchFailure, LaunchSpec, Runtime, StartedContainer};
 
 /// How long a prepared container waits for its client, which attaches as soon as the preparation begins.
 const CLIENT_TIMEOUT: DurationMs = DurationMs::secs(30);
-
-/// Exit status of a command that failed to start for another reason than its program, as in the Docker CLI.
-pub(crate) const EXIT_NOT_RUN: i32 = 125;
 
 /// The commands whose workers exist.
 #[derive(Default)]
@@ -44,18 +42,9 @@ impl OneOffs {
     }
 }
 
-/// A client that waits for the command to start.
-pub(crate) struct Client {
-    /// Whether it attaches to stdin.
-    pub(crate) stdin: bool,
-    /// Terminal size in rows and columns.
-    pub(crate) size: Option<(u16, u16)>,
-    pub(crate) started: oneshot::Sender<Result<AttachedStreams, LaunchFailure>>,
-}
-
 /// What the worker and the client of one command share.
 pub(crate) struct Handover {
-    client: Mutex<Option<Client>>,
+    client: Mutex<Option<AttachRequest>>,
     arrived: CancellationToken,
     /// Cancelled when the client has disconnected.
     pub(crate) abandoned: CancellationToken,
@@ -64,7 +53,7 @@ pub(crate) struct Handover {
 
 impl Handover {
     /// Lets the command start. Returns false if it has had a client before.
-    pub(crate) fn offer(&self, client: Client) -> bool {
+    pub(crate) fn offer(&self, client: AttachRequest) -> bool {
         let mut slot = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let is_first = !self.arrived.is_cancelled();
         if is_first {
@@ -91,21 +80,13 @@ impl Handover {
     ) -> Result<StartedContainer, LaunchFailure> {
         let client = self.client.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(client) = client.filter(|client| !client.started.is_closed()) else {
-            return Err(not_run("its client has disconnected".to_string()));
+            return Err(LaunchFailure::not_run("its client has disconnected".to_string()));
         };
-        let mut held = launch.clone();
-        held.options.hold = true;
-        held.options.console_size = client.size;
-        let (result, streams) = match start_attached(runtime, held, attempt, client.stdin).await {
-            Ok((running, streams)) => (Ok(running), Ok(streams)),
-            Err(mut failure) => {
-                failure.retryable = false;
-                (Err(failure.clone()), Err(failure))
-            }
-        };
-        // The client may have disconnected since.
-        drop(client.started.send(streams));
-        result
+        let launched = client.launch(runtime, launch.clone(), attempt).await;
+        launched.map_err(|failure| LaunchFailure {
+            retryable: false,
+            ..failure
+        })
     }
 
     /// Notifies the client when the replica has terminated.
@@ -120,35 +101,5 @@ impl Handover {
         let mut end = self.end.subscribe();
         let seen = end.wait_for(Option::is_some).await;
         seen.ok().and_then(|seen| Option::clone(&seen)).unwrap_or_default()
-    }
-}
-
-async fn start_attached(
-    runtime: &dyn Runtime,
-    held: LaunchSpec,
-    attempt: Attempt,
-    stdin: bool,
-) -> Result<(StartedContainer, AttachedStreams), LaunchFailure> {
-    let id = held.id;
-    let stdin = stdin && (held.container.stdin_open || held.container.tty);
-    let mut running = runtime.launch(Arc::new(held), attempt).await?;
-    let started = match runtime.attach(id, stdin).await {
-        Ok(streams) => runtime.start_created(id).await.map(|at| (at, streams)),
-        Err(error) => Err(not_run(error.reason)),
-    };
-    if started.is_err() {
-        // The container would wait forever. It may have exited already.
-        drop(runtime.kill(id, attempt).await);
-    }
-    let (started_at, streams) = started?;
-    running.started_at = started_at;
-    Ok((running, streams))
-}
-
-const fn not_run(reason: String) -> LaunchFailure {
-    LaunchFailure {
-        reason,
-        retryable: false,
-        exit_code: EXIT_NOT_RUN,
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::spec::TokenProjection;
 use gantry_model::{ApiError, Bytes64, DurationMs, ErrorCode, ReplicaId, Timestamp};
@@ -18,7 +19,9 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::node::context::Shared;
+use crate::host::clock::Clock;
+use crate::node::cluster_view::ClusterView;
+use crate::node::outbox::StatusOutbox;
 
 /// How long one server may take. The start of a pod waits for it, so one that hangs is soon passed over.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -74,14 +77,20 @@ impl PodTokens {
     }
 
     /// Requests the tokens of a pod that are missing or due. Returns when the next one is due; `None` if the pod has no tokens.
-    pub(crate) async fn renew(&self, shared: &Shared, item: &ReplicaAssignment) -> Option<Timestamp> {
-        let assigned = shared.cluster_view.load().pods.get(&item.id).cloned();
+    pub(crate) async fn renew(
+        &self,
+        item: &ReplicaAssignment,
+        view: &ArcSwap<ClusterView>,
+        clock: &Clock,
+        outbox: &StatusOutbox,
+    ) -> Option<Timestamp> {
+        let assigned = view.load().pods.get(&item.id).cloned();
         let assigned = assigned.or_else(|| item.pod.clone()).unwrap_or_default();
         let mut tokens = Tokens::clone(&self.of(item.id));
         let mut is_changed = false;
         for projection in item.spec.template.pod.as_ref()?.tokens() {
             let previous = tokens.get(projection);
-            if previous.is_some_and(|token| !token.is_due(shared.clock.now(), &assigned.ca_certificate)) {
+            if previous.is_some_and(|token| !token.is_due(clock.now(), &assigned.ca_certificate)) {
                 continue;
             }
             let reply = self.request(item.id, projection).await;
@@ -90,9 +99,9 @@ impl PodTokens {
                 && error.code == ErrorCode::NotFound
                 && previous.is_some_and(|token| token.retry_delay == DurationMs::ZERO)
             {
-                shared.outbox.warn(item.id, describe(error));
+                outbox.warn(item.id, describe(error));
             }
-            let token = Token::after(previous, reply, shared.clock.now(), &assigned.ca_certificate);
+            let token = Token::after(previous, reply, clock.now(), &assigned.ca_certificate);
             tokens.insert(projection.clone(), token);
             is_changed = true;
         }

@@ -3,62 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::os::unix::fs::FileTypeExt;
 
 use gantry_datapath::TunnelStatus;
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{NODE_CONDITIONS_MAX, NodeCondition, NodeFacts};
-use gantry_model::spec::DOCKER_SOCKET;
 use gantry_model::volume_copy::VolumeCopy;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MoveReport};
 use gantry_model::{ByteSize, MoveId, ReplicaId, Timestamp};
-use tokio::sync::watch;
-
-use crate::drivers::{blocking, cdi};
-use crate::limits::{DEVICES_POLL_INTERVAL, ROUTES_POLL_INTERVAL};
-use crate::node::context::Shared;
-
-/// Returns the CDI device names, and the Docker socket if the node has one.
-pub(crate) fn device_names() -> Vec<String> {
-    let mut names = cdi::names();
-    if std::fs::metadata(DOCKER_SOCKET).is_ok_and(|found| found.file_type().is_socket()) {
-        names.push(DOCKER_SOCKET.to_string());
-    }
-    names
-}
-
-/// Keeps the device list up to date, since a vendor's toolkit may write CDI specs after the agent has started. Never
-/// returns.
-pub(crate) async fn monitor_devices(dynamic_info: &watch::Sender<NodeDynamicInfo>) {
-    loop {
-        tokio::time::sleep(DEVICES_POLL_INTERVAL.to_std()).await;
-        let devices = blocking(device_names).await;
-        dynamic_info.send_if_modified(|dynamic_info| {
-            std::mem::replace(&mut dynamic_info.devices, devices) != dynamic_info.devices
-        });
-    }
-}
-
-/// Records the networks that the machine routes. Keeps the previous ones if the routes cannot be read.
-pub(crate) async fn scan_routes(shared: &Shared) {
-    match shared.drivers.network.routed_networks().await {
-        Ok(networks) => {
-            shared.dynamic_info.send_if_modified(|dynamic_info| {
-                std::mem::replace(&mut dynamic_info.routed_networks, networks) != dynamic_info.routed_networks
-            });
-        }
-        Err(error) => tracing::warn!(%error, "failed to list the node's routes"),
-    }
-}
-
-/// Keeps the routed networks up to date. Never returns.
-pub(crate) async fn monitor_routes(shared: &Shared) {
-    loop {
-        tokio::time::sleep(ROUTES_POLL_INTERVAL.to_std()).await;
-        scan_routes(shared).await;
-    }
-}
 
 /// The changing part of the node's information.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -16,8 +16,8 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, DurationMs, ReplicaId, Timestamp};
 
 use crate::config::{AgentConfig, EvictionConfig};
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
+use crate::host::blocking;
 use crate::limits::PRESSURE_POLL_INTERVAL;
 use crate::node::context::Shared;
 use policy::{Candidate, Resource, Tracker};

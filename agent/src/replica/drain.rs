@@ -13,7 +13,8 @@ use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, CONNECTIONS_QUIET_PERIOD, DRAIN_REPORT_DELAY, EVICTION_QUIET_PERIOD, EXCHANGE_WAIT_MAX,
     PROXY_DELAY_MAX, PROXY_DELAY_MIN, PROXY_QUIET_PERIOD,
 };
-use crate::node::context::{ClusterView, Shared};
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 
 /// The drain of one replica.
 #[derive(Debug)]

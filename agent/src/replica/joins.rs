@@ -12,7 +12,8 @@ use gantry_model::spec::{Container, Join, JoinKind, JoinSource, NamespaceMode};
 use gantry_model::{ApiError, DurationMs, Name};
 
 use crate::data_dir::Record;
-use crate::drivers::{FileKind, LaunchSpec, StandaloneContainers, blocking};
+use crate::drivers::{FileKind, LaunchSpec, StandaloneContainers};
+use crate::host::blocking;
 use crate::node::context::Shared;
 
 /// Interval between lookups of a container that is not running yet.

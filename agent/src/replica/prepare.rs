@@ -22,8 +22,9 @@ use super::template::TemplateContext;
 use super::{joins, project_files};
 use crate::data_dir::Record;
 use crate::drivers::{
-    InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, blocking, volumes,
+    InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes,
 };
+use crate::host::blocking;
 use crate::host::capacity::host_name;
 use crate::host::resolv_conf::ResolvConf;
 use crate::node::context::Shared;
@@ -240,7 +241,7 @@ async fn limit_volumes(shared: &Shared, item: &ReplicaAssignment, container: &Co
                 let data = path.clone();
                 let service = format!("{}/{}", item.namespace, item.service_name);
                 let apply = move || volumes::quota::apply(&data, &service, size.map(|size| size.0));
-                let Err(error) = crate::drivers::blocking(apply).await else {
+                let Err(error) = blocking(apply).await else {
                     continue;
                 };
                 error.to_string()

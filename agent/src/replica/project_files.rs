@@ -23,7 +23,8 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
-use crate::drivers::{ReadyImage, blocking, volumes};
+use crate::drivers::{ReadyImage, volumes};
+use crate::host::blocking;
 use crate::node::context::Shared;
 
 /// Installs the project files of the container `id`, and adds a bind mount for each copy.

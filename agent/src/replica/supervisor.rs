@@ -27,10 +27,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::Record;
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::limits::{SAVED_ENDPOINTS_DELAY, SET_SAVE_INTERVAL, SET_SAVE_SHARE};
 use crate::network::applier::{DesiredNetwork, SetNumber};
-use crate::node::context::{ClusterView, Shared};
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
 use crate::replica::worker::{Command, Worker, WorkerExit};
 use gantry_lifecycle::{AssignmentSet, Update};

@@ -11,7 +11,8 @@ use gantry_model::{DurationMs, ReplicaId};
 use crate::limits::{
     CONNECTIONS_POLL_INTERVAL, LINGER_MAX, LISTEN_POLL_INTERVAL, LISTEN_POLL_INTERVAL_SLOW, POLL_INTERVAL_FIRST,
 };
-use crate::node::context::{ClusterView, Shared};
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 
 /// Returns the TCP ports that the service publishes, that a pod declares or that the ingress sends requests to. The replica is ready when it
 /// listens on them.

@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 
 use crate::config::AgentConfig;
 use crate::data_dir::Disk;
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::session::membership;
 
 /// Range of the delay between attempts to ask the servers whether they know this node.

@@ -21,7 +21,7 @@ use crate::config::AgentConfig;
 use crate::container::probe;
 use crate::container::process::stop_signal;
 use crate::data_dir::{self, Disk, Record};
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::node::context::Shared;
 
 /// In the identity directory: the instance in which replicas were last started.
@@ -168,7 +168,6 @@ async fn stop_container(shared: &Shared, record: &Record, index: usize) {
     let runtime = shared.drivers.runtime.as_ref();
     let (container, id) = record.container(index);
     let machine = &record.machine.containers()[index];
-    let attempt = machine.attempt();
     let needs_hooks = matches!(
         machine.stage(),
         Stage::Running { .. } | Stage::Stopping { in_hooks: true, .. }
@@ -180,18 +179,14 @@ async fn stop_container(shared: &Shared, record: &Record, index: usize) {
             let target = probe::Target { runtime, id, address };
             let result = tokio::select! {
                 result = probe::run_hooks(target, &container.hooks.pre_stop) => result,
-                Ok(_) = runtime.wait(id, attempt) => return,
+                Ok(_) = runtime.wait(id) => return,
             };
             if let Err(error) = result {
                 tracing::warn!(%error, container = %id, "pre-stop hook failed");
             }
         }
-        if runtime
-            .signal(id, attempt, stop_signal(&container.spec, &image))
-            .await
-            .is_ok()
-        {
-            let _ = runtime.wait(id, attempt).await;
+        if runtime.signal(id, stop_signal(&container.spec, &image)).await.is_ok() {
+            let _ = runtime.wait(id).await;
         }
     };
     if tokio::time::timeout(container.spec.stop_grace().to_std(), stop)
@@ -199,7 +194,7 @@ async fn stop_container(shared: &Shared, record: &Record, index: usize) {
         .is_err()
     {
         // If this fails, the release kills the container.
-        let _ = runtime.kill(id, attempt).await;
+        let _ = runtime.kill(id).await;
     }
 }
 

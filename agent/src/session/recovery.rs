@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
 use crate::data_dir::Record;
-use crate::drivers::blocking;
+use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::replica::supervisor::Incoming;
 

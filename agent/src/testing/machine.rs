@@ -250,7 +250,7 @@ impl Runtime for FakeHost {
         .boxed()
     }
 
-    fn wait(&self, replica: ReplicaId, _attempt: Attempt) -> BoxFuture<'_, Result<Exit, ApiError>> {
+    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>> {
         async move {
             let mut changed = self.changed.subscribe();
             loop {
@@ -268,7 +268,7 @@ impl Runtime for FakeHost {
         .boxed()
     }
 
-    fn signal(&self, replica: ReplicaId, _attempt: Attempt, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             let ignores_signals = {
                 let mut state = self.state();
@@ -285,7 +285,7 @@ impl Runtime for FakeHost {
         .boxed()
     }
 
-    fn kill(&self, replica: ReplicaId, _attempt: Attempt) -> BoxFuture<'_, Result<(), ApiError>> {
+    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
         async move {
             self.terminate(replica, 137);
             Ok(())

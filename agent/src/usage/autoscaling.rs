@@ -11,8 +11,8 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::Usage;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, ServiceId, Timestamp};
 
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
+use crate::host::blocking;
 use crate::limits::USAGE_INTERVAL;
 use crate::node::context::Shared;
 

@@ -10,13 +10,13 @@ mod sampler;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ReplicaId, Timestamp};
 use gantry_proto::api::{MeasuredNode, MeasuredService};
 use gantry_proto::internal::{UsageQuery, UsageSums};
 
-use crate::drivers::blocking;
 use crate::drivers::containers::Containers;
+use crate::host::blocking;
+use crate::node::cluster_view::ReplicaKey;
 use crate::node::context::Shared;
 use history::{History, Values};
 use sampler::Sampler;
@@ -31,26 +31,6 @@ const FINE_SPAN: DurationMs = DurationMs::secs(600);
 
 /// Maximum number of services in the current usage, as `usage.proto` states it.
 const SERVICES_MAX: usize = 128;
-
-/// Identifies the series of a replica, also after the replica has been removed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ReplicaKey {
-    namespace: Name,
-    service: Name,
-    id: ReplicaId,
-}
-
-impl ReplicaKey {
-    /// Returns the key of a replica.
-    #[must_use]
-    pub fn of(replica: &ReplicaAssignment) -> Self {
-        Self {
-            namespace: replica.namespace.clone(),
-            service: replica.service_name.clone(),
-            id: replica.id,
-        }
-    }
-}
 
 /// The usage history of the node.
 pub(crate) struct Recorder {

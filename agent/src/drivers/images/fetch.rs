@@ -6,7 +6,6 @@
 //! **Invariant:** content is verified before use, and the partial data of an interrupted transfer is kept for resuming.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,8 +21,8 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::{ChunkReader, NodeImages, failure};
-use crate::drivers::blocking;
+use super::{NodeImages, failure};
+use crate::host::ChunkReader;
 use crate::limits::{BLOB_TIMEOUT, FETCH_LEASE, FETCH_PAUSE, FETCH_ROUNDS_MAX, FETCHES_MAX};
 
 /// Maximum number of blob chunks buffered before they are written to disk.
@@ -78,8 +77,7 @@ impl NodeImages {
         } else {
             self.fetch_blobs(digest, &Origin::default()).await?;
         }
-        let store = Arc::clone(&self.store);
-        let committed = blocking(move || store.commit_image(digest)).await;
+        let committed = self.with_store(move |store| store.commit_image(digest)).await;
         drop(lease);
         committed.map(drop).map_err(ApiError::from)
     }
@@ -101,8 +99,7 @@ impl NodeImages {
             let reason = format!("{image} is not the pinned image");
             return Err(ApiError::new(ErrorCode::Invalid, format!("image {reference}"), reason));
         }
-        let store = Arc::clone(&self.store);
-        blocking(move || store.commit_image(pinned)).await?;
+        self.with_store(move |store| store.commit_image(pinned)).await?;
         Ok(())
     }
 
@@ -125,8 +122,8 @@ impl NodeImages {
         if !was_present || self.store.info(digest).is_err() {
             self.check_still_in_cluster(digest).await?;
         }
-        let store = Arc::clone(&self.store);
-        let bytes = blocking(move || store.manifest(digest))
+        let bytes = self
+            .with_store(move |store| store.manifest(digest))
             .await
             .map_err(ApiError::from)?
             .1;
@@ -183,11 +180,10 @@ impl NodeImages {
         bytes: Vec<u8>,
         expected: Option<Digest>,
     ) -> Result<api::ImageInfo, ApiError> {
-        let store = Arc::clone(&self.store);
         let pinned = self.pinned.clone();
-        let committed = blocking(move || -> Result<Digest, ApiError> {
+        let committed = self.with_store(move |store| -> Result<Digest, ApiError> {
             let info = store.put_manifest(&lease, &bytes, expected)?;
-            pinned.set(&store, info.digest, true)?;
+            pinned.set(store, info.digest, true)?;
             Ok(info.digest)
         });
         let digest = committed.await?;
@@ -206,19 +202,19 @@ impl NodeImages {
         if self.store.blob_size(digest).is_none() {
             self.fetch_all(vec![Descriptor::of_manifest(digest)], known).await?;
         }
-        let store = Arc::clone(&self.store);
-        let read = blocking(move || store.manifest(digest)).await;
+        let read = self.with_store(move |store| store.manifest(digest)).await;
         read.map(|(info, _)| info).map_err(ApiError::from)
     }
 
     /// Fetches the missing blobs that a manifest references directly.
     async fn fetch_blobs(&self, manifest: Digest, known: &Origin) -> Result<(), ApiError> {
-        let store = Arc::clone(&self.store);
-        let missing = blocking(move || -> Result<Vec<Descriptor>, gantry_image_store::ImageError> {
-            let (info, _) = store.manifest(manifest)?;
-            let blobs = info.blobs().into_iter();
-            Ok(blobs.filter(|blob| store.blob_size(blob.digest).is_none()).collect())
-        });
+        let missing = self.with_store(
+            move |store| -> Result<Vec<Descriptor>, gantry_image_store::ImageError> {
+                let (info, _) = store.manifest(manifest)?;
+                let blobs = info.blobs().into_iter();
+                Ok(blobs.filter(|blob| store.blob_size(blob.digest).is_none()).collect())
+            },
+        );
         let missing = missing.await.map_err(ApiError::from)?;
         if missing.is_empty() {
             return Ok(());
@@ -345,9 +341,8 @@ impl NodeImages {
         peer: String,
         grant: &str,
     ) -> Result<(), FetchError> {
-        let store = Arc::clone(&self.store);
         let digest = blob.digest;
-        let offset = blocking(move || store.partial_len(digest)).await;
+        let offset = self.with_store(move |store| store.partial_len(digest)).await;
         let request = GetBlobRequest {
             digest: digest.to_string(),
             offset,
@@ -359,8 +354,7 @@ impl NodeImages {
         let opened = opened.map_err(|_| ApiError::new(ErrorCode::Timeout, peer.clone(), "did not respond"))?;
         let mut stream = opened.map_err(|status| status::to_error(&status, &peer))?.into_inner();
         let (chunks, source) = mpsc::channel::<Result<Bytes, io::Error>>(CHUNK_QUEUE_CAPACITY);
-        let store = Arc::clone(&self.store);
-        let written = blocking(move || store.resume_blob(&blob, offset, ChunkReader::new(source)));
+        let written = self.with_store(move |store| store.resume_blob(&blob, offset, ChunkReader::new(source)));
         let receive = async move {
             let received = receive(&mut stream, &chunks, &peer).await;
             if let Err(error) = &received {

@@ -3,19 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{fs, io};
 
 use gantry_lifecycle::Failure;
 use gantry_model::spec::{PROJECT_CONTENT, is_anonymous_volume};
 use gantry_model::{ApiError, Timestamp};
-use tokio::sync::watch;
 
 use super::{ensure_dir, io_failure, permanent_failure};
 use crate::data_dir;
-use crate::drivers::blocking;
-use crate::limits::DISK_POLL_INTERVAL;
-use crate::node::report::NodeDynamicInfo;
 
 /// File with the [`Stamp`] of the copy before any container used it.
 pub(super) const ORIGINAL: &str = "shipped.json";
@@ -93,7 +89,7 @@ pub(crate) fn record_original(data: &Path) -> Result<(), ApiError> {
 }
 
 /// Returns the volumes whose copy was modified. They have no time of last use: each belongs to one slot.
-pub(super) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
+pub(crate) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
     let volumes = fs::read_dir(data_dir.join("volumes")).into_iter().flatten().flatten();
     let changed = volumes.filter_map(|entry| {
         let name = entry
@@ -106,20 +102,6 @@ pub(super) fn modified(data_dir: &Path) -> BTreeMap<String, Timestamp> {
         (current != original).then_some((name, Timestamp(0)))
     });
     changed.collect()
-}
-
-/// Adds the volumes with modified copies to those that the node reports. Never returns.
-pub(crate) async fn monitor(data_dir: PathBuf, dynamic_info: &watch::Sender<NodeDynamicInfo>) {
-    loop {
-        tokio::time::sleep(DISK_POLL_INTERVAL.to_std()).await;
-        let directory = data_dir.clone();
-        let found = blocking(move || modified(&directory)).await;
-        dynamic_info.send_if_modified(|dynamic_info| {
-            let before = dynamic_info.volumes.len();
-            dynamic_info.volumes.extend(found);
-            dynamic_info.volumes.len() != before
-        });
-    }
 }
 
 #[cfg(test)]

@@ -13,10 +13,10 @@ use nix::libc;
 
 use super::{Actor, ContainerUpdate, Lock, Outcome, Reply, Task, respond};
 use crate::container::process::{self, Process, with_retries};
-use crate::drivers::blocking;
 use crate::engine::context::{ContainerView, EngineContext};
 use crate::engine::journal::Attributes;
 use crate::engine::{launch, networks};
+use crate::host::blocking;
 
 /// A change to a container's networks.
 enum NetworkChange {
@@ -123,8 +123,8 @@ impl Actor {
         if signal == libc::SIGKILL || signal == self.stop_signal() {
             self.step(ContainerEvent::Finish);
         }
-        let attempt = self.record.lifecycle.attempt();
         if signal == libc::SIGKILL {
+            let attempt = self.record.lifecycle.attempt();
             self.exit_waiters.push(reply);
             let signal = Some(signal);
             let thaw = self.record.lifecycle.machine().is_paused();
@@ -134,7 +134,7 @@ impl Actor {
         let context = Arc::clone(&self.context);
         let id = self.record.id;
         self.tasks.spawn_boxed(async move {
-            respond(reply, context.runtime.signal(id, attempt, signal).await);
+            respond(reply, context.runtime.signal(id, signal).await);
             Outcome::Done
         });
     }

@@ -23,7 +23,7 @@ use gantry_rpc::task;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
-use crate::drivers::blocking;
+use crate::host::blocking;
 
 /// Number of input messages buffered before they are written to disk.
 const INPUT_QUEUE_CAPACITY: usize = 64;

@@ -6,48 +6,45 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gantry_model::container::Container;
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
-use gantry_rpc::status::{from_error, to_error};
+use gantry_rpc::status::from_error;
 use gantry_rpc::task;
-use tokio::io::Interest;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tokio_util::sync::DropGuard;
+use tonic::Streaming;
 
-use super::super::streams::{Output, Stream, dimensions, drain, make_async, pump, write_all};
-use super::super::{NodeService, ResponseStream, STREAM_BUFFER};
+use super::super::streams::{InputEnd, Output, Outputs, Stdin, dimensions, drain};
+use super::super::{NodeService, ResponseStream, STREAM_BUFFER, first_message, no_start};
 use super::{containers, ensure_image};
-use crate::drivers::{AttachedOutput, AttachedStreams, Runtime};
-use crate::engine::launch::AttachRequest;
+use crate::container::attach::AttachRequest;
+use crate::drivers::containers::Containers;
+use crate::drivers::{AttachedOutput, AttachedStreams, EXIT_NOT_RUN, LaunchFailure, Runtime};
 use crate::engine::record::Record;
-use crate::engine::{ContainerHandle, ContainerView};
-use crate::node::one_off::{Client, EXIT_NOT_RUN, Handover};
+use crate::engine::{ContainerHandle, ContainerView, wait_for_auto_removal};
+use crate::node::one_off::Handover;
 
 /// Exit statuses for a program that is not executable or not found.
 const CANNOT_RUN: [i32; 2] = [126, 127];
 
-type Sender = mpsc::Sender<Result<AttachOutput, Status>>;
+type Sender = super::super::Sender<AttachOutput>;
 
 /// Attaches to the container named in the first message.
 pub(super) async fn open(
     service: &NodeService,
     mut input: Streaming<AttachInput>,
 ) -> Result<ResponseStream<AttachOutput>, ApiError> {
-    let first = input.message().await.map_err(|status| to_error(&status, "attach"))?;
-    let Some(attach_input::Input::Start(start)) = first.and_then(|first| first.input) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "attach",
-            "expected a start message first",
-        ));
+    let Some(attach_input::Input::Start(start)) = first_message(&mut input, "attach").await?.input else {
+        return Err(no_start("attach"));
     };
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let service = service.clone();
     task::spawn(async move {
-        if let Err(error) = serve(&service, start, input, &sender).await {
+        if let Err(error) = serve(&service, &start, input, &sender).await {
             // The client may have disconnected.
             drop(sender.send(Err(from_error(&error))).await);
         }
@@ -58,7 +55,7 @@ pub(super) async fn open(
 /// The container that a client is attached to.
 struct AttachTarget {
     id: ReplicaId,
-    runtime: Arc<dyn Runtime>,
+    runtime: Containers,
     /// For a standalone container: its state, and its exit count at attach time.
     view: Option<(watch::Receiver<ContainerView>, u64)>,
     /// Whether this client owns the container's stdin, which then closes when the client disconnects.
@@ -67,279 +64,226 @@ struct AttachTarget {
     handover: Option<Arc<Handover>>,
 }
 
+/// A container and its streams, or `None` if its failure to start has been reported.
+type Attached = Option<(AttachTarget, AttachedStreams)>;
+
 async fn serve(
-    service: &NodeService,
-    start: AttachStart,
-    input: Streaming<AttachInput>,
-    sender: &Sender,
-) -> Result<(), ApiError> {
-    if start.run.is_none() && start.start_existing && service.engine.try_find(&start.container)?.is_none() {
-        return serve_one_off(service, &start, input, sender).await;
-    }
-    let (session, attached) = match (&start.run, start.start_existing) {
-        (Some(_), _) => run(service, &start, sender).await?,
-        (None, should_start) => existing(service, &start, should_start, sender).await?,
-    };
-    let Some(attached) = attached else {
-        return send_start_failure(&session, sender).await;
-    };
-    let streams = Streams::open(attached, &start).map_err(unusable_streams)?;
-    forward_streams(service, session, streams, input, sender).await
-}
-
-fn unusable_streams(error: std::io::Error) -> ApiError {
-    let reason = format!("failed to open the container's streams: {error}");
-    ApiError::new(ErrorCode::Internal, "attach", reason)
-}
-
-/// Starts a one-off command that waits for its client. The container is reported when its program runs, or has failed to.
-async fn serve_one_off(
     service: &NodeService,
     start: &AttachStart,
     input: Streaming<AttachInput>,
     sender: &Sender,
 ) -> Result<(), ApiError> {
-    let target = service.target(&start.container).await?;
-    let container = service.engine.inspect(&target.id.to_string())?.to_proto();
-    let refused = |reason: &str| ApiError::new(ErrorCode::Conflict, format!("replica {}", target.name), reason);
+    // Ends a one-off command when this call ends.
+    let mut abandon = None;
+    let attached = if start.run.is_some() {
+        let spec = ensure_image::pin_image_id(service, containers::spec(start.run.clone())?);
+        let image = ensure_image::image(service, &spec, &start.registry_auth, Some(sender)).await?;
+        let (id, entry) = service.engine.create(spec, image).await?;
+        start_standalone(service, start, id, entry, sender).await?
+    } else {
+        match service.engine.try_find(&start.container)? {
+            Some((id, entry)) => attach_standalone(service, start, id, entry, sender).await?,
+            None if start.start_existing => start_one_off(service, start, &mut abandon, sender).await?,
+            None => attach_replica(service, start, sender).await?,
+        }
+    };
+    match attached {
+        Some((session, streams)) => forward_streams(service, start, (session, streams), input, sender).await,
+        None => Ok(()),
+    }
+}
+
+/// Sends a message, ignoring the error if the client has disconnected.
+async fn send(sender: &Sender, output: attach_output::Output) {
+    drop(sender.send(Ok(AttachOutput { output: Some(output) })).await);
+}
+
+async fn send_container(sender: &Sender, container: Container) {
+    send(sender, attach_output::Output::Container(container.to_proto())).await;
+}
+
+/// Sends the last messages: the reason of a failure, and the exit status.
+async fn send_exit(sender: &Sender, code: i32, failure: Option<String>) {
+    if let Some(text) = failure {
+        send(sender, attach_output::Output::Stderr(text.into())).await;
+    }
+    send(sender, attach_output::Output::ExitCode(code)).await;
+}
+
+fn attach_request(start: &AttachStart) -> (AttachRequest, oneshot::Receiver<Result<AttachedStreams, LaunchFailure>>) {
     let (started, starting) = oneshot::channel();
-    let client = Client {
+    let request = AttachRequest {
         stdin: start.stdin,
         size: start.size.map(dimensions),
         started,
     };
+    (request, starting)
+}
+
+/// Starts a one-off command that waits for its client. The container is reported when its program runs, or has failed to.
+async fn start_one_off(
+    service: &NodeService,
+    start: &AttachStart,
+    abandon: &mut Option<DropGuard>,
+    sender: &Sender,
+) -> Result<Attached, ApiError> {
+    let target = service.target(&start.container).await?;
+    let container = service.inspect(&target.id.to_string())?;
+    let refused = |reason: &str| ApiError::new(ErrorCode::Conflict, format!("replica {}", target.name), reason);
+    let (client, starting) = attach_request(start);
     let handover = service.shared.one_offs.get(target.id);
     let handover = handover.filter(|handover| handover.offer(client));
     let handover = handover.ok_or_else(|| refused("is not a one-off command that waits for a client"))?;
-    let _abandon = handover.abandoned.clone().drop_guard();
+    *abandon = Some(handover.abandoned.clone().drop_guard());
     let attached = tokio::select! {
         biased;
         Ok(started) = starting => started.map_err(|failure| (failure.exit_code, failure.reason)),
         end = handover.ended() => Err((EXIT_NOT_RUN, end.message.to_string())),
-        () = sender.closed() => return Ok(()),
+        () = sender.closed() => return Ok(None),
         () = service.shutdown.cancelled() => return Err(refused("was not started: its agent is shutting down")),
     };
-    let send = |message| sender.send(Ok(output(message)));
-    drop(send(attach_output::Output::Container(container)).await);
-    let streams = match attached {
-        Ok(attached) => Streams::open(attached, start).map_err(unusable_streams)?,
-        Err((code, reason)) => {
-            let text = format!("error: replica {}: {reason}\n", target.name);
-            drop(send(attach_output::Output::Stderr(text.into())).await);
-            drop(send(attach_output::Output::ExitCode(code)).await);
-            return Ok(());
-        }
-    };
+    send_container(sender, container).await;
     let session = AttachTarget {
         id: target.id,
-        runtime: Arc::new(service.containers.clone()),
+        runtime: service.containers.clone(),
         view: None,
         owns_stdin: start.stdin,
         handover: Some(handover),
     };
-    forward_streams(service, session, streams, input, sender).await
-}
-
-async fn run(
-    service: &NodeService,
-    start: &AttachStart,
-    sender: &Sender,
-) -> Result<(AttachTarget, Option<AttachedStreams>), ApiError> {
-    let spec = ensure_image::pin_image_id(service, containers::spec(start.run.clone())?);
-    let image = ensure_image::image(service, &spec, &start.registry_auth, Some(sender)).await?;
-    let (id, entry) = service.engine.create(spec, image).await?;
-    start_attached(service, start, id, entry, sender).await
-}
-
-async fn existing(
-    service: &NodeService,
-    start: &AttachStart,
-    should_start: bool,
-    sender: &Sender,
-) -> Result<(AttachTarget, Option<AttachedStreams>), ApiError> {
-    if let Some((id, entry)) = service.engine.try_find(&start.container)? {
-        let lifecycle = entry.view.borrow().record.lifecycle.clone();
-        if should_start && !lifecycle.has_process() {
-            return start_attached(service, start, id, entry, sender).await;
-        }
-        if !lifecycle.has_process() {
-            return Err(ApiError::new(
-                ErrorCode::Conflict,
-                format!("container {}", start.container),
-                "is not running",
+    match attached {
+        Ok(streams) => Ok(Some((session, streams))),
+        Err((code, reason)) => {
+            send_exit(
+                sender,
+                code,
+                Some(format!("error: replica {}: {reason}\n", target.name)),
             )
-            .hint("start it with `gantry start --attach`"));
+            .await;
+            Ok(None)
         }
-        send_container(service, &entry, sender).await;
-        let session = AttachTarget {
-            id,
-            runtime: Arc::new(service.standalone.clone()),
-            view: Some((entry.view.clone(), lifecycle.exits)),
-            owns_stdin: false,
-            handover: None,
-        };
-        let record = Arc::clone(&entry.view.borrow().record);
-        let container = &record.spec.container;
-        let stdin = start.stdin && (container.stdin_open || container.tty);
-        let attached = session.runtime.attach(id, stdin).await?;
-        return Ok((session, Some(attached)));
     }
-    let target = service.target(&start.container).await?;
-    let session = AttachTarget {
-        id: target.id,
-        runtime: Arc::new(target.containers),
-        view: None,
-        owns_stdin: start.stdin_once,
-        handover: None,
-    };
-    let attached = session.runtime.attach(target.id, start.stdin).await?;
-    // In `NAMESPACE/ID/CONTAINER`, the container may have another id than its replica.
-    let replica = match start.container.split('/').collect::<Vec<_>>()[..] {
-        [_, id, _] => id.to_string(),
-        _ => target.id.to_string(),
-    };
-    let container = service.engine.inspect(&replica)?.to_proto();
-    let message = output(attach_output::Output::Container(container));
-    drop(sender.send(Ok(message)).await);
-    Ok((session, Some(attached)))
 }
 
-async fn send_container(service: &NodeService, entry: &ContainerHandle, sender: &Sender) {
-    let container = service.engine.to_container(entry).to_proto();
-    drop(
-        sender
-            .send(Ok(output(attach_output::Output::Container(container))))
-            .await,
-    );
-}
-
-/// Starts a container with the caller attached. Returns no streams if the start failed.
-async fn start_attached(
+async fn attach_standalone(
     service: &NodeService,
     start: &AttachStart,
     id: ReplicaId,
     entry: ContainerHandle,
     sender: &Sender,
-) -> Result<(AttachTarget, Option<AttachedStreams>), ApiError> {
-    let record = Arc::clone(&entry.view.borrow().record);
-    let exits = record.lifecycle.exits;
-    send_container(service, &entry, sender).await;
-    let container = &record.spec.container;
-    let (streams, opened) = oneshot::channel();
-    let request = AttachRequest {
-        streams,
-        stdin: start.stdin && (container.stdin_open || container.tty),
-        size: start.size.map(dimensions),
-    };
+) -> Result<Attached, ApiError> {
+    let record = entry.record();
+    if !record.lifecycle.has_process() {
+        if start.start_existing {
+            return start_standalone(service, start, id, entry, sender).await;
+        }
+        let error = ApiError::new(
+            ErrorCode::Conflict,
+            format!("container {}", start.container),
+            "is not running",
+        );
+        return Err(error.hint("start it with `gantry start --attach`"));
+    }
+    send_container(sender, service.engine.to_container(&entry)).await;
     let session = AttachTarget {
         id,
-        runtime: Arc::new(service.standalone.clone()),
-        view: Some((entry.view.clone(), exits)),
+        runtime: service.standalone.clone(),
+        view: Some((entry.view.clone(), record.lifecycle.exits)),
+        owns_stdin: false,
+        handover: None,
+    };
+    let container = &record.spec.container;
+    let stdin = start.stdin && (container.stdin_open || container.tty);
+    let streams = session.runtime.attach(id, stdin).await?;
+    Ok(Some((session, streams)))
+}
+
+async fn attach_replica(service: &NodeService, start: &AttachStart, sender: &Sender) -> Result<Attached, ApiError> {
+    let target = service.target(&start.container).await?;
+    let session = AttachTarget {
+        id: target.id,
+        runtime: target.containers,
+        view: None,
+        owns_stdin: start.stdin_once,
+        handover: None,
+    };
+    let streams = session.runtime.attach(target.id, start.stdin).await?;
+    // In `NAMESPACE/ID/CONTAINER`, the container may have another id than its replica.
+    let replica = match start.container.split('/').collect::<Vec<_>>()[..] {
+        [_, id, _] => id.to_string(),
+        _ => target.id.to_string(),
+    };
+    send_container(sender, service.inspect(&replica)?).await;
+    Ok(Some((session, streams)))
+}
+
+/// Starts a standalone container with the caller attached.
+async fn start_standalone(
+    service: &NodeService,
+    start: &AttachStart,
+    id: ReplicaId,
+    entry: ContainerHandle,
+    sender: &Sender,
+) -> Result<Attached, ApiError> {
+    let session = AttachTarget {
+        id,
+        runtime: service.standalone.clone(),
+        view: Some((entry.view.clone(), entry.record().lifecycle.exits)),
         owns_stdin: start.stdin,
         handover: None,
     };
+    send_container(sender, service.engine.to_container(&entry)).await;
+    let (request, opened) = attach_request(start);
     let engine = service.engine.clone();
     let started = entry.clone();
     let starting = task::spawn(async move { engine.start(id, &started, Some(request)).await });
-    if let Ok(attached) = opened.await {
-        return Ok((session, Some(attached)));
+    if let Ok(Ok(streams)) = opened.await {
+        return Ok(Some((session, streams)));
     }
     let failed = starting.await.unwrap_or(Ok(()));
-    let code = entry.view.borrow().record.lifecycle.state.exit_code;
-    match failed {
-        Err(error) if !code.is_some_and(|code| CANNOT_RUN.contains(&code)) => Err(error),
-        Ok(()) | Err(_) => Ok((session, None)),
+    let record = entry.record();
+    let code = record.lifecycle.state.exit_code;
+    if !code.is_some_and(|code| CANNOT_RUN.contains(&code)) {
+        failed?;
     }
+    send_exit(sender, code.unwrap_or(CANNOT_RUN[0]), Some(failed_start(&record))).await;
+    Ok(None)
 }
 
-/// Reports a container that failed before the client could attach.
-async fn send_start_failure(session: &AttachTarget, sender: &Sender) -> Result<(), ApiError> {
-    let Some((view, _)) = &session.view else { return Ok(()) };
-    let record = Arc::clone(&view.borrow().record);
-    let reason = failed_start(&record);
-    let code = record.lifecycle.state.exit_code.unwrap_or(CANNOT_RUN[0]);
-    for last in [
-        attach_output::Output::Stderr(reason.into()),
-        attach_output::Output::ExitCode(code),
-    ] {
-        drop(sender.send(Ok(output(last))).await);
-    }
-    Ok(())
-}
-
-const fn output(output: attach_output::Output) -> AttachOutput {
-    AttachOutput { output: Some(output) }
-}
-
-struct Streams {
-    stdin: Option<Stream>,
-    outputs: Vec<(Output, Stream)>,
-    is_terminal: bool,
-}
-
-impl Streams {
-    fn open(attached: AttachedStreams, start: &AttachStart) -> std::io::Result<Self> {
-        let stdin = attached
-            .stdin
-            .map(|fd| make_async(fd, Interest::WRITABLE))
-            .transpose()?;
-        let mut outputs = Vec::new();
-        let is_terminal = matches!(attached.output, AttachedOutput::Terminal(_));
-        match attached.output {
-            AttachedOutput::Terminal(fd) => outputs.push((Output::Stdout, make_async(fd, Interest::READABLE)?)),
-            AttachedOutput::Pipes { stdout, stderr } => {
-                if start.stdout {
-                    outputs.push((Output::Stdout, make_async(stdout, Interest::READABLE)?));
-                }
-                if start.stderr {
-                    outputs.push((Output::Stderr, make_async(stderr, Interest::READABLE)?));
-                }
-            }
-        }
-        Ok(Self {
-            stdin,
-            outputs,
-            is_terminal,
-        })
-    }
-}
-
-/// How the client's input stream ended.
-#[derive(Debug, PartialEq, Eq)]
-enum InputEnd {
-    /// The client closed its input and is waiting for the exit.
-    Eof,
-    Detached,
-    Disconnected,
+fn output_message(output: Output, data: Bytes) -> AttachOutput {
+    let output = Some(match output {
+        Output::Stdout => attach_output::Output::Stdout(data),
+        Output::Stderr => attach_output::Output::Stderr(data),
+    });
+    AttachOutput { output }
 }
 
 async fn forward_streams(
     service: &NodeService,
-    session: AttachTarget,
-    streams: Streams,
+    start: &AttachStart,
+    (session, streams): (AttachTarget, AttachedStreams),
     input: Streaming<AttachInput>,
     sender: &Sender,
 ) -> Result<(), ApiError> {
-    let pumps = streams.outputs.into_iter().map(|(which, fd)| {
-        let sender = sender.clone();
-        pump(fd, move |data: Bytes| {
-            let data = match which {
-                Output::Stdout => attach_output::Output::Stdout(data),
-                Output::Stderr => attach_output::Output::Stderr(data),
-            };
-            let sender = sender.clone();
-            async move { sender.send(Ok(output(data))).await.is_ok() }
-        })
-    });
-    let mut pumping = std::pin::pin!(futures::future::join_all(pumps));
-    let mut feeding = std::pin::pin!(forward_input(&session, streams.stdin, streams.is_terminal, input));
+    let unusable = |error: std::io::Error| {
+        let reason = format!("failed to open the container's streams: {error}");
+        ApiError::new(ErrorCode::Internal, "attach", reason)
+    };
+    let is_terminal = matches!(streams.output, AttachedOutput::Terminal(_));
+    let is_wanted = |output| match output {
+        Output::Stdout => start.stdout,
+        Output::Stderr => start.stderr,
+    };
+    let stdin = Stdin::open(streams.stdin).map_err(unusable)?;
+    let outputs = Outputs::open(streams.output, is_wanted).map_err(unusable)?;
+    let mut pumping = std::pin::pin!(outputs.forward(sender, output_message));
+    let mut feeding = std::pin::pin!(forward_input(&session, stdin, is_terminal, input));
     let mut exited = std::pin::pin!(end(&session));
     let mut input_done = false;
     let mut output_done = false;
     let (code, failure) = loop {
         tokio::select! {
             biased;
-            _ = &mut pumping, if !output_done => output_done = true,
+            () = &mut pumping, if !output_done => output_done = true,
             end = &mut exited => break end?,
             input_end = &mut feeding, if !input_done => {
                 input_done = true;
@@ -360,16 +304,13 @@ async fn forward_streams(
     match (output_done, &session.handover) {
         (true, _) => {}
         // The container has been released, so only its shim still writes.
-        (false, Some(_)) => drop(pumping.await),
+        (false, Some(_)) => pumping.await,
         (false, None) => drain(pumping, sender).await,
     }
     if let Some((view, _)) = &session.view {
-        crate::engine::wait_for_auto_removal(view.clone()).await;
+        wait_for_auto_removal(view.clone()).await;
     }
-    let failure = failure.map(|text| attach_output::Output::Stderr(text.into()));
-    for last in failure.into_iter().chain([attach_output::Output::ExitCode(code)]) {
-        drop(sender.send(Ok(output(last))).await);
-    }
+    send_exit(sender, code, failure).await;
     Ok(())
 }
 
@@ -386,7 +327,7 @@ async fn end(session: &AttachTarget) -> Result<(i32, Option<String>), ApiError> 
         return Ok((if code == 0 { EXIT_NOT_RUN } else { code }, Some(reason)));
     }
     let Some((view, before)) = &session.view else {
-        let exit = session.runtime.wait(session.id, Default::default()).await?;
+        let exit = session.runtime.wait(session.id).await?;
         return Ok((exit.code, None));
     };
     let mut view = view.clone();
@@ -413,7 +354,7 @@ fn failed_start(record: &Record) -> String {
 
 async fn forward_input(
     session: &AttachTarget,
-    mut stdin: Option<Stream>,
+    mut stdin: Stdin,
     is_terminal: bool,
     mut input: Streaming<AttachInput>,
 ) -> InputEnd {
@@ -427,24 +368,18 @@ async fn forward_input(
         };
         let done = match message.input {
             Some(attach_input::Input::Stdin(data)) => {
-                if let Some(fd) = &stdin
-                    && write_all(fd, &data).await.is_err()
-                {
-                    stdin = None;
-                }
+                stdin.write(&data).await;
                 Ok(())
             }
             // Docker's `StdinOnce`: a client that attaches to a running container leaves stdin open for others.
-            Some(attach_input::Input::StdinClosed(_))
-                if stdin.take().is_some() && !is_terminal && session.owns_stdin =>
-            {
+            Some(attach_input::Input::StdinClosed(_)) if stdin.close() && !is_terminal && session.owns_stdin => {
                 runtime.close_stdin(id).await
             }
             Some(attach_input::Input::Resize(size)) if is_terminal => {
                 let (rows, columns) = dimensions(size);
                 runtime.resize(id, rows, columns).await
             }
-            Some(attach_input::Input::Signal(number)) => runtime.signal(id, Default::default(), number).await,
+            Some(attach_input::Input::Signal(number)) => runtime.signal(id, number).await,
             Some(attach_input::Input::Detach(true)) => break InputEnd::Detached,
             Some(
                 attach_input::Input::Start(_)
@@ -460,7 +395,7 @@ async fn forward_input(
         }
     };
     // If the client that owns stdin disconnects, no writer is left.
-    if input_end == InputEnd::Disconnected && session.owns_stdin && stdin.take().is_some() && !is_terminal {
+    if input_end == InputEnd::Disconnected && session.owns_stdin && stdin.close() && !is_terminal {
         drop(runtime.close_stdin(id).await);
     }
     input_end

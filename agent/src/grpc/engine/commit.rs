@@ -14,8 +14,8 @@ use gantry_proto::api::{CommitContainerRequest, ImportImageReply};
 
 use super::super::NodeService;
 use super::changes;
+use crate::drivers::Runtime;
 use crate::drivers::images::wire_info;
-use crate::drivers::{Runtime, blocking};
 use crate::engine::record::Record;
 
 /// Time allowed for writing the image, during which its content is protected from garbage collection.
@@ -35,7 +35,7 @@ pub(super) async fn commit(
     request: CommitContainerRequest,
 ) -> Result<ImportImageReply, ApiError> {
     let (id, entry) = service.engine.find(&request.container)?;
-    let record = Arc::clone(&entry.view.borrow().record);
+    let record = entry.record();
     let reference = match request.reference.as_str() {
         "" => None,
         text => Some(
@@ -54,8 +54,7 @@ pub(super) async fn commit(
         request,
         now: service.shared.clock.now(),
     };
-    let store = Arc::clone(service.images.store());
-    let written = blocking(move || commit.write(&store)).await;
+    let written = service.images.with_store(move |store| commit.write(store)).await;
     if should_pause {
         service.standalone.freeze(id, false).await?;
     }

@@ -17,7 +17,8 @@ use nix::libc;
 use super::super::NodeService;
 use super::ensure_image;
 use crate::engine::WaitCondition;
-use crate::engine::actor::{ContainerUpdate, Stop};
+use crate::engine::command::{ContainerUpdate, Stop};
+use crate::engine::filters::Filters;
 
 /// How long the restart of a replica is awaited, and how often it is checked.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
@@ -134,8 +135,7 @@ async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Resul
     let reply = inspect(service, &record.item.id.to_string())?;
     let index = record.item.spec.template.init_containers.len();
     let id = record.container(index).1;
-    let attempt = record.machine.containers()[index].attempt();
-    service.shared.drivers.runtime.signal(id, attempt, signal).await?;
+    service.shared.drivers.runtime.signal(id, signal).await?;
     Ok(reply)
 }
 
@@ -212,7 +212,7 @@ pub(super) async fn list(
     service: &NodeService,
     request: &ListContainersRequest,
 ) -> Result<ListContainersReply, ApiError> {
-    let filters = service.engine.filters(&request.filters)?;
+    let filters = filters(service, &request.filters)?;
     let mut containers = service.engine.list(request.all, &filters);
     if request.sizes {
         let written = super::files::written_bytes(service).await;
@@ -226,14 +226,14 @@ pub(super) async fn list(
 }
 
 pub(super) fn inspect(service: &NodeService, container: &str) -> Result<StandaloneContainer, ApiError> {
-    Ok(service.engine.inspect(container)?.to_proto())
+    Ok(service.inspect(container)?.to_proto())
 }
 
 pub(super) async fn prune(
     service: &NodeService,
     request: &PruneContainersRequest,
 ) -> Result<PruneContainersReply, ApiError> {
-    let filters = service.engine.filters(&request.filters)?;
+    let filters = filters(service, &request.filters)?;
     let before = super::files::written_bytes(service).await;
     let removed = service.engine.prune(&filters).await?;
     let freed = removed.iter().filter_map(|id| before.get(id)).sum();
@@ -241,4 +241,9 @@ pub(super) async fn prune(
         removed: removed.iter().map(ToString::to_string).collect(),
         freed_bytes: freed,
     })
+}
+
+fn filters(service: &NodeService, texts: &[String]) -> Result<Filters, ApiError> {
+    let created_at = |name: &str| service.inspect(name).map(|found| found.created_at);
+    Filters::parse(texts, service.shared.clock.now(), created_at)
 }

@@ -4,22 +4,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use gantry_model::container::{FileChange, FileChangeKind};
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_proto::Convert;
-use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, CopyToStart, DiffContainerReply, Empty, copy_to_input};
-use gantry_rpc::status::to_error;
+use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, DiffContainerReply, Empty, copy_to_input};
 use gantry_runtime::{ChangeKind, CopyError, CopyInOptions, Handle};
-use tokio::sync::mpsc;
 use tonic::Streaming;
 
-use super::super::images::send_bytes;
+use super::super::chunks::{receive_bytes, send_bytes};
 use super::super::permits::Permit;
-use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
-use crate::drivers::blocking;
-use crate::drivers::containers::to_api_error;
-use crate::drivers::images::ChunkReader;
+use super::super::{NodeService, ResponseStream, Target, first_message, no_start};
+use crate::drivers::handle_error::to_api_error;
+use crate::host::{ChunkReader, blocking};
 
 /// Maximum symlinks followed before a path is considered a loop. Same as the kernel's `MAXSYMLINKS`.
 const LINKS_MAX: u32 = 40;
@@ -56,7 +52,7 @@ async fn handle(service: &NodeService, target: &Target) -> Result<Arc<Handle>, A
     .await
 }
 
-fn copy_problem(name: &str, error: &CopyError) -> ApiError {
+fn copy_error(name: &str, error: &CopyError) -> ApiError {
     let code = match error {
         CopyError::NotFound { .. } => ErrorCode::NotFound,
         CopyError::NotADirectory { .. } | CopyError::Archive(_) | CopyError::Subpath { .. } => ErrorCode::Invalid,
@@ -101,14 +97,12 @@ pub(super) async fn copy_from(
         } else {
             container.stat_path(&requested).map(|_| requested)
         };
-        found.map_err(|error| copy_problem(&label, &error))
+        found.map_err(|error| copy_error(&label, &error))
     });
     let path = path.await?;
     Ok(send_bytes(move |sink| {
         let _permit = permit;
-        handle
-            .copy_out(&path, sink)
-            .map_err(|error| copy_problem(&name, &error))
+        handle.copy_out(&path, sink).map_err(|error| copy_error(&name, &error))
     }))
 }
 
@@ -117,66 +111,35 @@ pub(super) async fn export(service: &NodeService, container: &str) -> Result<Res
     let handle = handle(service, &target).await?;
     let name = target.name;
     Ok(send_bytes(move |sink| {
-        handle.export(sink).map_err(|error| copy_problem(&name, &error))
+        handle.export(sink).map_err(|error| copy_error(&name, &error))
     }))
 }
 
 pub(super) async fn copy_to(service: &NodeService, mut input: Streaming<CopyToInput>) -> Result<Empty, ApiError> {
-    let first = input.message().await.map_err(|status| to_error(&status, "copy"))?;
-    let Some(copy_to_input::Input::Start(start)) = first.and_then(|first| first.input) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "copy",
-            "expected a start message first",
-        ));
+    let Some(copy_to_input::Input::Start(start)) = first_message(&mut input, "copy").await?.input else {
+        return Err(no_start("copy"));
     };
     let permit = admit(service, &start.container)?;
     let target = service.target(&start.container).await?;
     let handle = handle(service, &target).await?;
-    let (chunks, source) = mpsc::channel(STREAM_BUFFER);
-    let written = blocking(move || {
+    let data = |message: CopyToInput| match message.input? {
+        copy_to_input::Input::Data(data) => Some(data),
+        copy_to_input::Input::Start(_) => None,
+    };
+    let extract = move |source: ChunkReader| {
         let _permit = permit;
-        extract(&handle, &target.name, &start, ChunkReader::new(source))
-    });
-    let (received, written) = tokio::join!(receive(input, chunks), written);
+        let options = CopyInOptions {
+            owner: (!start.archive).then_some((0, 0)),
+            allow_type_change: false,
+        };
+        let copied = handle.copy_in(&absolute(&start.path), source, options);
+        copied.map_err(|error| copy_error(&target.name, &error))
+    };
+    let (received, written) = receive_bytes(input, "copy", data, extract).await;
     // If the writer aborted, its error is more specific than the stream's.
     written?;
     received?;
     Ok(Empty {})
-}
-
-fn extract(handle: &Handle, name: &str, start: &CopyToStart, source: ChunkReader) -> Result<(), ApiError> {
-    let options = CopyInOptions {
-        owner: (!start.archive).then_some((0, 0)),
-        allow_type_change: false,
-    };
-    let copied = handle.copy_in(&absolute(&start.path), source, options);
-    copied.map_err(|error| copy_problem(name, &error))
-}
-
-async fn receive(
-    mut input: Streaming<CopyToInput>,
-    chunks: mpsc::Sender<Result<Bytes, std::io::Error>>,
-) -> Result<(), ApiError> {
-    loop {
-        match input.message().await {
-            Ok(Some(message)) => {
-                let Some(copy_to_input::Input::Data(data)) = message.input else {
-                    continue;
-                };
-                // If the writer stops reading, it reports its own error.
-                if chunks.send(Ok(data)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            Ok(None) => return Ok(()),
-            Err(status) => {
-                let error = to_error(&status, "copy");
-                let _ = chunks.send(Err(std::io::Error::other(error.to_string()))).await;
-                return Err(error);
-            }
-        }
-    }
 }
 
 pub(super) async fn diff(service: &NodeService, container: &str) -> Result<DiffContainerReply, ApiError> {

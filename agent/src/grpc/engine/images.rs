@@ -1,6 +1,5 @@
 //! RPC handlers to list, inspect, tag, remove and verify this node's images.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
@@ -16,32 +15,18 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::images::in_use;
+use super::super::image_users;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER};
 use super::events;
-use crate::drivers::blocking;
 use crate::drivers::images::wire_info;
 use crate::engine::filters;
 
-/// Runs a store operation on the blocking thread pool.
+/// Like `NodeImages::with_store`, for an operation that can fail.
 async fn with_store<T: Send + 'static>(
     service: &NodeService,
     operation: impl FnOnce(&Store) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    let store = Arc::clone(service.images.store());
-    blocking(move || operation(&store)).await
-}
-
-/// Returns the images used by this node's replicas and containers.
-pub(super) async fn used(service: &NodeService) -> Result<BTreeSet<Digest>, ApiError> {
-    let shared = Arc::clone(&service.shared);
-    let containers = service.engine.images();
-    with_store(service, move |store| {
-        let mut used = in_use(&shared, store)?;
-        used.extend(containers);
-        Ok(used)
-    })
-    .await
+    service.images.with_store(operation).await
 }
 
 /// Resolves an image by reference, digest or digest prefix.
@@ -103,7 +88,7 @@ pub(super) async fn list(service: &NodeService) -> Result<api::ListLocalImagesRe
     let shared = Arc::clone(&service.shared);
     let containers = service.engine.images();
     let images = with_store(service, move |store| {
-        let replicas = in_use(&shared, store)?;
+        let replicas = image_users::of_replicas(&shared, store)?;
         let count = |digest: Digest| {
             let standalone = containers.iter().filter(|used| **used == digest).count();
             u32::try_from(standalone).unwrap_or(u32::MAX) + u32::from(replicas.contains(&digest))
@@ -186,7 +171,6 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
 }
 
 pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) -> Result<PruneImagesReply, ApiError> {
-    let used = used(service).await?;
     let filters = Filters::parse(&request.filters, service.shared.clock.now())?;
     let options = PruneOptions {
         all: request.all,
@@ -194,7 +178,7 @@ pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) ->
         dry_run: request.dry_run,
         rooted: request.dry_run && request.of_cluster,
     };
-    let removed = with_store(service, move |store| {
+    let removed = service.with_used_images(move |store, used| {
         let wanted = |info: &ImageInfo| filters.matches(store, info);
         Ok(store.prune_images(options, &used, wanted)?)
     });
@@ -264,8 +248,9 @@ impl Filters {
 }
 
 pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageReply, ApiError> {
-    let used = used(service).await?;
-    let usage = with_store(service, move |store| Ok(store.usage(&used)?)).await?;
+    let usage = service
+        .with_used_images(move |store, used| Ok(store.usage(&used)?))
+        .await?;
     let written = super::files::written_bytes(service).await;
     let replicas = super::files::replica_bytes(service).await?;
     let replicas_size: u64 = replicas.iter().sum();
@@ -309,8 +294,9 @@ pub(super) async fn disk_usage(service: &NodeService) -> Result<api::DiskUsageRe
 }
 
 pub(super) async fn verify(service: &NodeService, repair: bool) -> Result<api::VerifyImagesReply, ApiError> {
-    let used = used(service).await?;
-    let findings = with_store(service, move |store| Ok(store.verify(&used, repair)?)).await?;
+    let findings = service
+        .with_used_images(move |store, used| Ok(store.verify(&used, repair)?))
+        .await?;
     if repair {
         service.images.refresh();
     }
@@ -341,9 +327,9 @@ fn encode_finding(finding: &Finding) -> api::ImageFinding {
 pub(crate) async fn collect(service: &NodeService) -> Result<(), ApiError> {
     let policy = GcPolicy::default();
     shrink_build_cache(service, policy).await?;
-    let mut used = used(service).await?;
-    used.extend(service.images.uploads().protected(service.shared.clock.now()));
-    let removed = with_store(service, move |store| {
+    let uploaded = service.images.uploads().protected(service.shared.clock.now());
+    let removed = service.with_used_images(move |store, mut used| {
+        used.extend(uploaded);
         let removed = store.collect(&policy, store.disk_usage()?, &used)?;
         Ok((removed, store.disk_usage()?))
     });

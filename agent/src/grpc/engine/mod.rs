@@ -9,7 +9,7 @@ mod events;
 mod files;
 pub(super) mod images;
 mod stats;
-pub(crate) mod volumes;
+pub(super) mod volumes;
 
 use gantry_model::ApiError;
 use gantry_model::object::Role;

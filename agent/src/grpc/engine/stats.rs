@@ -18,8 +18,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
-use crate::drivers::blocking;
-use crate::drivers::containers::to_api_error;
+use crate::drivers::handle_error::to_api_error;
+use crate::host::blocking;
 
 /// Interval between samples of a stats stream.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -3,11 +3,9 @@
 //! **Invariant:** a volume is removed only if no container on this node mounts it, running or not, and no replica that
 //! may still run does. The volume of a terminated replica is removed only when a user names it explicitly.
 
-use std::collections::BTreeMap;
-
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::container::Volume;
-use gantry_model::spec::{Mount, MountKind, VolumeDevice, anonymous_prefix, is_anonymous_volume};
+use gantry_model::spec::{VolumeDevice, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::{ApiError, ByteSize, ErrorCode, Name, ReplicaId, Subject};
 use gantry_proto::Convert;
@@ -17,22 +15,17 @@ use gantry_proto::api::{
 };
 
 use super::super::NodeService;
-use crate::data_dir::Record;
-use crate::drivers::volumes::name_on_node;
-use crate::engine::Engine;
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
-use crate::node::context::Shared;
 use crate::node::report::NodeDynamicInfo;
-use crate::replica::containers;
+use crate::volume_users;
 
 /// Lists all volumes with their users.
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {
     let named = service.engine.context().volumes.named(sizes).await;
-    let names: Vec<&str> = named.iter().map(|volume| volume.name.as_str()).collect();
-    let mut users = users(&service.shared, &service.engine, &names, true)?;
+    let users = volume_users::list(&service.shared, &service.engine)?;
     let volume = |named_volume: crate::drivers::NamedVolume| Volume {
-        users: users.remove(&named_volume.name).unwrap_or_default(),
+        users: volume_users::names(users.iter().filter(|user| user.mounts(&named_volume.name))),
         node: service.node.clone(),
         path: named_volume.path.display().to_string(),
         created_at: named_volume.created_at,
@@ -45,77 +38,20 @@ pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume
     Ok(named.into_iter().map(volume).collect())
 }
 
-/// Maps each volume to the containers and replicas that mount it. Terminated replicas are included only with
-/// `include_terminated`. The anonymous volumes of slots are looked up only if they are among `volumes`.
-pub(crate) fn users(
-    shared: &Shared,
-    engine: &Engine,
-    volumes: &[&str],
-    include_terminated: bool,
-) -> Result<BTreeMap<String, Vec<String>>, ApiError> {
-    let mut users: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    // A shared anonymous volume is still used by its owner.
-    for record in engine.records() {
-        for volume in engine.context().volumes.shared(record.id) {
-            users.entry(volume).or_default().push(record.name.clone());
-        }
+/// Fails if a container mounts the volume, or a replica that may still run.
+fn check_unused(service: &NodeService, volume: &str) -> Result<(), ApiError> {
+    let mut users = volume_users::list(&service.shared, &service.engine)?;
+    users.retain(|user| !user.is_terminated && user.mounts(volume));
+    if users.is_empty() {
+        return Ok(());
     }
-    let mut add_user = |namespace: Option<&Name>, mounts: &[Mount], user: &str| {
-        for mount in mounts {
-            let MountKind::Volume { name, node_name, .. } = &mount.kind else {
-                continue;
-            };
-            if let Some(volume) = name_on_node(namespace, name.as_ref(), node_name.as_deref()) {
-                let users = users.entry(volume).or_default();
-                if !users.iter().any(|known| known == user) {
-                    users.push(user.to_string());
-                }
-            }
-        }
+    let reason = format!("is mounted by {}", volume_users::names(users.iter()).join(", "));
+    // Users cannot remove replicas directly.
+    let hint = match users.iter().any(|user| user.service.is_some()) {
+        true => "scale their service to 0, or delete it",
+        false => "remove these containers first; stopped containers also keep their volumes in use",
     };
-    for record in engine.records() {
-        add_user(None, &record.spec.container.mounts, &record.name);
-    }
-    let mut slots = Vec::new();
-    let mut joined = Vec::new();
-    // On a full disk, a record may lack the last phase.
-    let counts = |record: &Record| {
-        let phases = [
-            Some(record.machine.observed().phase),
-            shared.outbox.phase(record.item.id),
-        ];
-        include_terminated || !phases.into_iter().flatten().any(|phase| phase.is_terminal())
-    };
-    for record in shared.disk.records()?.into_iter().filter(counts) {
-        let namespace = &record.item.namespace;
-        let item = &record.item;
-        slots.push((
-            anonymous_prefix(item.service, item.slot),
-            format!("{namespace}/{}", item.name()),
-        ));
-        let names = record.joined_volumes.values().flatten();
-        joined.extend(names.map(|volume| (volume.clone(), format!("{namespace}/{}", item.name()))));
-        for container in containers(shared, item) {
-            add_user(
-                Some(namespace),
-                &container.mounts,
-                &format!("{namespace}/{}", item.name()),
-            );
-        }
-    }
-    for volume in volumes {
-        let user = slots.iter().find(|(prefix, _)| volume.starts_with(prefix));
-        if let Some((_, user)) = user {
-            users.entry((*volume).to_string()).or_default().push(user.clone());
-        }
-    }
-    for (volume, user) in joined {
-        let users = users.entry(volume).or_default();
-        if !users.contains(&user) {
-            users.push(user);
-        }
-    }
-    Ok(users)
+    Err(ApiError::new(ErrorCode::Conflict, format!("volume {volume}"), reason).hint(hint))
 }
 
 async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, ApiError> {
@@ -191,15 +127,7 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
         service.engine.context().volumes.purge(volume.name).await?;
         return Ok(Empty {});
     }
-    if let Some(users) = users(&service.shared, &service.engine, &[&volume.name], false)?.remove(&volume.name) {
-        let reason = format!("is mounted by {}", users.join(", "));
-        // Only replicas have a namespace, and users cannot remove them directly.
-        let hint = match users.iter().any(|user| user.contains('/')) {
-            true => "scale their service to 0, or delete it",
-            false => "remove these containers first; stopped containers also keep their volumes in use",
-        };
-        return Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", volume.name), reason).hint(hint));
-    }
+    check_unused(service, &volume.name)?;
     let copy = delete(service, volume.name.clone()).await?;
     if let Some(copy) = copy.filter(|_| request.now) {
         service.engine.context().volumes.purge(copy).await?;
@@ -241,10 +169,7 @@ pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalV
 
 /// Serves `NodeAgent.RenameVolume`.
 pub(in crate::grpc) async fn rename(service: &NodeService, name: String, new_name: String) -> Result<Empty, ApiError> {
-    if let Some(users) = users(&service.shared, &service.engine, &[&name], false)?.remove(&name) {
-        let reason = format!("is mounted by {}", users.join(", "));
-        return Err(ApiError::new(ErrorCode::Conflict, format!("volume {name}"), reason));
-    }
+    check_unused(service, &name)?;
     let volumes = &service.engine.context().volumes;
     volumes.rename(name.clone(), new_name.clone()).await?;
     service.shared.dynamic_info.send_modify(|dynamic_info| {

@@ -16,7 +16,7 @@ use gantry_proto::api::{DataPathReport, EntryPoint, FirewallRule, PathProbe};
 use tokio::time::timeout;
 
 use super::{NetworkProbes, PEERS_PROBED_MAX};
-use crate::node::context::ClusterView;
+use crate::node::cluster_view::ClusterView;
 
 /// The report of an overloaded node omits the probes, rather than missing the server's timeout of 10 s.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(7);

@@ -23,8 +23,10 @@ use tokio::sync::{Mutex, watch};
 
 use super::prepare::PrepareError;
 use crate::drivers::volumes::open_if_unused;
-use crate::drivers::{ReadyMount, ReadySource, blocking};
-use crate::node::context::{ClusterView, Shared};
+use crate::drivers::{ReadyMount, ReadySource};
+use crate::host::blocking;
+use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 use crate::node::pod_tokens::Tokens;
 use projected::ProjectedVolume;
 use values::{Values, resolve_user};
@@ -265,7 +267,10 @@ pub(super) async fn follow_changes(
             () = shared.clock.sleep_until(renew_at) => {}
         }
         // Without the lock, so that containers restart while no server responds.
-        renew_at = shared.pod_tokens.renew(shared, item).await;
+        renew_at = shared
+            .pod_tokens
+            .renew(item, &shared.cluster_view, &shared.clock, &shared.outbox)
+            .await;
         let has_set = *changes.borrow();
         if !has_set {
             continue;

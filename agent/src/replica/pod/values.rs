@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::DefaultHasher;
 use std::net::Ipv4Addr;
 
 use gantry_model::Bytes64;
@@ -17,7 +17,7 @@ use gantry_model::spec::{
     PodSettings, PortMapping, ProjectedFile, Projection, Protocol, TokenProjection, User, expand_variables, pod_uid,
 };
 
-use crate::node::context::ClusterView;
+use crate::node::cluster_view::ClusterView;
 use crate::node::pod_tokens::Tokens;
 
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.

@@ -5,14 +5,29 @@ use std::net::IpAddr;
 use gantry_model::container::{Container, ContainerState, ContainerStatus, NetworkMembership, NetworkMode, RunSpec};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::{ContainerSpec, MountKind};
+use gantry_model::{ApiError, ErrorCode};
 
+use super::NodeService;
 use crate::data_dir::Record;
 use crate::drivers::volumes::name_on_node;
 use crate::node::context::Shared;
 use crate::replica::containers;
 
+impl NodeService {
+    /// Returns the API view of a standalone container or a replica.
+    pub(super) fn inspect(&self, text: &str) -> Result<Container, ApiError> {
+        match self.engine.inspect(text) {
+            Err(error) if error.code == ErrorCode::NotFound => {
+                let record = self.shared.disk.find_record(text)?.ok_or(error)?;
+                Ok(to_container(&self.shared, &record, &self.node))
+            }
+            standalone => standalone,
+        }
+    }
+}
+
 /// Returns the replica as if it were a standalone container on this node.
-pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
+fn to_container(shared: &Shared, record: &Record, node: &str) -> Container {
     let item = &record.item;
     let observed = record.machine.observed();
     let spec = &item.spec;
@@ -43,7 +58,7 @@ pub(super) fn to_container(shared: &Shared, record: &Record, node: &str) -> Cont
         ports: spec.ports.clone(),
         state: state(observed),
         written: None,
-        anonymous_volumes: Vec::new(),
+        anonymous_volumes: shared.drivers.volumes.anonymous(item.id),
         spec: RunSpec {
             name: Some(item.name()),
             container: own_container(shared, record),

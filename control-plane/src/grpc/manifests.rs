@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use gantry_apply::kubernetes::is_kubernetes;
 use gantry_compose::Source;
-use gantry_manifests::kubernetes::is_kubernetes;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::manifests_server::Manifests;
 use gantry_proto::api::{ManifestReply, ManifestRequest};

@@ -1,8 +1,8 @@
 //! Checks, plans and applies a Compose project.
 
+use gantry_apply::pulls::{ClusterImages, Pulls, name_secrets};
+use gantry_apply::shared_data;
 use gantry_compose::{Declarations, LoadResult, Options, Severity, Source, load_text};
-use gantry_manifests::pulls::{ClusterImages, Pulls, name_secrets};
-use gantry_manifests::shared_data;
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;

@@ -1,7 +1,7 @@
 //! Checks, plans and applies Kubernetes objects.
 
+use gantry_apply::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_compose::{Severity, Source};
-use gantry_manifests::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_model::ApiError;
 use gantry_proto::api::{ManifestChange, ManifestFormat, ManifestReply, ManifestRequest};
 

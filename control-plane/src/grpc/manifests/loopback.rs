@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use axum::Router;
+use gantry_apply::Cluster;
+use gantry_apply::pulls::ClusterImages;
 use gantry_client::{KubernetesRequest, KubernetesResponse};
-use gantry_manifests::Cluster;
-use gantry_manifests::pulls::ClusterImages;
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::cluster_client::ClusterClient;

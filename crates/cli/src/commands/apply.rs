@@ -5,9 +5,9 @@ pub(super) mod ensure_images;
 mod linked_directory;
 
 use clap::Args;
+use gantry_apply::shared_data;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
-use gantry_manifests::shared_data;
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::change::Action;

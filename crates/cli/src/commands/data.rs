@@ -5,9 +5,9 @@ use std::io::Read;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use gantry_apply::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_manifests::shared_data::{ANNOTATION_SHARED, LABEL_COPIED};
 use gantry_model::resource::{DEFAULT_DATA_KEY, DataObject, Kind, Resource, Spec};
 use gantry_model::spec::DataKind;
 use gantry_model::{ApiError, Bytes64, ErrorCode, Name};

@@ -11,8 +11,8 @@
 
 use std::collections::BTreeSet;
 
+pub use gantry_apply::shared_data::DEFAULT_NAMESPACE;
 use gantry_client::Client;
-pub use gantry_manifests::shared_data::DEFAULT_NAMESPACE;
 use gantry_model::object::{Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 

@@ -42,7 +42,7 @@ pub fn build(workspace: &Path, arguments: impl Iterator<Item = String>) -> Resul
     let version = stage(workspace, &binary, options.architecture, &tree)?;
     let signing = tree.join("usr/share/gantry");
     copy(&key.public, &signing.join("release.pub"), 0o644)?;
-    // Members read the release from this comment; see `crates/api/upgrade/src/signature.rs`.
+    // Members read the release from this comment; see `crates/maintenance/upgrade/src/signature.rs`.
     let comment = format!("gantry {version}");
     key.sign(&tree.join("usr/bin/gantry"), &comment, &signing.join("gantry.minisig"))?;
     let files = [

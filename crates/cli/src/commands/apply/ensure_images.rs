@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use gantry_apply::pulls::{ClusterImages, Pulls, images, name_secrets, registries_to_pull_from, secret_name};
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::ImageSource;
-use gantry_manifests::pulls::{ClusterImages, Pulls, images, name_secrets, registries_to_pull_from, secret_name};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use gantry_apply::pulls::{self, ClusterImages};
 use gantry_client::{Client, Engine};
 use gantry_compose::ImageSource;
-use gantry_manifests::pulls::{self, ClusterImages};
 use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
 use gantry_model::spec::{Application, BuildSpec};

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use gantry_apply::kubernetes::is_kubernetes;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{Files as _, STDIN, Source};
-use gantry_manifests::kubernetes::is_kubernetes;
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::commands::manifest::DiskFiles;

@@ -1,12 +1,12 @@
 //! `gantry check`, `plan`, `apply` and `delete` for Kubernetes manifests, as a client of the Kubernetes API.
 //!
-//! Out of scope: the checks and the requests (`gantry-manifests`).
+//! Out of scope: the checks and the requests (`gantry-apply`).
 
 mod files;
 mod wait;
 
 use gantry_client::Client;
-use gantry_manifests::kubernetes::{Change, Object, Report, Session, parse, validate};
+use gantry_apply::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};

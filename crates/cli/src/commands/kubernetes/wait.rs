@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use gantry_apply::kubernetes::{Object, WORKLOADS};
 use gantry_client::{Client, KubernetesRequest};
 use gantry_kube_objects::Json as _;
-use gantry_manifests::kubernetes::{Object, WORKLOADS};
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::Value;
 

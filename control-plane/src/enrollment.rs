@@ -8,8 +8,9 @@ use gantry_leader::admission::resources::require_user;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef};
 use gantry_pki::{CaDigest, CertificateAuthority, Peer, RetrySecret, Subject, Token, Validity};
 use gantry_proto::Convert;
 use gantry_proto::api::enrollment_server::Enrollment;
@@ -300,9 +301,9 @@ impl EnrollmentService {
 fn report_enrollment(identity: &IdentityRecord, audit: &AuditRecord) -> Vec<Op> {
     let mut ops = Vec::new();
     if identity.role != Role::Agent {
-        let object = format!("{} {}", identity.role, identity.id);
+        let object = ObjectRef::new(identity.role.as_str().into(), &identity.id);
         let message = format!("{} enrolled with token {}", identity.name, audit.credential);
-        ops.push(Op::Record(NewEvent::new(object, "enrolled", message)));
+        ops.push(Op::Record(NewEvent::new(object, EventKind::Enrolled, message)));
     }
     let record = AuditRecord {
         name: audit_target(identity),

@@ -1,8 +1,9 @@
 //! Revocation of admins, nodes and servers. `revocation` applies the result to the listeners.
 
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::event::EventKind;
 use gantry_model::object::{IdentityRecord, Role};
-use gantry_model::{ApiError, ErrorCode, ServerId, Timestamp};
+use gantry_model::{ApiError, ErrorCode, ObjectKind, ObjectRef, ServerId, Timestamp};
 use gantry_pki::CA_LIFETIME;
 use gantry_proto::api::RevokeIdentityRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
@@ -43,9 +44,11 @@ pub async fn revoke(
             }
             add_revocation(&mut transaction, state, record.role, &record.id);
             let message = format!("{} revoked by {actor}", record.name);
-            transaction
-                .ops
-                .push(Op::Record(NewEvent::new(object(record), "revoked", message)));
+            transaction.ops.push(Op::Record(NewEvent::new(
+                ObjectRef::new(record.role.as_str().into(), &record.id),
+                EventKind::Revoked,
+                message,
+            )));
         }
         revoked = Some(IdentityRecord {
             revoked_at: record.revoked_at.or(Some(now)),
@@ -111,8 +114,8 @@ pub async fn revoke_removed_server(context: &Context, server: ServerId) -> Resul
         }
         add_revocation(&mut transaction, state, Role::Server, &id);
         let event = NewEvent::new(
-            format!("server {id}"),
-            "removed",
+            ObjectRef::new(ObjectKind::Server, &id),
+            EventKind::Removed,
             "removed from the cluster and revoked",
         );
         transaction.ops.push(Op::Record(event));

@@ -8,13 +8,14 @@ use std::{fs, io};
 
 use futures::future::join_all;
 use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode, KeyEpoch, ServerId, Timestamp, plural};
+use gantry_model::{ApiError, ErrorCode, KeyEpoch, ObjectRef, ServerId, Timestamp, plural};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Validity};
 use gantry_raft::{Keyring, Options};
 use gantry_rpc::{Channels, Credentials, Remote};
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Outcome, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, Outcome, State, Transaction};
 
 use crate::backup::Backup;
 use crate::config::{ServerConfig, host_of};
@@ -260,7 +261,7 @@ fn apply(mut state: State, term: u64, transaction: &Transaction) -> Result<State
 }
 
 fn warning(message: String) -> Op {
-    Op::Record(NewEvent::new("cluster", EVENT_WARNING, message))
+    Op::Record(NewEvent::new(ObjectRef::cluster(), EventKind::Warning, message))
 }
 
 fn time(at: Timestamp) -> jiff::Timestamp {

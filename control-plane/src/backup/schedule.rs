@@ -11,9 +11,10 @@ use std::{fs, io};
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_leader::admission::Decision;
 use gantry_leader::record_once;
-use gantry_model::{ApiError, DurationMs, ErrorCode, ServerId, Timestamp};
+use gantry_model::event::EventKind;
+use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectKind, ObjectRef, ServerId, Timestamp};
 use gantry_rpc::task::spawn_blocking;
-use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
+use gantry_state::{NewEvent, State, Transaction};
 use tokio_util::sync::CancellationToken;
 
 use super::{Protection, Recipient, internal, is_encrypted, record, take};
@@ -81,7 +82,11 @@ async fn report(context: &Context, error: &ApiError) {
     let message = format!("scheduled backup failed: {error}");
     tracing::warn!("{message}");
     let decide = |state: &State| {
-        let event = NewEvent::new(format!("server {}", context.server), EVENT_WARNING, message.as_str());
+        let event = NewEvent::new(
+            ObjectRef::new(ObjectKind::Server, context.server.to_string()),
+            EventKind::Warning,
+            message.as_str(),
+        );
         Ok(Decision {
             transaction: Transaction::new(context.env.now(), Vec::from_iter(record_once(state, event))),
             changes: Vec::new(),

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::event::EventKind;
 use gantry_model::object::{Role, UnlockKey};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, ObjectKind, ObjectRef};
 use gantry_proto::api::keys_client::KeysClient;
 use gantry_proto::api::keys_server::Keys;
 use gantry_proto::api::{
@@ -108,7 +109,14 @@ impl KeysService {
                     Some(None) => "removed the unlock key; rotating the data keys",
                     Some(Some(_)) => "set a new unlock key; rotating the data keys",
                 };
-                ops = vec![Op::put(after), Op::Record(NewEvent::new(object, "updated", message))];
+                ops = vec![
+                    Op::put(after),
+                    Op::Record(NewEvent::new(
+                        ObjectRef::new(ObjectKind::Cluster, &before.name),
+                        EventKind::Updated,
+                        message,
+                    )),
+                ];
             }
             Ok(Decision {
                 transaction: Transaction::new(self.context.env.now(), ops).requiring(unchanged(state, Key::Cluster)),

@@ -10,10 +10,11 @@ use gantry_leader::admission::Decision;
 use gantry_leader::volumes::deletion::{self, Step};
 use gantry_leader::volumes::renaming;
 use gantry_leader::volumes::retention::{self, Expendable};
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
-use gantry_model::{ApiError, NodeId, Timestamp};
+use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp};
 use gantry_proto::internal::RenameVolumeRequest;
-use gantry_state::{EVENT_WARNING, NewEvent, State, Transaction};
+use gantry_state::{NewEvent, State, Transaction};
 
 use crate::context::Context;
 use crate::leader_state::TermHandle;
@@ -143,7 +144,7 @@ async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
             "removed {} before the end of its retention period, because of disk pressure",
             copy.name
         );
-        let event = NewEvent::new(format!("node {}", node.name), EVENT_WARNING, message);
+        let event = NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message);
         let ops = Vec::from_iter(gantry_leader::record_once(&context.raft.state(), event));
         if !ops.is_empty() {
             context.raft.propose(Transaction::new(context.env.now(), ops)).await?;

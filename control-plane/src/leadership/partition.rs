@@ -9,8 +9,9 @@ use arc_swap::ArcSwapOption;
 use futures::future::BoxFuture;
 use gantry_env::{Env, FreshIds, System};
 use gantry_leader::admission::Decision;
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterConfig, ClusterRecord, IdentityRecord, Node, NodeFacts, NodeStatus, Role};
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ServerId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ObjectRef, ServerId, Timestamp};
 use gantry_pki::{CertificateAuthority, Subject, Validity};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{Options, Peer, Replicated, Transport, TransportError};
@@ -237,7 +238,11 @@ async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
     let isolated = &servers[old].context;
     net.isolate(Some(isolated.server));
     // This entry reaches only the log of the isolated leader.
-    let event = Op::Record(NewEvent::new("node alpha", "decided", "while cut off"));
+    let event = Op::Record(NewEvent::new(
+        ObjectRef::node("alpha"),
+        EventKind::from("decided"),
+        "while cut off",
+    ));
     let decision = Transaction::new(System.now(), vec![event]).requiring(Precondition::Term(term.term));
     let proposing = task::spawn({
         let raft = isolated.raft.clone();
@@ -268,7 +273,7 @@ async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
         .map(|proposed| proposed.outcome);
     assert!(!matches!(outcome, Ok(Outcome::Committed { .. })), "{outcome:?}");
     let read = isolated.raft.linearizable().await.expect("quorum is restored");
-    assert!(read.events().all(|event| event.kind != "decided"));
+    assert!(read.events().all(|event| event.kind != EventKind::from("decided")));
     for server in servers {
         server.shutdown().await;
     }
@@ -333,7 +338,7 @@ async fn a_server_that_missed_a_revocation_lets_the_admin_neither_write_nor_read
     let connected = &servers[0].context;
     let isolated = &servers[2].context;
     let admin = IdentityRecord::new(Role::Admin, "laptop", "laptop", Timestamp(1), Timestamp(u64::MAX));
-    let write = Op::Record(NewEvent::new("cluster", "updated", "by the admin"));
+    let write = Op::Record(NewEvent::new(ObjectRef::cluster(), EventKind::Updated, "by the admin"));
     let admit_write = async || admit(isolated, &admin, Audit::Write).await;
     let completed = with_leader(&admit_write).await.expect("the admin is valid");
     let committed = completed.call.clone().scope(commit(isolated, &write)).await;

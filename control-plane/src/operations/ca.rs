@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, Role};
 use gantry_model::resource::{Kind, Spec};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ErrorCode, ObjectKind, ObjectRef, Timestamp};
 use gantry_pki::{CaDigest, CertificateAuthority};
 use gantry_proto::Convert;
 use gantry_proto::api::rotate_ca_request::Step;
@@ -54,7 +55,11 @@ pub async fn rotate(context: &Context, request: &RotateCaRequest) -> Result<CaSt
         };
         if let Some(message) = message {
             cluster.keys.ca_generation += 1;
-            let event = NewEvent::new(format!("cluster {}", cluster.name), "updated", message);
+            let event = NewEvent::new(
+                ObjectRef::new(ObjectKind::Cluster, &cluster.name),
+                EventKind::Updated,
+                message,
+            );
             ops.extend([Op::put(cluster), Op::Record(event)]);
         }
         Ok(Decision {

@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 
 use gantry_auth::Authorizer;
 use gantry_leader::admission::{Decision, policy, unchanged};
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, Precondition, State};
+use gantry_model::{ApiError, ErrorCode, Name, ObjectKind, ObjectRef};
+use gantry_state::{Key, NewEvent, Object, Op, Precondition, State};
 
 /// The users and groups whom a write makes root on every node.
 struct NewEditors {
@@ -213,11 +214,11 @@ impl NewEditors {
     /// Adds a warning and an event.
     fn report(&self, decision: &mut Decision) {
         let namespace = &self.namespace;
-        let object = format!("namespace {namespace}");
+        let object = ObjectRef::new(ObjectKind::Namespace, namespace);
         let editors = policy::list(&self.editors);
         let message = format!("is privileged, which makes its editors root on every node: {editors}");
         decision.warn_of_namespace(namespace, &format!("{object} {message}"));
-        let event = NewEvent::new(object, EVENT_WARNING, truncate(&message, MESSAGE_BYTES_MAX));
+        let event = NewEvent::new(object, EventKind::Warning, truncate(&message, MESSAGE_BYTES_MAX));
         decision.transaction.ops.push(Op::Record(event));
     }
 }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::explain::Event;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::event::Event;
+use gantry_model::{ApiError, ErrorCode, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, EventBatch, EventsRequest};
 use gantry_rpc::task;
@@ -93,37 +93,27 @@ async fn follow(context: &Context, mut request: EventsRequest, batches: &Outbox<
     }
 }
 
-/// Returns whether the object of an event, such as `service shop/web`, is in the namespace. Empty means all namespaces.
-fn is_within(object: &str, namespace: &str) -> bool {
-    namespace.is_empty() || namespace_of(object) == Some(namespace)
-}
-
-/// Returns the namespace of the object of an event, if it has one.
-pub fn namespace_of(object: &str) -> Option<&str> {
-    let (kind, name) = object.split_once(' ').unwrap_or_default();
-    // The names of images and nodes may contain a slash too.
-    let is_namespaced = matches!(
-        kind,
-        "service" | "replica" | "revision" | "config" | "secret" | "volume"
-    );
-    name.split_once('/').filter(|_| is_namespaced).map(|(own, _)| own)
+/// Returns whether the object of an event is in the namespace. Empty means all namespaces.
+fn is_within(object: &ObjectRef, namespace: &str) -> bool {
+    namespace.is_empty() || object.namespace.as_str() == namespace
 }
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ObjectKind;
+
     use super::*;
 
     #[test]
     fn events_are_matched_by_the_namespace_of_their_object() {
-        assert!(is_within("replica shop/web.1", "shop") && is_within("node alpha", ""));
+        assert!(is_within(&ObjectRef::service("shop", "web"), "shop") && is_within(&ObjectRef::node("alpha"), ""));
         for object in [
-            "service shop2/web",
-            "image shop/web",
-            "node shop/1",
-            "service other/a shop/b",
-            "shop",
+            ObjectRef::service("shop2", "web"),
+            ObjectRef::new(ObjectKind::Image, "shop/web"),
+            ObjectRef::node("shop/1"),
+            ObjectRef::cluster(),
         ] {
-            assert!(!is_within(object, "shop"), "{object}");
+            assert!(!is_within(&object, "shop"), "{object}");
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Node updates and removal.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, ErrorCode, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, Precondition, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 
 use crate::context::Context;
 use crate::current_call::Call;
@@ -129,7 +130,11 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
     }));
     ops.extend(abandoned.map(Op::Record));
     ops.push(Op::Delete(Key::Node(node.id)));
-    ops.push(Op::Record(NewEvent::new(object, "removed", "removed from the cluster")));
+    ops.push(Op::Record(NewEvent::new(
+        ObjectRef::node(&node.name),
+        EventKind::Removed,
+        "removed from the cluster",
+    )));
     let key = Key::Node(node.id);
     let modified = state.modified(&key);
     let mut transaction = Transaction::new(context.env.now(), ops).requiring(Precondition::Unchanged { key, modified });
@@ -179,7 +184,11 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
     }
     let object = format!("node {}", node.name);
     if request.abandon_volumes {
-        return Ok(Some(NewEvent::new(object, EVENT_WARNING, format!("abandoned {list}"))));
+        return Ok(Some(NewEvent::new(
+            ObjectRef::node(&node.name),
+            EventKind::Warning,
+            format!("abandoned {list}"),
+        )));
     }
     let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
     let hint =

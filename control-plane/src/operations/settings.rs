@@ -5,12 +5,13 @@ use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
 use gantry_leader::admission::{Decision, unchanged};
+use gantry_model::event::EventKind;
 use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::pools::POOLS_MAX;
 use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectKind, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
@@ -67,7 +68,13 @@ async fn change(
             .validate()
             .map_err(|violations| violations.into_error("cluster settings"))?;
         let put = (after != before).then(|| Op::Put(Box::new(Object::from(after.clone()))));
-        let event = |text| Op::Record(NewEvent::new(format!("cluster {}", after.name), "updated", text));
+        let event = |text| {
+            Op::Record(NewEvent::new(
+                ObjectRef::new(ObjectKind::Cluster, &after.name),
+                EventKind::Updated,
+                text,
+            ))
+        };
         let events = differences(&before.config, &after.config).map(event);
         let write = Transaction::new(context.env.now(), put.into_iter().chain(events).collect());
         Ok(Decision {

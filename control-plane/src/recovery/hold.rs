@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::refused_nodes;
+use gantry_model::event::EventKind;
 use gantry_model::fence::replacement_delay;
 use gantry_model::limits::truncate;
 use gantry_model::object::RecoveryHold;
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{LocalKind, VOLUME_SLOT};
-use gantry_model::{ApiError, DurationMs, NodeId, plural};
+use gantry_model::{ApiError, DurationMs, NodeId, ObjectRef, plural};
 use gantry_proto::internal::AnnounceRecoveryReply;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use super::{announce, liveness};
 use crate::context::Context;
@@ -145,7 +146,7 @@ async fn update(
                     None => "scheduling has resumed".to_string(),
                 };
                 tracing::info!("{message}");
-                let event = NewEvent::new("cluster", "recovery", message);
+                let event = NewEvent::new(ObjectRef::cluster(), EventKind::Recovery, message);
                 transaction.ops = vec![Op::put(cluster), Op::Record(event)];
             }
         }
@@ -237,7 +238,7 @@ impl Findings {
                 findings.older_volumes(state)
             );
             let message = truncate(&message, gantry_model::limits::MESSAGE_BYTES_MAX);
-            let event = NewEvent::new("cluster", EVENT_WARNING, message);
+            let event = NewEvent::new(ObjectRef::cluster(), EventKind::Warning, message);
             findings.corrections.push(Op::Record(event));
         }
         findings

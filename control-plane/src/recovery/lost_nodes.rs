@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 use gantry_leader::admission::Decision;
 use gantry_leader::record_once;
-use gantry_leader::refused_nodes::EVENT_REFUSED;
-use gantry_model::ApiError;
+use gantry_model::event::EventKind;
 use gantry_model::object::Role;
+use gantry_model::{ApiError, ObjectRef};
 use gantry_rpc::status::lost_identity;
 use gantry_state::{NewEvent, State, Transaction};
 
@@ -31,5 +31,5 @@ pub(crate) async fn report(context: &Context, id: &str, source: IpAddr) {
 pub(super) fn refusal(id: &str, source: IpAddr) -> NewEvent {
     let error = lost_identity(Role::Agent, id);
     let message = format!("refused at {source}, because it {}; {}", error.reason, error.hint);
-    NewEvent::new(format!("node {id}"), EVENT_REFUSED, message)
+    NewEvent::new(ObjectRef::node(id), EventKind::UnknownNode, message)
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use gantry_leader::duplicate::{self, Decision, Observation};
 use gantry_leader::{NodeInfo, admission, record_once};
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::system_ports::host_of;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectRef};
 use gantry_rpc::status::Rejection;
 use gantry_state::{NewEvent, State, Transaction};
 use tonic::Status;
@@ -84,7 +85,7 @@ async fn reject(context: &Context, known: &Node, source: IpAddr, detail: &str) -
         "two machines claim this node's identity: it belongs to the one at {}, and the one at {source} is refused as a clone",
         known.address
     );
-    record_duplicate(context, &object, &reason).await;
+    record_duplicate(context, known, &reason).await;
     tracing::warn!(node = known.name, "{reason}");
     let hint = format!(
         "to add this machine as a new node, get a new token from `gantry cluster token create agent` and start the agent with \
@@ -106,14 +107,17 @@ async fn require_confirmation(context: &Context, known: &Node, request: &NodeInf
         duplicate::LABEL_MOVED_TO,
         host_of(&request.address)
     );
-    record_duplicate(context, &object, &format!("{reason}; {hint}")).await;
+    record_duplicate(context, known, &format!("{reason}; {hint}")).await;
     Rejection::Contested.status(&ApiError::new(ErrorCode::Conflict, object, reason).hint(hint))
 }
 
 /// Records a `duplicate` event unless it repeats a recent one.
-async fn record_duplicate(context: &Context, object: &str, message: &str) {
+async fn record_duplicate(context: &Context, node: &Node, message: &str) {
     let decide = |state: &State| {
-        let event = record_once(state, NewEvent::new(object, "duplicate", message));
+        let event = record_once(
+            state,
+            NewEvent::new(ObjectRef::node(&node.name), EventKind::Duplicate, message),
+        );
         Ok(admission::Decision {
             transaction: Transaction::new(context.env.now(), event.into_iter().collect()),
             changes: Vec::new(),

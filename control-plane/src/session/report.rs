@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_leader::{EVENT_QUARANTINED, MetricSample, Report, record_once, report};
+use gantry_leader::{MetricSample, Report, record_once, report};
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
-use gantry_state::{EVENT_WARNING, NewEvent, Op, State};
+use gantry_state::{NewEvent, Op, State};
 
 use crate::node_images::record_of;
 
@@ -53,7 +54,7 @@ fn warning(state: &State, node: NodeId, warning: &ReplicaWarning) -> Option<Op> 
         return None;
     }
     let message = truncate(&warning.message, MESSAGE_BYTES_MAX).to_string();
-    record_once(state, NewEvent::new(replica.object(), EVENT_WARNING, message))
+    record_once(state, NewEvent::new(replica.reference(), EventKind::Warning, message))
 }
 
 /// The images that a node reported, by digest, with whether they are pinned. `None` marks an image that the node may
@@ -174,15 +175,15 @@ pub fn quarantine(state: &State, node: NodeId, rejected: &[ApiError]) -> Vec<Op>
         truncate(&message, MESSAGE_BYTES_MAX).to_string()
     });
     let new = messages.filter(|message| !recorded.contains(message));
-    new.map(|message| Op::Record(NewEvent::new(format!("node {name}"), EVENT_QUARANTINED, message)))
+    new.map(|message| Op::Record(NewEvent::new(ObjectRef::node(&name), EventKind::Quarantined, message)))
         .collect()
 }
 
 /// Returns the messages of a node's quarantine events that the history still has, newest first.
 #[must_use]
 pub fn quarantined(state: &State, node_name: &str) -> Vec<String> {
-    let object = format!("node {node_name}");
+    let object = ObjectRef::node(node_name);
     let events = state.events().rev();
-    let own = events.filter(|event| event.kind == EVENT_QUARANTINED && event.object == object);
+    let own = events.filter(|event| event.kind == EventKind::Quarantined && event.object == object);
     own.map(|event| event.message).collect()
 }

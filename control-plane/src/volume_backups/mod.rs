@@ -11,10 +11,11 @@ use std::time::Duration;
 use gantry_leader::admission::Decision;
 use gantry_leader::admission::policy::check_repository;
 use gantry_leader::volumes::backups::{self, Outcome};
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, Node, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, DataKind};
-use gantry_model::{ApiError, ErrorCode, MoveId, Name, NodeId, Timestamp};
+use gantry_model::{ApiError, ErrorCode, MoveId, Name, NodeId, ObjectRef, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{VolumeProtection, VolumeSnapshot};
 use gantry_proto::internal::{
@@ -22,7 +23,7 @@ use gantry_proto::internal::{
     RestoredVolume, SnapshotList, VolumeRepository,
 };
 use gantry_rpc::status::to_error;
-use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
+use gantry_state::{NewEvent, Op, State, Transaction};
 use tonic::{Response, Status};
 
 use crate::agent_client::agent;
@@ -292,10 +293,10 @@ fn other_writes(state: &State, series: &BackupSeries, reply: &BackUpVolumeReply,
         ..series.clone()
     });
     let warnings = reply.warnings.iter().take(WARNINGS_MAX).map(|warning| {
-        let object = format!("volume {}/{}", series.namespace, series.volume);
+        let object = ObjectRef::volume(&series.namespace, &series.volume);
         Op::Record(NewEvent::new(
             object,
-            EVENT_WARNING,
+            EventKind::Warning,
             truncate(warning, MESSAGE_BYTES_MAX),
         ))
     });

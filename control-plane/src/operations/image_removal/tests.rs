@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use gantry_leader::catalog::{Removal, add_location, is_listed};
+use gantry_model::event::EventKind;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
     Availability, ImageRecord, ManifestMetadata, Node, NodeFacts, NodeStatus, RepositoryManifest, TagRecord,
@@ -337,9 +338,12 @@ fn an_oversized_image_is_quarantined_once_and_the_others_are_recorded() {
     report(&mut state, 1, None, &reported);
     assert!(state.image(&digest(2).to_string()).is_none());
     assert!(state.image(&digest(3).to_string()).is_some());
-    let events: Vec<_> = state.events().filter(|event| event.kind == "quarantined").collect();
+    let events: Vec<_> = state
+        .events()
+        .filter(|event| event.kind == EventKind::Quarantined)
+        .collect();
     assert_eq!(events.len(), 1, "{events:?}");
-    assert_eq!(events[0].object, "node n1");
+    assert_eq!(events[0].object.to_string(), "node n1");
 }
 
 #[test]

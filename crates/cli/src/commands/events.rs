@@ -5,7 +5,7 @@
 use clap::Args;
 use gantry_client::{Client, Engine, EventWatch, stream_problem};
 use gantry_env::{Env, System};
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, WatchEventsRequest};
@@ -204,12 +204,17 @@ fn format_cluster_events(events: Vec<Event>, args: &EventsArgs, subjects: &[Stri
     let selected = events
         .into_iter()
         .filter(|event| matches_filters(event, &args.filter, subjects));
-    let formatted = selected.map(|event| FormattedEvent {
-        at: event.at,
-        line: line(event.at, &event.object, &event.kind, &message_with_actor(&event)),
-        docker: docker_swarm_event(&event),
-        json: json!(event),
-        object: event.object,
+    let formatted = selected.map(|event| {
+        let object = event.object.to_string();
+        let mut json = json!(event);
+        json["object"] = object.as_str().into();
+        FormattedEvent {
+            at: event.at,
+            line: line(event.at, &object, &event.kind.to_string(), &message_with_actor(&event)),
+            docker: docker_swarm_event(&event),
+            json,
+            object,
+        }
     });
     formatted.collect()
 }
@@ -225,12 +230,12 @@ fn message_with_actor(event: &Event) -> String {
 /// Filters with the same key are alternatives. Image and volume filters exclude all cluster events. A subject
 /// without a namespace matches in all of them.
 fn matches_filters(event: &Event, filters: &[String], subjects: &[String]) -> bool {
-    let (kind, name) = event.object.split_once(' ').unwrap_or((event.object.as_str(), ""));
-    let unqualified = name.find('/').map_or("", |at| &name[at..]);
-    let is_subject = matches!(kind, "service" | "replica")
+    let name = event.object.qualified_name();
+    let unqualified = format!("/{}", event.object.local_name());
+    let is_subject = event.object.service_name().is_some()
         && subjects
             .iter()
-            .any(|subject| names::belongs_to(name, subject) || names::belongs_to(unqualified, subject));
+            .any(|subject| names::belongs_to(&name, subject) || names::belongs_to(&unqualified, subject));
     let pairs = filters.iter().filter_map(|filter| filter.split_once('='));
     let matches_key = |key: &str, found: &str| {
         let mut requested = pairs.clone().filter(|(of, _)| *of == key).peekable();
@@ -238,8 +243,8 @@ fn matches_filters(event: &Event, filters: &[String], subjects: &[String]) -> bo
     };
     let mut keys = pairs.clone().map(|(key, _)| key);
     keys.all(|key| matches!(key, "type" | "event") || is_subject && matches!(key, "service" | "container"))
-        && matches_key("type", kind)
-        && matches_key("event", &event.kind)
+        && matches_key("type", &event.object.kind.to_string())
+        && matches_key("event", &event.kind.to_string())
 }
 
 fn node_events(batch: EngineEvents) -> Result<Vec<FormattedEvent>, ApiError> {
@@ -289,9 +294,9 @@ fn docker(event: &EngineEvent) -> Value {
 
 /// Returns a cluster event in the format of a Docker Swarm event.
 fn docker_swarm_event(event: &Event) -> Value {
-    let (kind, name) = event.object.split_once(' ').unwrap_or((&event.object, ""));
+    let name = event.object.qualified_name();
     json!({
-        "Type": kind,
+        "Type": event.object.kind,
         "Action": event.kind,
         "Status": event.kind,
         "ID": name,
@@ -329,14 +334,24 @@ fn line(at: Timestamp, object: &str, what: &str, message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::event::EventKind;
+    use gantry_model::{ObjectKind, ObjectRef};
+
     use super::*;
 
-    fn event(object: &str, kind: &str) -> Event {
+    /// Returns an event of the replica `shop/web.2`.
+    fn event(kind: EventKind) -> Event {
+        let mut object = ObjectRef::namespaced(ObjectKind::Replica, "shop", "web");
+        object.replica = Some(gantry_model::ReplicaRef {
+            slot: gantry_model::object::Slot::Index(2),
+            id: gantry_model::ReplicaId(1),
+        });
         Event {
             sequence: 1,
             at: Timestamp(1000),
-            object: object.to_string(),
-            kind: kind.to_string(),
+            object,
+            kind,
+            related: None,
             message: String::new(),
             actor: String::new(),
         }
@@ -353,7 +368,7 @@ mod tests {
             line(at, "node a", "ready", ""),
             "1970-01-01T00:00:01.000Z  node a  ready\n"
         );
-        let cluster_events = docker_swarm_event(&event("replica shop/web.2", "failed"));
+        let cluster_events = docker_swarm_event(&event(EventKind::Failed));
         assert_eq!(
             (&cluster_events["Type"], &cluster_events["Actor"]["ID"]),
             (&json!("replica"), &json!("shop/web.2"))
@@ -379,7 +394,7 @@ mod tests {
 
     #[test]
     fn message_names_the_actor() {
-        let mut scaled = event("service shop/web", "scaled");
+        let mut scaled = event(EventKind::Updated);
         scaled.message = "2 replicas".to_string();
         assert_eq!(message_with_actor(&scaled), "2 replicas");
         scaled.actor = "alice".to_string();
@@ -388,7 +403,7 @@ mod tests {
 
     #[test]
     fn filters_apply_to_cluster_events() {
-        let failed = event("replica shop/web.2", "failed");
+        let failed = event(EventKind::Failed);
         for (filters, expected) in [
             (vec![], true),
             (vec!["type=replica"], true),

@@ -4,10 +4,11 @@
 //! Out of scope: authorization and calls to nodes (`control-plane`).
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, Service, TagRecord};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::ContainerSpec;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, Timestamp};
+use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, ObjectKind, ObjectRef, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
 
 use crate::admission::{Decision, unchanged};
@@ -130,7 +131,7 @@ pub fn point_tag(state: &State, reference: &str, digest: &str, actor: &str, tran
         .require
         .push(unchanged(state, Key::Tag(tag.reference.clone())));
     transaction.ops.push(Op::Put(Box::new(Object::Tag(tag))));
-    transaction.ops.push(event(reference, "tagged", message));
+    transaction.ops.push(event(reference, EventKind::Tagged, message));
 }
 
 /// Stores a successful pull for a service. It creates the image's tag, and moves an existing one only for a refresh.
@@ -155,18 +156,26 @@ pub fn record_pull(state: &State, env: &dyn Env, pull: &Pull, pulled: &str) -> R
 /// Returns the event for a deleted tag.
 #[must_use]
 pub fn tag_removed(tag: &TagRecord) -> Op {
-    event(&tag.reference, "untagged", format!("pointed at {}", tag.digest))
+    event(
+        &tag.reference,
+        EventKind::Untagged,
+        format!("pointed at {}", tag.digest),
+    )
 }
 
 /// Returns the event for an object restored after a failed removal, if it is a tag.
 fn tag_restored(object: &Object) -> Option<Op> {
     let Object::Tag(tag) = object else { return None };
     let message = format!("restored to {} after a failed removal", tag.digest);
-    Some(event(&tag.reference, "tagged", message))
+    Some(event(&tag.reference, EventKind::Tagged, message))
 }
 
-fn event(reference: &str, kind: &str, message: String) -> Op {
-    Op::Record(NewEvent::new(format!("image {reference}"), kind, message))
+fn event(reference: &str, kind: EventKind, message: String) -> Op {
+    Op::Record(NewEvent::new(
+        ObjectRef::new(ObjectKind::Image, reference),
+        kind,
+        message,
+    ))
 }
 
 /// The image or tags to remove.

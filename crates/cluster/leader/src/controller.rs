@@ -17,12 +17,13 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
-use gantry_model::{DurationMs, MoveId, NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{Acks, InvariantViolation, View, WatchStatus, check_invariants, disrupted_budget_members};
 use gantry_scheduler::{ExplanationCache, Request, SchedulerCache};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
@@ -31,11 +32,11 @@ use statuses::StatusWriter;
 
 use self::op_effects::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
 use self::queue::Work;
+use crate::Clocks;
 use crate::moves::Mover;
 use crate::tasks::autoscale::{Autoscaler, MetricSample};
 use crate::tasks::rebalance::Rebalancer;
 use crate::watchers::Watchers;
-use crate::{Clocks, EVENT_QUARANTINED};
 
 /// Backoff after a failed write, so that a cluster without quorum is not hammered.
 const FAILURE_BACKOFF: DurationMs = DurationMs(100);
@@ -479,9 +480,17 @@ impl Controller {
             } else {
                 None
             };
-            let object = node.map_or_else(|| key.to_string(), |node| format!("node {}", node.name));
-            let message = format!("ignored by the scheduler: {reason}");
-            let event = NewEvent::new(object, EVENT_QUARANTINED, truncate(&message, MESSAGE_BYTES_MAX));
+            let (object, message) = match node {
+                Some(node) => (
+                    ObjectRef::node(&node.name),
+                    format!("ignored by the scheduler: {reason}"),
+                ),
+                None => (
+                    ObjectRef::cluster(),
+                    format!("{key} is ignored by the scheduler: {reason}"),
+                ),
+            };
+            let event = NewEvent::new(object, EventKind::Quarantined, truncate(&message, MESSAGE_BYTES_MAX));
             self.pending.push_back(Op::Record(event));
         }
     }

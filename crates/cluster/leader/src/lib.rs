@@ -40,4 +40,4 @@ pub use nodes::{Leases, NodeInfo, Report, duplicate, is_valid_name, register, re
 pub use session::{Session, SessionUpdate};
 pub use tasks::autoscale::{AUTOSCALE_INTERVAL, MetricSample};
 pub use tasks::tunnel_keys::rotate_tunnels;
-pub use writes::{EVENT_QUARANTINED, record_once};
+pub use writes::record_once;

@@ -5,17 +5,15 @@
 use std::collections::BTreeSet;
 
 use gantry_model::NodeId;
+use gantry_model::event::EventKind;
 use gantry_state::State;
-
-/// The kind of the event of a refusal. Its object is `node ID`.
-pub const EVENT_REFUSED: &str = "unknown_node";
 
 /// Returns the nodes that were refused, and have neither registered nor been revoked since. Reads all events.
 #[must_use]
 pub fn find(state: &State) -> BTreeSet<NodeId> {
-    let refusals = state.events().filter(|event| event.kind == EVENT_REFUSED);
+    let refusals = state.events().filter(|event| event.kind == EventKind::UnknownNode);
     refusals
-        .filter_map(|event| event.object.strip_prefix("node ")?.parse::<NodeId>().ok())
+        .filter_map(|event| event.object.name.parse::<NodeId>().ok())
         .filter(|node| state.node(*node).is_none() && !state.is_revoked(&node.to_string()))
         .collect()
 }

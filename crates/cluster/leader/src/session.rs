@@ -230,9 +230,9 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::Timestamp;
     use gantry_model::assignment::Assignment;
     use gantry_model::object::Node;
+    use gantry_model::{ObjectRef, Timestamp};
     use gantry_state::{Change, Op, Transaction};
 
     /// Sets the address of node 2.
@@ -288,7 +288,7 @@ mod tests {
         let [Op::Record(event)] = &failures[..] else {
             panic!("expected one event: {failures:?}");
         };
-        assert_eq!(event.object, format!("node {}", NodeId(1)));
+        assert_eq!(event.object, ObjectRef::node(NodeId(1).to_string()));
         assert!(event.message.contains("injected"), "{}", event.message);
 
         let retried = sent(session.refresh(&leases, &mut subscriptions, || &mut acks));

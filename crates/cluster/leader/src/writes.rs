@@ -21,6 +21,3 @@ pub fn record_once(state: &State, event: NewEvent) -> Option<Op> {
     let is_repeated = recent.any(|known| known.object == event.object && known.message == event.message);
     (!is_repeated).then_some(Op::Record(event))
 }
-
-/// Kind of the event that is recorded when an object or report is quarantined.
-pub const EVENT_QUARANTINED: &str = "quarantined";

@@ -116,11 +116,12 @@ impl<'de> Visitor<'de> for TransactionBytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gantry_model::Timestamp;
+    use gantry_model::event::EventKind;
+    use gantry_model::{ObjectRef, Timestamp};
     use gantry_state::{NewEvent, Op};
 
     fn transaction() -> Transaction {
-        let event = NewEvent::new("node alpha", "joined", "joined at 10.0.0.1");
+        let event = NewEvent::new(ObjectRef::node("alpha"), EventKind::Joined, "joined at 10.0.0.1");
         Transaction::new(Timestamp(7), vec![Op::Record(event)])
     }
 

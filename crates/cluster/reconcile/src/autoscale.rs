@@ -15,8 +15,6 @@ use gantry_state::State;
 
 use crate::calendar::latest_run;
 
-/// The event kind recorded when the autoscaler changes a replica count.
-pub const EVENT_SCALED: &str = "autoscaled";
 /// Tolerated deviation of usage from the target, in thousandths (`horizontal-pod-autoscaler-tolerance`).
 pub const SCALE_TOLERANCE_PERMILLE: u64 = 100;
 /// The scale-down stabilization window (`horizontal-pod-autoscaler-downscale-stabilization`).

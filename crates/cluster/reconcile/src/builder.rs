@@ -6,6 +6,7 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{NodeStatus, Replica, Rollout, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
@@ -327,8 +328,8 @@ impl<'a> PlanBuilder<'a> {
     }
 
     /// Records an event for the service.
-    pub(crate) fn record(&mut self, kind: &str, message: impl Into<String>) {
-        self.push(Op::Record(NewEvent::new(self.service.object(), kind, message)));
+    pub(crate) fn record(&mut self, kind: EventKind, message: impl Into<String>) {
+        self.push(Op::Record(NewEvent::new(self.service.reference(), kind, message)));
     }
 
     /// Requeues the service no later than `at`.

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service, ServiceNetwork};
 use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, PodNaming, ServiceSpec};
@@ -60,7 +61,7 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
     let late = builder.view.now.since(due);
     if cron.starting_deadline.is_some_and(|deadline| late > deadline) {
         builder.record(
-            "run_missed",
+            EventKind::RunMissed,
             format!("it was due {late} ago, past its starting deadline"),
         );
         return;
@@ -68,19 +69,19 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
     let cluster_counts = builder.view.state.counts();
     if cluster_counts.replicas_for(builder.service.spec.mode) > cluster_counts.replicas_available() {
         let reason = format!("the cluster would exceed its limit of {CLUSTER_REPLICAS_MAX} replicas");
-        builder.record("run_skipped", reason);
+        builder.record(EventKind::RunSkipped, reason);
         return;
     }
     let active: Vec<&Service> = runs.iter().filter(|run| run.job.ended.is_none()).collect();
     if let Some(run) = quota_blocker(builder.view.state, builder.service, cron) {
         let reason = format!("{run} has not finished, and the namespace's quota counts only one scheduled run");
-        builder.record("run_skipped", reason);
+        builder.record(EventKind::RunSkipped, reason);
         return;
     }
     match cron.concurrency {
         Concurrency::Forbid if !active.is_empty() => {
             let names: Vec<&str> = active.iter().map(|run| run.name.as_str()).collect();
-            builder.record("run_skipped", format!("{} has not finished", names.join(", ")));
+            builder.record(EventKind::RunSkipped, format!("{} has not finished", names.join(", ")));
             return;
         }
         Concurrency::Replace => active.iter().for_each(|run| delete(builder, run)),
@@ -118,7 +119,7 @@ fn start(builder: &mut PlanBuilder<'_>, due: Timestamp) {
     };
     let namespace = builder.service.namespace.clone();
     if builder.view.state.service_named(&namespace, &name).is_some() {
-        builder.record("run_skipped", format!("a service named {name} already exists"));
+        builder.record(EventKind::RunSkipped, format!("a service named {name} already exists"));
         return;
     }
     let run = cron_run(
@@ -127,7 +128,7 @@ fn start(builder: &mut PlanBuilder<'_>, due: Timestamp) {
         name.clone(),
         builder.view.now,
     );
-    builder.record("run_started", name.to_string());
+    builder.record(EventKind::RunStarted, name.to_string());
     run.require.into_iter().for_each(|condition| builder.require(condition));
     run.ops.into_iter().for_each(|op| builder.push(op));
 }

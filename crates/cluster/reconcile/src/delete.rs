@@ -1,10 +1,11 @@
 //! Deletes a service: first its replicas, then its revisions and its record.
 
-use gantry_model::DurationMs;
+use gantry_model::event::EventKind;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, OwnerKind, ResourceKey};
-use gantry_state::{Key, Op, Precondition, State};
+use gantry_model::{DurationMs, ObjectRef};
+use gantry_state::{Key, NewEvent, Op, Precondition, State};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::{cron, depends, drain, exclusive, reap};
@@ -135,17 +136,25 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
         builder.push(Op::Delete(Key::Revision(builder.service.id, number)));
     }
     builder.push(Op::Delete(Key::Service(builder.service.id)));
-    builder.record("deleted", kubernetes_object(builder.service).unwrap_or_default());
+    let source = kubernetes_object(builder.service);
+    let message = source.as_ref().map(|source| format!("{}/{}", source.kind, source.name));
+    let mut event = NewEvent::new(
+        builder.service.reference(),
+        EventKind::Deleted,
+        message.unwrap_or_default(),
+    );
+    event.related = source.map(Box::new);
+    builder.push(Op::Record(event));
 }
 
 /// Returns the object of a service, such as `pods/web`. The Kubernetes API lists the events of the deleted service for it.
-fn kubernetes_object(service: &Service) -> Option<String> {
+fn kubernetes_object(service: &Service) -> Option<ObjectRef> {
     if service.owner.is_some() && service.spec.template.pod.is_some() {
-        return Some(format!("jobs/{}", service.name));
+        return Some(ObjectRef::new("jobs".into(), &service.name));
     }
     let owner = service.kubernetes_owner()?;
     let OwnerKind::Generic(generic) = &owner.kind else {
         return None;
     };
-    Some(format!("{}/{}", generic.kind, owner.name))
+    Some(ObjectRef::new(generic.kind.as_str().into(), &owner.name))
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::event::EventKind;
 use gantry_model::explain::NodeRejection;
 use gantry_model::object::{
     Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service, Suspension,
@@ -13,7 +14,6 @@ use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::{FILTER_VOLUME_DATA, explain_removed_directory};
 use gantry_state::State;
 
-use crate::autoscale::EVENT_SCALED;
 use crate::blocker::Blocker;
 use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
@@ -273,10 +273,10 @@ fn applied_budget(state: &State, service: &Service) -> Option<budget::Budget> {
 /// Describes the autoscaling bounds and the last scaling event.
 fn scaling(state: &State, service: &Service) -> Option<String> {
     let autoscale = service.spec.autoscale.as_ref()?;
-    let object = service.object();
+    let object = service.reference();
     let mut events = state
         .events()
-        .filter(|event| event.kind == EVENT_SCALED && event.object == object);
+        .filter(|event| event.kind == EventKind::Autoscaled && event.object == object);
     let last = events.next_back().map(|event| format!("; last {}", event.message));
     Some(format!(
         "is autoscaled between {} and {} replicas{}",

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** the outcome is stored with the service, so all leaders agree on it, and applies to one revision only.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{JobOutcome, JobStatus, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{Mode, ServiceSpec, UpdateOrder};
@@ -68,8 +69,8 @@ fn end(builder: &mut PlanBuilder<'_>, status: &mut JobStatus, failure: Option<St
         return;
     }
     match &failure {
-        None => builder.record("job_completed", "all replicas completed"),
-        Some(failure) => builder.record("job_failed", failure.clone()),
+        None => builder.record(EventKind::JobCompleted, "all replicas completed"),
+        Some(failure) => builder.record(EventKind::JobFailed, failure.clone()),
     }
     let at = builder.view.now;
     status.ended = Some(Box::new(JobOutcome { at, failure }));
@@ -224,7 +225,7 @@ fn expire(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
     } else if retained_for(builder.view.state, builder.service).is_some() {
         builder.requeue_at(builder.view.now.after(RETENTION_POLL));
     } else {
-        builder.record("deleting", format!("{ttl} after it finished"));
+        builder.record(EventKind::Deleting, format!("{ttl} after it finished"));
         builder.edit_service().deleting = true;
     }
 }

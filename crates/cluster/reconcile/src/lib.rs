@@ -82,8 +82,8 @@ mod volumes;
 mod window;
 
 pub use autoscale::{
-    EVENT_SCALED, Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks,
-    ScaleHistory, Scaling,
+    Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
+    Scaling,
 };
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
 pub use blocker::{Blocker, blocked};

@@ -13,6 +13,7 @@
 //! `failures`).
 //! **Invariant:** all progress is stored in [`Rollout`] and the replicas. Batches are timed by the leader's clock.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
@@ -70,7 +71,7 @@ fn record_gate(builder: &mut PlanBuilder<'_>, stored: &Rollout) {
     let blocked = builder.gate.clone();
     let now = builder.view.now;
     match &blocked {
-        Some(why) => builder.record("rollout_blocked", why.summary.clone()),
+        Some(why) => builder.record(EventKind::RolloutBlocked, why.summary.clone()),
         None => builder.requeue_at(now),
     }
     builder.edit_service().rollout = Some(Box::new(Rollout {
@@ -141,7 +142,7 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
             ..Rollout::new(from, to, RolloutKind::Update, now)
         }));
         builder.record(
-            "rollout_started",
+            EventKind::RolloutStarted,
             format!("replicas of revision {leftover} remain, rolling out {to}"),
         );
         builder.requeue_at(now);
@@ -376,7 +377,7 @@ fn wait_or_pause(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config: &
     rollout.message = why.unwrap_or_else(|| "its disruption budget allows no disruption".to_string());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(builder.view.now);
-    builder.record("rollout_paused", rollout.message.clone());
+    builder.record(EventKind::RolloutPaused, rollout.message.clone());
 }
 
 pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
@@ -391,7 +392,7 @@ pub(crate) fn complete(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout) {
             plural(failed, "replica")
         ),
     };
-    builder.record("rollout_completed", message);
+    builder.record(EventKind::RolloutCompleted, message);
 }
 
 /// Whether this rollout has created a replica of the new revision.
@@ -475,7 +476,7 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
         Some(Err(error)) => message = format!("{message}; cannot roll back to revision {from}: {}", error.reason),
         None => {}
     }
-    builder.record("rollout_paused", message.clone());
+    builder.record(EventKind::RolloutPaused, message.clone());
     rollout.state = RolloutState::Paused;
     rollout.ended_at = Some(now);
     rollout.message = message;
@@ -483,9 +484,9 @@ fn handle_failure(builder: &mut PlanBuilder<'_>, mut rollout: Rollout, config: &
 }
 
 fn roll_back(builder: &mut PlanBuilder<'_>, mut back: Service, message: String) {
-    builder.record("rollback_started", message.clone());
+    builder.record(EventKind::RollbackStarted, message.clone());
     if let Some(warning) = rollback_warning(builder.view.state, builder.service, back.revision) {
-        builder.record("warning", warning);
+        builder.record(EventKind::Warning, warning);
     }
     unclaimed(builder.view.state, (&back).into()).for_each(|condition| builder.require(condition));
     if let Some(rollout) = &mut back.rollout {

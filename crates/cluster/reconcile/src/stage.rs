@@ -7,6 +7,7 @@
 //!
 //! **Invariant:** a replica is held only while its rollout is in the stage that holds it.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, Rollout, RolloutKind, Slot};
 use gantry_model::spec::UpdateConfig;
 use gantry_state::Op;
@@ -60,7 +61,7 @@ pub(crate) fn hold(builder: &mut PlanBuilder<'_>, rollout: &mut Rollout, config:
     };
     let now = builder.view.now;
     if rollout.stage_reached_at.is_none() {
-        builder.record("rollout_stage", describe(rollout, config, hold));
+        builder.record(EventKind::RolloutStage, describe(rollout, config, hold));
     }
     let reached = *rollout.stage_reached_at.get_or_insert(now);
     let Some(hold) = hold else { return true };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_model::object::{
     ClusterRecord, DataRecord, IdentityRecord, ImageRecord, Node, Recovery, RecoveryHold, Replica, RevisionRecord,
     Service, ServiceStatus, TagRecord, TokenRecord,

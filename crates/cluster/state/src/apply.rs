@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
 use gantry_model::id_map::IdMap;
 use gantry_model::object::{ImageRecord, NODE_CONDITIONS_MAX, Node, NodeStatus, Relocation, Replica, StopReason};
 use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::ResourceKey;
-use gantry_model::{NodeId, ReplicaId, Timestamp};
+use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
 
 use crate::history::Entry;
 use crate::intern::ExplanationInterner;
@@ -53,7 +54,7 @@ impl State {
         self.skip(index);
         // The panic's message may differ between servers, so it is only in their logs.
         let message = format!("internal error: log entry {index} was not applied; see the server log");
-        self.record(NewEvent::new("cluster", crate::EVENT_WARNING, message), at);
+        self.record(NewEvent::new(ObjectRef::cluster(), EventKind::Warning, message), at);
         (Outcome::Rejected(PreconditionFailure::Failed), Vec::new())
     }
 
@@ -305,7 +306,10 @@ impl State {
     fn add_image_location(&mut self, image: &ImageRecord, node: NodeId, at: Timestamp, changes: &mut Vec<Change>) {
         if let Err(error) = self.image_quota(node).hold(image) {
             let message = format!("image {} is not recorded: {}", image.digest, error.reason);
-            return self.record(NewEvent::new(error.object, crate::EVENT_WARNING, message), at);
+            let name = self
+                .node(node)
+                .map_or_else(|| node.to_string(), |node| node.name.clone());
+            return self.record(NewEvent::new(ObjectRef::node(name), EventKind::Warning, message), at);
         }
         let known = self.image(&image.digest);
         let mut record = known.cloned().unwrap_or_else(|| ImageRecord {
@@ -429,7 +433,7 @@ impl State {
         }
         if after.restarts > before.restarts {
             let reason = restart_reason(before, after);
-            self.record(NewEvent::new(edited.object(), "restarted", reason), at);
+            self.record(NewEvent::new(edited.reference(), EventKind::Restarted, reason), at);
         }
         self.store(Key::Replica(id), Arc::new(Object::Replica(edited)), changes);
     }
@@ -449,17 +453,17 @@ impl State {
     }
 
     fn record_node_transition(&mut self, node: &gantry_model::object::Node, at: Timestamp) {
-        let object = format!("node {}", node.name);
+        let object = ObjectRef::node(&node.name);
         let event = match self.node(node.id) {
-            None => NewEvent::new(object, "joined", format!("joined at {}", node.address)),
+            None => NewEvent::new(object, EventKind::Joined, format!("joined at {}", node.address)),
             Some(before) if before.status != node.status => NewEvent::new(
                 object,
-                node.status.to_string(),
+                node.status.into(),
                 format!("changed from {} to {}", before.status, node.status),
             ),
             Some(before) if before.availability != node.availability => NewEvent::new(
                 object,
-                node.availability.to_string(),
+                node.availability.into(),
                 format!("changed from {} to {}", before.availability, node.availability),
             ),
             Some(_) => return,
@@ -473,11 +477,11 @@ impl State {
         let before = before.unwrap_or_default();
         let after = &node.facts.conditions;
         for condition in before.symmetric_difference(after).take(NODE_CONDITIONS_MAX) {
-            let object = format!("node {}", node.name);
+            let object = ObjectRef::node(&node.name);
             let event = if after.contains(condition) {
-                NewEvent::new(object, condition.kind(), condition.to_string())
+                NewEvent::new(object, condition.kind().into(), condition.to_string())
             } else {
-                NewEvent::new(object, "condition_cleared", format!("cleared: {condition}"))
+                NewEvent::new(object, EventKind::ConditionCleared, format!("cleared: {condition}"))
             };
             self.record(event, at);
         }
@@ -691,8 +695,8 @@ mod tests {
         );
         assert_eq!((state.revision(), state.nodes().count()), (1, 0));
         assert!(state.node_named("alpha").is_none());
-        let kinds: Vec<String> = state.events().map(|event| event.kind).collect();
-        assert_eq!(kinds, [crate::EVENT_WARNING]);
+        let kinds: Vec<EventKind> = state.events().map(|event| event.kind).collect();
+        assert_eq!(kinds, [EventKind::Warning]);
 
         let (outcome, _) = state.apply_or_reject(2, 1, &write);
         assert_eq!(outcome, Outcome::Committed { revision: 2 });

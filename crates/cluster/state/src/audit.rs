@@ -367,7 +367,8 @@ fn is_allowed_event_write(record: &AuditRecord) -> bool {
 mod tests {
     use std::ops::Range;
 
-    use gantry_model::Timestamp;
+    use gantry_model::event::EventKind;
+    use gantry_model::{ObjectRef, Timestamp};
 
     use super::*;
     use crate::{NewEvent, Op, State, Transaction};
@@ -511,7 +512,7 @@ mod tests {
 
     #[test]
     fn an_audited_transaction_names_the_actor_of_its_events_and_survives_a_snapshot() {
-        let event = || Op::Record(NewEvent::new("node alpha", "updated", ""));
+        let event = || Op::Record(NewEvent::new(ObjectRef::node("alpha"), EventKind::Updated, ""));
         let audit = Op::Audit(Box::new(record("alice", AuditOutcome::Allowed)));
         let mut state = State::default();
         state.apply(1, 1, &Transaction::new(Timestamp(1), vec![event()]));

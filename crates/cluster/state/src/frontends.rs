@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use gantry_model::object::{CertificateStatus, RevisionRecord, Service, ServiceNetwork};
 use gantry_model::resource::{FrontendSpec, Kind, LABEL_SERVICE, Resource, ResourceKey, RouteSpec, Spec, selects};
 use gantry_model::spec::{Balance, EndpointMode, IngressRule, PortMapping, PortSpec};
-use gantry_model::{Name, ServiceId, SmallMap};
+use gantry_model::{Name, ObjectRef, ServiceId, SmallMap};
 use imbl::OrdSet;
 
 use crate::{Key, Object, State};
@@ -133,12 +133,16 @@ impl<'a> Claimant<'a> {
     /// Returns the object part of a message, such as `frontend shop/web`.
     #[must_use]
     pub fn object(self) -> String {
-        let kind = match self.source {
-            Source::Service(_) => "service",
-            Source::Frontend(_) => "frontend",
-            Source::Route(_) => "route",
-        };
-        format!("{kind} {}/{}", self.namespace, self.name)
+        self.reference().to_string()
+    }
+
+    /// Returns a reference to the service, frontend or route.
+    #[must_use]
+    pub fn reference(self) -> ObjectRef {
+        match self.key() {
+            Key::Resource(key) => key.reference(),
+            _ => ObjectRef::service(self.namespace, self.name),
+        }
     }
 
     /// Returns whether it is a service that is being deleted, whose hosts and paths are free.

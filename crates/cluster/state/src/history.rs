@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use gantry_model::Timestamp;
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use imbl::Vector;
@@ -39,6 +39,7 @@ impl History {
         let to_entry = |event: Event| {
             let mut new = NewEvent::new(event.object, event.kind, event.message);
             new.actor = event.actor;
+            new.related = event.related;
             (event.at, Entry::Event(Arc::new(new)))
         };
         Self {
@@ -107,6 +108,7 @@ impl Entry {
             kind: event.kind,
             message: event.message,
             actor: event.actor,
+            related: event.related,
         })
     }
 
@@ -118,8 +120,8 @@ impl Entry {
                     return None;
                 };
                 Some(NewEvent::new(
-                    replica.object(),
-                    replica.observed.phase.to_string(),
+                    replica.reference(),
+                    replica.observed.phase.into(),
                     message(replica, node.as_deref()),
                 ))
             }

@@ -63,7 +63,7 @@ pub use snapshot::{SNAPSHOT_FORMAT, SnapshotError};
 pub use tables::Stored;
 pub use transaction::{NewEvent, Op, Outcome, Precondition, PreconditionFailure, Transaction};
 pub use trie::Trie;
-pub use volumes::{EVENT_WARNING, VolumeClaim};
+pub use volumes::VolumeClaim;
 
 /// The replicated state of the cluster. Clones are cheap and independent.
 #[derive(Debug, Clone, Default)]

@@ -4,13 +4,14 @@
 //! **Invariant:** a modified file has a record for as long as its volume and its service exist, even if the slot has left it behind.
 //! Only a modification pins: most writable shipped files are configuration, and their services must be able to fail over.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::spec::{
     LocalKind, Mode, ProjectMount, ServiceSpec, VolumeRule, anonymous_prefix, is_anonymous_volume,
 };
 use gantry_model::{NodeId, QualifiedName, ServiceId, Timestamp};
 
-use crate::{Change, EVENT_WARNING, Key, NewEvent, State, VolumeClaim};
+use crate::{Change, Key, NewEvent, State, VolumeClaim};
 
 /// Separates the volume name from the file's path in the project in a record's key.
 const SEPARATOR: char = '@';
@@ -159,7 +160,7 @@ impl State {
         for old in self.modified_files(replica.service, replica.slot) {
             if !own.contains(&old) {
                 let message = self.describe_loss(&old);
-                self.record(NewEvent::new(replica.object(), EVENT_WARNING, message), at);
+                self.record(NewEvent::new(replica.reference(), EventKind::Warning, message), at);
                 let key = abandoned_key(&old);
                 self.delete(&Key::Volume(old.key.clone()), changes);
                 self.store_volume(VolumeRecord { key, ..old }, changes);

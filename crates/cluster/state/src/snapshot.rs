@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use fnv::FnvHasher;
 use gantry_model::audit::AuditRecord;
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use serde::{Deserialize, Serialize};
 
 use crate::audit::AuditLog;

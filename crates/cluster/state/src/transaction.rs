@@ -4,10 +4,11 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
+use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
 use gantry_model::object::{ImageRecord, ReplicaMetadata, StopReason};
 use gantry_model::phase::{Desired, Observed};
-use gantry_model::{NodeId, ReplicaId, Timestamp};
+use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{Claim, Key, Object};
@@ -207,24 +208,28 @@ impl Op {
 #[serde(deny_unknown_fields)]
 pub struct NewEvent {
     /// The affected object.
-    pub object: String,
-    /// The event type, for filters.
-    pub kind: String,
+    pub object: ObjectRef,
+    /// What happened.
+    pub kind: EventKind,
     /// Human-readable message.
     pub message: String,
     /// The user whose call caused the event. Set from [`Op::Audit`] when the transaction is applied.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub actor: String,
+    /// See [`gantry_model::event::Event::related`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub related: Option<Box<ObjectRef>>,
 }
 
 impl NewEvent {
     /// Creates an event.
-    pub fn new(object: impl Into<String>, kind: impl Into<String>, message: impl Into<String>) -> Self {
+    pub fn new(object: ObjectRef, kind: EventKind, message: impl Into<String>) -> Self {
         Self {
-            object: object.into(),
-            kind: kind.into(),
+            object,
+            kind,
             message: message.into(),
             actor: String::new(),
+            related: None,
         }
     }
 }

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::Timestamp;
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeFacts, VolumeRecord};
 use gantry_model::spec::{LocalKind, is_anonymous_volume};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::{ObjectRef, Timestamp};
 
-use crate::{Change, EVENT_WARNING, NewEvent, State};
+use crate::{Change, NewEvent, State};
 
 impl State {
     /// The record of the volume with this name on a node, if the volume exists once in the cluster.
@@ -62,7 +63,10 @@ impl State {
             .collect();
         for name in reclaimed {
             let message = format!("removed {name} before the end of its retention period, because of disk pressure");
-            self.record(NewEvent::new(format!("node {}", node.name), EVENT_WARNING, message), at);
+            self.record(
+                NewEvent::new(ObjectRef::node(&node.name), EventKind::Warning, message),
+                at,
+            );
         }
         for (_, copy) in changed {
             self.follow_copy(node, copy, at, changes);
@@ -107,8 +111,8 @@ impl State {
                     record.kind.describe(&record.name),
                     node.name
                 );
-                let object = format!("service {}", record.user);
-                self.record(NewEvent::new(object, EVENT_WARNING, message), at);
+                let object = ObjectRef::service(&record.user.namespace, &record.user.name);
+                self.record(NewEvent::new(object, EventKind::Warning, message), at);
             }
             None => {}
         }

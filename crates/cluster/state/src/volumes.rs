@@ -9,17 +9,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, Replica, Service, Slot, VolumeRecord};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{
     Delivery, LocalKind, ProjectMount, ServiceSpec, VOLUME_SLOT, VolumeRule, anonymous_prefix, anonymous_service_prefix,
 };
-use gantry_model::{Name, NodeId, QualifiedName, ServiceId, Timestamp};
+use gantry_model::{Name, NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
 
 use crate::{Change, Key, NewEvent, Object, State};
-
-/// The kind of the event that reports a start without the predecessor's data.
-pub const EVENT_WARNING: &str = "warning";
 
 /// Node-local data that the replicas of a slot use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -232,7 +230,7 @@ impl State {
         let superseded = self.under_other_rule(&record, replica.slot).cloned();
         let mut known = superseded.iter().chain(&previous);
         if let Some(warning) = known.find_map(|old| self.data_loss_warning(old, record.node)) {
-            self.record(NewEvent::new(replica.object(), EVENT_WARNING, warning), at);
+            self.record(NewEvent::new(replica.reference(), EventKind::Warning, warning), at);
         }
         record.used = previous
             .iter()
@@ -325,8 +323,8 @@ impl State {
             let is_recovered = self.node(node.id).is_some_and(|old| old.facts.is_outdated);
             if self.is_mounted(&record) && !is_recovered {
                 let message = format!("{} lost its data: {reason}", record.kind.describe(&record.name));
-                let object = format!("service {}", record.user);
-                self.record(NewEvent::new(object, EVENT_WARNING, message), at);
+                let object = ObjectRef::service(&record.user.namespace, &record.user.name);
+                self.record(NewEvent::new(object, EventKind::Warning, message), at);
             } else if self.users_of(&record).is_empty() {
                 self.keep_recoverable(&record, at, changes);
                 self.delete(&Key::Volume(record.key), changes);

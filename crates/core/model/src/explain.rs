@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Timestamp};
+use crate::NodeId;
 
 /// The reason that an object is not (yet) in its desired state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,23 +48,4 @@ impl fmt::Display for Explanation {
             write!(formatter, " ({})", self.hint)
         }
     }
-}
-
-/// A cluster event, as shown by `gantry events`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Event {
-    /// Position in the cluster's history; increases by one per event.
-    pub sequence: u64,
-    /// When the leader recorded it.
-    pub at: Timestamp,
-    /// The affected object: `replica shop/web.2`, `service shop/web`, `node alpha`.
-    pub object: String,
-    /// The event type, for filters: `running`, `failed`, `rollout_started`, `node_down`.
-    pub kind: String,
-    /// Human-readable message; lower case, no full stop.
-    pub message: String,
-    /// The user whose call caused the event; empty if the cluster did.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub actor: String,
 }

@@ -4,18 +4,18 @@ mod subject;
 
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{ResourceType, Status};
-use gantry_model::explain::Event;
+use gantry_model::event::{Event, EventKind, Severity};
 use gantry_model::object::{Replica, StopCause};
 use gantry_model::phase::Phase;
 use gantry_model::resource::Kind;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
-use gantry_state::{Change, EVENT_WARNING, Key, Object as Record, Op, State, Table};
+use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
 use self::subject::Subjects;
 use crate::handler::Renderer;
 use crate::workloads::problems::{self, NODE_NOT_READY, PREEMPTED};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid, wording};
 
 /// How long a created event is kept at least, as in kube-apiserver (`--event-ttl`).
 const RETENTION: DurationMs = DurationMs::secs(3600);
@@ -26,22 +26,17 @@ const CREATED_MAX: usize = 1000;
 /// The start of the name of a view. It continues with the event's sequence number, or with the reason of a problem and the replica's id.
 const NAME_PREFIX: &str = "gantry.";
 
-/// The kinds of events that are warnings, besides those that end with `failed` or `pressure`.
-const WARNINGS: [&str; 7] = [
-    EVENT_WARNING,
-    "rejected",
-    "lost",
-    "restarted",
-    "down",
-    "quarantined",
-    "rollout_blocked",
-];
+const KUBELET: &str = "kubelet";
+const SCHEDULER: &str = "default-scheduler";
+const NODE_CONTROLLER: &str = "node-controller";
 
 /// The content of an event that is not stored.
 struct View {
     uid: String,
     involved: Value,
     reason: String,
+    /// The component that reports such an event in Kubernetes.
+    source: &'static str,
     message: String,
     is_warning: bool,
     at: Timestamp,
@@ -179,7 +174,7 @@ fn recorded<'a>(state: &'a State, key: &ObjectKey) -> Option<(Event, Option<&'a 
 }
 
 fn entry(event: &Event) -> Option<Entry> {
-    let (_, namespace, _) = subject::split(event)?;
+    let namespace = subject::namespace(&event.object)?;
     Some(Entry {
         key: ObjectKey::new(namespace, format!("{NAME_PREFIX}{:016x}", event.sequence)),
         source: Key::Cluster,
@@ -219,13 +214,13 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
         "involvedObject": view.involved,
         "reason": view.reason,
         "message": view.message,
-        "source": {"component": "gantry"},
+        "source": {"component": view.source},
         "firstTimestamp": at,
         "lastTimestamp": at,
         "count": 1,
         "type": if view.is_warning { "Warning" } else { "Normal" },
         "eventTime": null,
-        "reportingComponent": "gantry",
+        "reportingComponent": view.source,
         "reportingInstance": "",
     });
     Some(Object {
@@ -242,6 +237,7 @@ fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<Vie
         uid: uid::of_view(replica.id.0, warning.reason),
         involved: subject::pod(state, replica),
         reason: warning.reason.to_string(),
+        source: KUBELET,
         message: warning.message,
         is_warning: warning.reason != problems::WAITING,
         at: warning.at,
@@ -249,43 +245,69 @@ fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<Vie
 }
 
 fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Replica>) -> View {
-    let kind = event.kind.as_str();
     let cause = replica.and_then(forced_stop);
-    let capitalized = kind.split('_').flat_map(|word| {
-        let mut letters = word.chars();
-        letters
-            .next()
-            .map(|first| first.to_ascii_uppercase())
-            .into_iter()
-            .chain(letters)
-    });
-    let (involved, message) = subjects.resolve(event, replica);
-    let (reason, message) = match (cause, kind) {
-        (Some(cause), _) => (cause.to_string(), message),
-        (None, "pause") => ("NodeNotSchedulable".to_string(), "cordoned".to_string()),
-        (None, "active") => ("NodeSchedulable".to_string(), "uncordoned".to_string()),
-        (None, _) => (capitalized.collect(), message),
+    let (reason, source) = match cause.or_else(|| standard_reason(event)) {
+        Some((reason, source)) => (reason.to_string(), source),
+        // The name of the variant is in the form of a reason.
+        None => (format!("{:?}", event.kind), "gantry"),
     };
+    let ended = replica.filter(|replica| replica.observed.phase.is_terminal());
+    let message = match event.kind {
+        EventKind::Pause => "cordoned".to_string(),
+        EventKind::Active => "uncordoned".to_string(),
+        EventKind::Deleted => "deleted".to_string(),
+        _ => ended.map_or_else(|| event.message.clone(), wording::outcome),
+    };
+    let message = if message.is_empty() {
+        event.kind.to_string()
+    } else {
+        message
+    };
+    let (involved, message) = subjects.resolve(event, replica, message);
     View {
         uid: uid::of_view(event.sequence, "Event"),
         involved,
         reason,
+        source,
         message,
-        is_warning: cause.is_some()
-            || WARNINGS.contains(&kind)
-            || kind.ends_with("failed")
-            || kind.ends_with("pressure"),
+        is_warning: cause.is_some() || event.kind.severity() >= Severity::Warning,
         at: event.at,
     }
 }
 
+/// Returns the reason and the source that Kubernetes has for such an event, if it has one.
+fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
+    Some(match event.kind {
+        EventKind::Assigned => ("Scheduled", SCHEDULER),
+        EventKind::Running => ("Started", KUBELET),
+        EventKind::Stopped if event.object.replica.is_some() => ("Killing", KUBELET),
+        EventKind::Failed | EventKind::Rejected | EventKind::PullFailed => ("Failed", KUBELET),
+        EventKind::Pulling => ("Pulling", KUBELET),
+        EventKind::Pulled => ("Pulled", KUBELET),
+        EventKind::Autoscaled => ("SuccessfulRescale", "horizontal-pod-autoscaler"),
+        EventKind::JobCompleted => ("Completed", "job-controller"),
+        EventKind::RunStarted => ("SuccessfulCreate", "cronjob-controller"),
+        EventKind::RunMissed => ("MissSchedule", "cronjob-controller"),
+        EventKind::Joined => ("RegisteredNode", NODE_CONTROLLER),
+        EventKind::Down => ("NodeNotReady", NODE_CONTROLLER),
+        EventKind::Ready => ("NodeReady", KUBELET),
+        EventKind::Pause => ("NodeNotSchedulable", KUBELET),
+        EventKind::Active => ("NodeSchedulable", KUBELET),
+        EventKind::DiskPressure => ("NodeHasDiskPressure", KUBELET),
+        EventKind::MemoryPressure => ("NodeHasInsufficientMemory", KUBELET),
+        EventKind::PidPressure => ("NodeHasInsufficientPID", KUBELET),
+        _ => return None,
+    })
+}
+
 /// Returns the reason of a stop that no user has asked for.
-fn forced_stop(replica: &Replica) -> Option<&'static str> {
+fn forced_stop(replica: &Replica) -> Option<(&'static str, &'static str)> {
     let reason = Some(&replica.desired_reason).filter(|_| replica.observed.phase == Phase::Stopped)?;
     if reason.is(StopCause::Preempted) {
-        return Some(PREEMPTED);
+        return Some((PREEMPTED, SCHEDULER));
     }
     let text = reason.to_string();
     let is_fenced = replica.observed.message.ends_with("the node lost its lease");
-    (is_fenced || (text.starts_with("node ") && text.ends_with(" is down"))).then_some(NODE_NOT_READY)
+    (is_fenced || (text.starts_with("node ") && text.ends_with(" is down")))
+        .then_some((NODE_NOT_READY, NODE_CONTROLLER))
 }

@@ -21,7 +21,7 @@ export function EventList({ events }: { events: EventSummary[] }) {
           <li key={event?.sequence} className={`tone-${toneOf(summary)}`}>
             <span className="dot" />
             <div className="grow">
-              <EventObject object={event?.object ?? ""} /> {formatConstant(event?.kind ?? "").toLowerCase()}
+              <EventObject event={event} /> {formatConstant(event?.kind ?? "").toLowerCase()}
               {event?.actor && <span className="muted"> by {event.actor}</span>}
               <div className="muted truncate" title={event?.message}>
                 {event?.message}
@@ -47,14 +47,14 @@ export function EventKind({ summary }: { summary: EventSummary }) {
 }
 
 /** The object of an event, such as `replica shop/web.2`, as a link if it has a view. */
-export function EventObject({ object }: { object: string }) {
-  const [, kind, name = object] = /^(node|service|replica) (\S+)$/.exec(object) ?? [];
-  const [namespace = "", rest] = name.split("/");
-  const service = kind === "replica" ? rest?.split(".")[0] : rest;
-  const href = kind === "node" ? paths.node(name) : service && paths.service(namespace, service);
+export function EventObject({ event }: Pick<EventSummary, "event">) {
+  const object = event?.object ?? "";
+  const { kind = "", namespace = "", name = "" } = event?.reference ?? {};
+  const isOfService = kind === "service" || kind === "replica";
+  const href = kind === "node" ? paths.node(name) : isOfService && paths.service(namespace, name);
   return href ? (
     <Link href={href} title={object}>
-      {name}
+      {object.slice(kind.length + 1)}
     </Link>
   ) : (
     <span title={object}>{object}</span>

@@ -21,7 +21,7 @@ const COLUMNS: Column<EventSummary>[] = [
       </span>
     ),
   },
-  { header: "Object", width: "22%", cell: ({ event }) => <EventObject object={event?.object ?? ""} /> },
+  { header: "Object", width: "22%", cell: ({ event }) => <EventObject event={event} /> },
   { header: "Event", width: "180px", optional: true, cell: (summary) => <EventKind summary={summary} /> },
   { header: "Message", wrap: true, cell: ({ event }) => event?.message },
   {

@@ -3,7 +3,7 @@
 //! **Invariant:** a watch returns each retained event once and in order, even if it moves to another server.
 
 use gantry_model::ApiError;
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_proto::Convert;
 use gantry_proto::api::{EventBatch, EventsRequest};
 use tonic::Streaming;

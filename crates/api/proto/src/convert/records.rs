@@ -2,18 +2,55 @@
 //!
 //! **Invariant:** the digest of a token's secret is never encoded.
 
-use gantry_model::Encryption;
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_model::object::{
     BlobRef, ClusterConfig, IdentityRecord, ImageRecord, IngressNodes, ManifestKind, ManifestMetadata, RegistryAction,
     RegistryToken, RepositoryPattern, Role, TagRecord, TokenRecord,
 };
 use gantry_model::resource::UserRef;
+use gantry_model::{Encryption, ObjectKind, ObjectRef, ReplicaRef, Timestamp};
 
 use super::{Convert, DecodeError};
 use crate::api;
 
-message! { Event => api::Event { sequence, at as at_ms, object, kind, message, actor } }
+impl Convert<api::Event> for Event {
+    fn to_proto(&self) -> api::Event {
+        api::Event {
+            sequence: self.sequence,
+            at_ms: self.at.0,
+            object: self.object.to_string(),
+            kind: self.kind.to_string(),
+            message: self.message.clone(),
+            actor: self.actor.clone(),
+            reference: self.object.to_proto(),
+        }
+    }
+
+    fn from_proto(event: api::Event) -> Result<Self, DecodeError> {
+        Ok(Self {
+            sequence: event.sequence,
+            at: Timestamp(event.at_ms),
+            object: super::field("reference", event.reference)?,
+            kind: event.kind.as_str().into(),
+            message: event.message,
+            actor: event.actor,
+            related: None,
+        })
+    }
+}
+
+message! { ObjectRef => api::ObjectReference { kind, namespace, name, replica } }
+message! { ReplicaRef => api::ReplicaReference { slot, id } }
+
+impl Convert<String> for ObjectKind {
+    fn to_proto(&self) -> String {
+        self.to_string()
+    }
+
+    fn from_proto(name: String) -> Result<Self, DecodeError> {
+        Ok(name.as_str().into())
+    }
+}
 
 message! { ImageRecord => api::ImageRecord {
     digest, config_digest, size as size_bytes, platform, created_at as created_at_ms, nodes, pinned_on,

@@ -12,7 +12,7 @@ use flate2::write::GzEncoder;
 use gantry_client::Client;
 use gantry_doctor::Survey;
 use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::explain::Event;
+use gantry_model::event::Event;
 use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::EventsRequest;
@@ -56,7 +56,7 @@ async fn events(client: &Client, address: &str) -> Result<Value, ApiError> {
         let batch = batch.await?;
         for event in batch.events {
             let event = Event::from_proto(event)?;
-            all.push(json!({ "at_ms": event.at, "object": event.object, "kind": event.kind }));
+            all.push(json!({ "at_ms": event.at, "object": event.object.to_string(), "kind": event.kind }));
         }
         if !batch.has_more {
             return Ok(Value::Array(all));

@@ -1,6 +1,7 @@
 //! Manual cron job actions: run now, suspend and resume.
 
 use gantry_env::{Env, FreshIds};
+use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, NAME_LENGTH_MAX, Name, Timestamp};
@@ -90,7 +91,11 @@ fn run(mut builder: TransactionBuilder<'_>, service: &Service) -> Result<(Decisi
     })?;
     let run = cron_run(service, builder.env.service_id(), name.clone(), now);
     builder.require.extend(run.require);
-    builder.record(service.object(), "run_started", format!("{name}, started manually"));
+    builder.record(
+        service.reference(),
+        EventKind::RunStarted,
+        format!("{name}, started manually"),
+    );
     builder.ops.extend(run.ops);
     Ok((builder.finish(), Some(name)))
 }

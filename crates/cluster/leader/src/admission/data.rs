@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::resource::{DataEntries, DataObject, Kind, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, MountedSize, ServiceSpec};
@@ -175,7 +176,7 @@ pub fn store(builder: &mut TransactionBuilder<'_>, resource: Resource) {
     {
         let versions: Vec<&DataRecord> = state.versions_of(kind, namespace, &resource.metadata.name).collect();
         let number = versions.last().map_or(0, |newest| newest.version) + 1;
-        builder.record(key.to_string(), "stored", format!("version {number}"));
+        builder.record(key.reference(), EventKind::Stored, format!("version {number}"));
         let unused = unused_versions(state, namespace, &versions, builder.env.now());
         builder
             .ops

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -149,7 +150,11 @@ pub(crate) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: 
         modified: builder.state.modified(&key),
         key,
     });
-    builder.record(service.object(), "deleting", why.unwrap_or_default().to_string());
+    builder.record(
+        service.reference(),
+        EventKind::Deleting,
+        why.unwrap_or_default().to_string(),
+    );
     builder.changes.push(Change {
         action: Action::Delete,
         kind: "service",

@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Availability, Node, Service, VolumeRecord};
 use gantry_model::phase::Desired;
@@ -15,9 +16,9 @@ use gantry_model::spec::{
     is_anonymous_volume,
 };
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{Name, NodeId, ServiceId};
+use gantry_model::{Name, NodeId, ObjectRef, ServiceId};
 use gantry_reconcile::copies::Located;
-use gantry_state::{EVENT_WARNING, NewEvent, Object, Op, State};
+use gantry_state::{NewEvent, Object, Op, State};
 
 use super::Decision;
 use crate::refused_nodes;
@@ -130,7 +131,7 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
             spec: written.get(name).map_or(requested, |service| &service.spec),
         };
         for (headline, alternatives) in applied.consequences() {
-            let object = format!("service {}/{name}", application.namespace);
+            let object = ObjectRef::service(&application.namespace, name);
             // Everyone who may read the namespace reads its events.
             let recorded = alternatives.iter().filter(|alternative| {
                 matches!(
@@ -141,7 +142,7 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
             if recorded.clone().next().is_some() {
                 let message = sentence(&headline, recorded);
                 let message = truncate(&message, MESSAGE_BYTES_MAX);
-                events.push(Op::Record(NewEvent::new(object, EVENT_WARNING, message)));
+                events.push(Op::Record(NewEvent::new(object, EventKind::Warning, message)));
             }
             warnings.push((name, sentence(&headline, alternatives.iter())));
         }

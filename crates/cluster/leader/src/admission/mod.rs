@@ -43,10 +43,11 @@ pub use cron::{CronAction, control_cron};
 pub use deletion::{DeleteScope, delete, delete_and_forget_directories};
 pub use external::lacks_volume;
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
-use gantry_model::{Name, Timestamp};
+use gantry_model::{Name, ObjectRef, Timestamp};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
 pub use images::require_project_files;
@@ -197,7 +198,7 @@ impl<'a> TransactionBuilder<'a> {
         }
     }
 
-    pub(crate) fn record(&mut self, object: String, kind: &str, message: String) {
+    pub(crate) fn record(&mut self, object: ObjectRef, kind: EventKind, message: String) {
         let message = truncate(&message, MESSAGE_BYTES_MAX);
         self.ops.push(Op::Record(NewEvent::new(object, kind, message)));
     }

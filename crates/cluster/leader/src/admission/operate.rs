@@ -2,6 +2,7 @@
 
 use gantry_env::Env;
 use gantry_model::container::PullPolicy;
+use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, ErrorCode, Name};
@@ -236,7 +237,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     let written = |name: &Name| (*name == service.name).then_some(&*rolled.spec);
     validate::acyclic(state, &service.namespace, [&service.name].into_iter(), written)?;
     let message = format!("revision {} back to {}", service.revision, record.number);
-    builder.record(service.object(), "rollback_started", message);
+    builder.record(service.reference(), EventKind::RollbackStarted, message);
     builder.ops.push(Op::put(rolled));
     super::data::check_mounts(&builder)?;
     volumes::check_conflicts(&builder)?;

@@ -1,6 +1,7 @@
 //! Manual control of a rollout in progress: pause, resume, promote and abort.
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::object::{Rollout, RolloutKind, RolloutState, Service};
 use gantry_model::phase::Phase;
 use gantry_model::spec::UpdateConfig;
@@ -57,7 +58,7 @@ pub fn rollout_action(
     });
     let mut changed = service.clone();
     changed.rollout = Some(Box::new(updated));
-    builder.record(service.object(), kind, message);
+    builder.record(service.reference(), kind, message);
     builder.ops.push(Op::put(changed));
     Ok(builder.finish())
 }
@@ -72,7 +73,7 @@ fn abort(state: &State, env: &dyn Env, service: &Service, rollout: &Rollout) -> 
     rollback(state, env, service, rollout.from)
 }
 
-fn pause(service: &Service, rollout: &mut Rollout, env: &dyn Env) -> Result<(&'static str, String), ApiError> {
+fn pause(service: &Service, rollout: &mut Rollout, env: &dyn Env) -> Result<(EventKind, String), ApiError> {
     if rollout.state == RolloutState::Paused {
         return Err(ApiError::new(
             ErrorCode::Conflict,
@@ -84,7 +85,7 @@ fn pause(service: &Service, rollout: &mut Rollout, env: &dyn Env) -> Result<(&'s
     rollout.ended_at = Some(env.now());
     rollout.paused_by_user = true;
     rollout.message = "paused by the user".to_string();
-    Ok(("rollout_paused", rollout.message.clone()))
+    Ok((EventKind::RolloutPaused, rollout.message.clone()))
 }
 
 fn resume(
@@ -92,7 +93,7 @@ fn resume(
     service: &Service,
     rollout: &mut Rollout,
     env: &dyn Env,
-) -> Result<(&'static str, String), ApiError> {
+) -> Result<(EventKind, String), ApiError> {
     if rollout.state != RolloutState::Paused {
         return Err(ApiError::new(
             ErrorCode::Conflict,
@@ -108,10 +109,10 @@ fn resume(
             .hint("fix the cause and apply the manifest again, changed or not"));
     }
     rollout.resume(env.now(), |id| state.replica(id).map(|replica| replica.observed.at));
-    Ok(("rollout_resumed", format!("to revision {}", rollout.to)))
+    Ok((EventKind::RolloutResumed, format!("to revision {}", rollout.to)))
 }
 
-fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(&'static str, String), ApiError> {
+fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(EventKind, String), ApiError> {
     let config: &UpdateConfig = match rollout.kind {
         RolloutKind::Update => &service.spec.update,
         RolloutKind::Rollback => &service.spec.rollback,
@@ -141,5 +142,5 @@ fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(&'sta
         "stage {} of {stages} of revision {} is complete",
         rollout.stage, rollout.to
     );
-    Ok(("rollout_promoted", message))
+    Ok((EventKind::RolloutPromoted, message))
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gantry_env::FreshIds;
+use gantry_model::event::EventKind;
 use gantry_model::limits::REPLICAS_MAX;
 use gantry_model::object::{
     ConditionKind, ConditionReason, PendingImage, PullStatus, RevisionRecord, Rollout, RolloutKind, RolloutState,
@@ -10,7 +11,7 @@ use gantry_model::object::{
 };
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Mode, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Name, QualifiedName, plural};
+use gantry_model::{ApiError, ErrorCode, Name, ObjectRef, QualifiedName, plural};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry, runnable_revisions};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
@@ -78,13 +79,17 @@ fn create_service(
         name: name.clone(),
     }));
     builder.require.push(Precondition::Absent(Key::Service(id)));
-    builder.record(object.clone(), "created", "revision 1".to_string());
+    builder.record(
+        ObjectRef::service(namespace, name),
+        EventKind::Created,
+        "revision 1".to_string(),
+    );
     let mut details = vec![
         format!("image: {}", spec.template.first().spec.image),
         format!("mode: {}", diff::mode(&spec.mode)),
     ];
     details.extend(pulls.iter().map(images::describe));
-    let pull = request_pulls(builder, &object, pulls);
+    let pull = request_pulls(builder, &ObjectRef::service(namespace, name), pulls);
     builder.changes.push(Change {
         action: Action::Create,
         kind: "service",
@@ -177,7 +182,7 @@ pub(crate) fn update_service(
     details.extend(pulls.iter().flatten().map(images::describe));
     let pull = match pulls {
         Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
-        Some(pulls) => request_pulls(builder, &existing.object(), pulls).into(),
+        Some(pulls) => request_pulls(builder, &existing.reference(), pulls).into(),
         // A refresh that has failed is of no further interest.
         None if existing.pull.failed && !spec.image_pull.pending => Default::default(),
         None => existing.pull.clone(),
@@ -224,7 +229,7 @@ pub(crate) fn update_service(
     if is_unchanged {
         builder.changes.push(change(Action::Unchanged, details, rollout));
     } else {
-        builder.record(service.object(), "updated", details.join(", "));
+        builder.record(service.reference(), EventKind::Updated, details.join(", "));
         builder.changes.push(change(Action::Update, details, rollout));
     }
     // A change in place, such as scaling, does not create the revision.
@@ -289,9 +294,9 @@ fn resolve_images(
     images::pin(builder.state, spec, Some(&*existing.spec), context).map(Some)
 }
 
-fn request_pulls(builder: &mut TransactionBuilder<'_>, object: &str, images: Vec<PendingImage>) -> PullStatus {
+fn request_pulls(builder: &mut TransactionBuilder<'_>, object: &ObjectRef, images: Vec<PendingImage>) -> PullStatus {
     for pull in &images {
-        builder.record(object.to_string(), "pulling", format!("image {}", pull.image));
+        builder.record(object.clone(), EventKind::Pulling, format!("image {}", pull.image));
     }
     PullStatus {
         images,
@@ -373,7 +378,7 @@ fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, servi
         service.updated_at,
     )));
     let message = format!("revision {} to {} ({cause})", existing.revision, service.revision);
-    builder.record(service.object(), "rollout_started", message);
+    builder.record(service.reference(), EventKind::RolloutStarted, message);
 }
 
 /// Returns the rollback target of a new rollout: the last fully rolled out revision if it supersedes an unfinished

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Application;
@@ -20,7 +21,7 @@ pub fn stop(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> R
     let mut services = named(state, namespace, names)?;
     services.retain(|service| service.suspension != Some(Suspension::Stopped));
     let mut decision = empty(env);
-    write(state, &mut decision, services, "stopped", |service, _| {
+    write(state, &mut decision, services, EventKind::Stopped, |service, _| {
         service.suspension = Some(Suspension::Stopped);
     });
     Ok(decision)
@@ -46,7 +47,7 @@ pub fn start(state: &State, env: &dyn Env, namespace: &Name, names: &[Name]) -> 
         let has_failed = status.is_some_and(|status| status.condition(ConditionKind::Failed).is_some());
         is_stopped(service) || has_failed || !exited.is_empty()
     });
-    write(state, &mut decision, services, "started", resume);
+    write(state, &mut decision, services, EventKind::Started, resume);
     Ok(decision)
 }
 
@@ -55,7 +56,7 @@ pub fn start_applied(state: &State, application: &Application, decision: &mut De
     let names = application.services.keys();
     let stored = names.filter_map(|name| state.service_named(&application.namespace, name));
     let stopped = with_runs(state, stored.filter(|service| is_stopped(service)).collect());
-    write(state, decision, stopped, "started", resume);
+    write(state, decision, stopped, EventKind::Started, resume);
 }
 
 /// Makes an apply create its new services as stopped.
@@ -179,7 +180,7 @@ fn write(
     state: &State,
     decision: &mut Decision,
     services: Vec<&Service>,
-    event: &str,
+    event: EventKind,
     edit: impl Fn(&mut Service, Timestamp),
 ) {
     if services.is_empty() {
@@ -195,7 +196,7 @@ fn write(
             transaction.require.push(unchanged(state, Key::Service(stored.id)));
             transaction.ops.push(Op::put(service));
         }
-        let record = NewEvent::new(stored.object(), event, "");
+        let record = NewEvent::new(stored.reference(), event.clone(), "");
         transaction.ops.push(Op::Record(record));
         match positions.get(stored.name.as_str()) {
             Some(&position) => {

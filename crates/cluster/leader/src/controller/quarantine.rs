@@ -9,14 +9,13 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::panic::contain;
 use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_reconcile::{ServicePlan, View, reconcile};
 use gantry_state::{Key, NewEvent, Op, Precondition, State};
-
-use crate::EVENT_QUARANTINED;
 
 /// Time until a quarantined service is retried. The cause may be elsewhere, such as in a node's record, and may be gone
 /// by then.
@@ -142,8 +141,8 @@ fn mark(state: &State, service: &Service, reason: &str) -> ServicePlan {
         return ServicePlan::default();
     }
     let event = match reason {
-        "" => NewEvent::new(service.object(), "quarantine_lifted", "is reconciled again"),
-        _ => NewEvent::new(service.object(), EVENT_QUARANTINED, reason),
+        "" => NewEvent::new(service.reference(), EventKind::QuarantineLifted, "is reconciled again"),
+        _ => NewEvent::new(service.reference(), EventKind::Quarantined, reason),
     };
     let marked = Service {
         quarantine: reason.into(),

@@ -1,10 +1,11 @@
 //! Tests of the controller, pass by pass.
 
 use super::*;
+use gantry_model::event::EventKind;
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Mode;
-use gantry_model::{ByteSize, MilliCpu};
+use gantry_model::{ByteSize, MilliCpu, ObjectRef};
 
 /// Volatile state without any acknowledgements.
 pub(super) const NO_ACKS: VolatileState<'_> = VolatileState {
@@ -340,7 +341,13 @@ fn nodes_are_scanned_once_per_laggard() {
 #[test]
 fn reports_are_written_in_bounded_entries_without_loss() {
     let mut controller = Controller::begin(1, State::default());
-    let op = |number: usize| Op::Record(gantry_state::NewEvent::new(format!("node {number}"), "joined", ""));
+    let op = |number: usize| {
+        Op::Record(gantry_state::NewEvent::new(
+            ObjectRef::node(number.to_string()),
+            EventKind::Joined,
+            "",
+        ))
+    };
     let all: Vec<Op> = (0..10_000).map(op).collect();
     controller.report(all.clone());
     let mut written = Vec::new();
@@ -395,7 +402,11 @@ fn large_service_is_created_in_several_passes() {
 #[test]
 fn reports_are_retried_after_a_failure() {
     let mut controller = Controller::begin(1, State::default());
-    let op = Op::Record(gantry_state::NewEvent::new("node alpha", "joined", ""));
+    let op = Op::Record(gantry_state::NewEvent::new(
+        ObjectRef::node("alpha"),
+        EventKind::Joined,
+        "",
+    ));
     controller.report(vec![op.clone()]);
     let first = next(&mut controller, 10).expect("a report to write");
     assert_eq!(first.ops, std::slice::from_ref(&op));

@@ -6,10 +6,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, FrontendDelta};
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::panic::contain;
 use gantry_model::spec::DataKind;
-use gantry_model::{DataId, Name, NodeId, ServiceId};
+use gantry_model::{DataId, Name, NodeId, ObjectRef, ServiceId};
 use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
 use super::assignments::{changes_peer, common_assignment_with};
@@ -21,7 +22,6 @@ use super::network_policy::PolicyCache;
 use super::peers::Peers;
 use super::referrers::Referrers;
 use super::sent::HashedAssignment;
-use crate::EVENT_QUARANTINED;
 
 /// Previous versions retained per service. Nodes are updated at different times, so each may have a different version
 /// of a rapidly changing service.
@@ -154,7 +154,7 @@ impl SharedAssignments {
             let message = format!("not sent to the nodes: {reason}");
             let message = truncate(&message, MESSAGE_BYTES_MAX);
             self.failures
-                .push(NewEvent::new(object(state, key), EVENT_QUARANTINED, message));
+                .push(NewEvent::new(object(state, key), EventKind::Quarantined, message));
             self.failed.insert(*key);
             None
         })
@@ -261,14 +261,14 @@ impl SharedAssignments {
     }
 }
 
-/// Returns the object name under which events about an assignment are recorded.
-fn object(state: &State, key: &AssignmentKey) -> String {
+/// Returns the object under which events about an assignment are recorded.
+fn object(state: &State, key: &AssignmentKey) -> ObjectRef {
     let named = match key {
-        AssignmentKey::Frontend(id) => state.claimant(*id).map(Claimant::object),
-        AssignmentKey::Peer(id) => state.node(*id).map(|node| format!("node {}", node.name)),
+        AssignmentKey::Frontend(id) => state.claimant(*id).map(Claimant::reference),
+        AssignmentKey::Peer(id) => state.node(*id).map(|node| ObjectRef::node(&node.name)),
         AssignmentKey::Node | AssignmentKey::Replica(_) | AssignmentKey::Data(_) => None,
     };
-    named.unwrap_or_else(|| "cluster".to_string())
+    named.unwrap_or_else(ObjectRef::cluster)
 }
 
 #[cfg(test)]

@@ -10,13 +10,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use gantry_model::assignment::AssignmentKey;
+use gantry_model::event::EventKind;
 use gantry_model::id_map::IdMap;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{DataRecord, Node, Replica, Service};
 use gantry_model::panic::contain;
 use gantry_model::resource::Kind;
 use gantry_model::spec::DataKind;
-use gantry_model::{NodeId, ReplicaId, ServiceId};
+use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
 use super::assignments::{changes_peer, changes_set, changes_status, data_keys};
@@ -25,7 +26,7 @@ use super::ingress;
 use super::network_policy::PolicyNamespaces;
 use super::node_access;
 use super::shared::SharedAssignments;
-use crate::{EVENT_QUARANTINED, record_once};
+use crate::record_once;
 
 /// The assignments of one node that may have changed since its last delta.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -196,7 +197,7 @@ impl Subscriptions {
         let message = truncate(&message, MESSAGE_BYTES_MAX);
         self.shared
             .failures
-            .push(NewEvent::new(format!("node {name}"), EVENT_QUARANTINED, message));
+            .push(NewEvent::new(ObjectRef::node(&name), EventKind::Quarantined, message));
     }
 
     /// Returns the operations that record the items that could not be built since the last call.

@@ -4,17 +4,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{Node, Replica, VolumeRecord};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{LocalKind, VolumeRule};
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
-use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies::{self, Located, Verdict};
 use gantry_reconcile::moves::MoveGroup;
 use gantry_scheduler::meets_constraints;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use super::writes;
 use crate::record_once;
@@ -226,8 +227,8 @@ pub(crate) fn settle(state: &State, now: Timestamp, record: VolumeRecord) -> Tra
 
 /// Creates a warning about a volume.
 pub(crate) fn warning(record: &VolumeRecord, message: &str) -> NewEvent {
-    let object = format!("volume {}/{}", record.user.namespace, record.key.trim_end_matches('.'));
-    NewEvent::new(object, EVENT_WARNING, truncate(message, MESSAGE_BYTES_MAX))
+    let object = ObjectRef::volume(&record.user.namespace, record.key.trim_end_matches('.'));
+    NewEvent::new(object, EventKind::Warning, truncate(message, MESSAGE_BYTES_MAX))
 }
 
 /// Checks that a node can make one of its copies the volume now.

@@ -2,11 +2,12 @@
 //!
 //! **Invariant:** a node cannot take a volume by its own report. The source must have sealed or given up the data.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
-use gantry_model::{ByteSize, Name, Timestamp};
+use gantry_model::{ByteSize, Name, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
-use gantry_state::{EVENT_WARNING, NewEvent, Op, State, Transaction};
+use gantry_state::{NewEvent, Op, State, Transaction};
 
 use super::phases::reported;
 use super::writes;
@@ -36,7 +37,11 @@ pub fn suspend_volumes(state: &State, now: Timestamp) -> Vec<Op> {
     for record in state.deleted_volumes() {
         let message = format!("cancelled the pending deletion of {}", record.describe());
         ops.push(deletion::keep(record));
-        ops.push(Op::Record(NewEvent::new("cluster", EVENT_WARNING, message)));
+        ops.push(Op::Record(NewEvent::new(
+            ObjectRef::cluster(),
+            EventKind::Warning,
+            message,
+        )));
     }
     for mut node in state.nodes().cloned() {
         node.facts.volume_moves.clear();

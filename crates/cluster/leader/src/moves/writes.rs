@@ -5,19 +5,17 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::VolumeRecord;
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MovePhase, Origin, ReplacedCopy, Transfer, VolumeMove};
-use gantry_model::{DurationMs, MoveId, NodeId, Timestamp};
+use gantry_model::{DurationMs, MoveId, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
 use gantry_reconcile::moves::{MoveGroup, describe};
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;
-
-/// The kind of the events for the start and the end of a move.
-const EVENT_MOVE: &str = "move";
 
 /// Returns the record of a new move of `volume` with its group, without a rate limit.
 pub(crate) fn new_move(
@@ -189,22 +187,18 @@ fn put_volume(state: &State, volume: VolumeRecord, transaction: &mut Transaction
 
 fn store(state: &State, record: VolumeMove, mut transaction: Transaction) -> Transaction {
     let kind = match record.phase {
-        MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EVENT_MOVE),
-        MovePhase::Standby if record.failure.is_some() => Some(EVENT_WARNING),
-        MovePhase::Standby => Some(EVENT_MOVE),
-        MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EVENT_MOVE),
-        MovePhase::Aborted => Some(EVENT_WARNING),
+        MovePhase::Copying | MovePhase::Done | MovePhase::Recovering => Some(EventKind::Move),
+        MovePhase::Standby if record.failure.is_some() => Some(EventKind::Warning),
+        MovePhase::Standby => Some(EventKind::Move),
+        MovePhase::Aborted if record.transfer.origin == Origin::Standby => Some(EventKind::Move),
+        MovePhase::Aborted => Some(EventKind::Warning),
         // Writes after the copy was taken are gone.
-        MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EVENT_WARNING),
+        MovePhase::Retiring if record.transfer.origin != Origin::Source => Some(EventKind::Warning),
         MovePhase::Stopping | MovePhase::Finalizing | MovePhase::Activating | MovePhase::Retiring => None,
     };
     if let Some(kind) = kind {
         let name = record.transfer.names.first().or(record.keys.first());
-        let object = format!(
-            "volume {}/{}",
-            record.namespace,
-            name.map_or("", |name| name.trim_end_matches('.'))
-        );
+        let object = ObjectRef::volume(&record.namespace, name.map_or("", |name| name.trim_end_matches('.')));
         let message = match record.taken_at.filter(|_| record.phase == MovePhase::Retiring) {
             Some(taken_at) => {
                 let age = DurationMs::secs(record.phase_since.since(taken_at).0 / 1000);

@@ -4,9 +4,10 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use gantry_model::event::EventKind;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp, pools};
+use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef, Timestamp, pools};
 use gantry_state::{Claimant, Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use super::duplicate::is_unconfirmed_move;
@@ -137,7 +138,7 @@ impl<'a> Registration<'a> {
                 known.address, node_info.address
             ));
         }
-        let event = |warning| NewEvent::new(format!("node {}", known.name), "warning", warning);
+        let event = |warning| NewEvent::new(ObjectRef::node(&known.name), EventKind::Warning, warning);
         let events = warnings
             .into_iter()
             .filter_map(|warning| record_once(self.state, event(warning)));
@@ -214,7 +215,7 @@ impl<'a> Registration<'a> {
             "does not run the ingress, which would give it the cluster's TLS keys: \
              to include it, run `gantry node update {name} --label-add {LABEL_INGRESS}=true`"
         );
-        let event = NewEvent::new(format!("node {name}"), "warning", message);
+        let event = NewEvent::new(ObjectRef::node(name), EventKind::Warning, message);
         self.transaction.ops.push(Op::Record(event));
     }
 
@@ -380,7 +381,10 @@ mod tests {
         registered(&mut state, &changed);
         let mut node = registered(&mut state, &changed);
         assert_eq!((node.name.as_str(), node.facts.labels.len()), ("a", 0));
-        assert_eq!(state.events().filter(|event| event.kind == "warning").count(), 2);
+        assert_eq!(
+            state.events().filter(|event| event.kind == EventKind::Warning).count(),
+            2
+        );
         node.availability = Availability::Pause;
         write(&mut state, &Transaction::new(Timestamp(3), vec![Op::put(node)]));
         assert_eq!(registered(&mut state, &changed).facts.labels, changed.facts.labels);

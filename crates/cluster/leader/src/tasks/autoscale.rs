@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::object::{RevisionRecord, Service};
 use gantry_model::spec::{Mode, ServiceSpec, Usage};
 use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId, plural};
-use gantry_reconcile::{EVENT_SCALED, Load, ScaleClocks, ScaleHistory, Scaling};
-use gantry_state::{Change, EVENT_WARNING, Key, NewEvent, Object, Op, Precondition, State};
+use gantry_reconcile::{Load, ScaleClocks, ScaleHistory, Scaling};
+use gantry_state::{Change, Key, NewEvent, Object, Op, Precondition, State};
 
 use crate::Clocks;
 use crate::dispatch::runs_ingress;
@@ -178,7 +179,11 @@ fn within_limit(
     if granted < wanted {
         let limit = format!("the cluster has reached its limit of {CLUSTER_REPLICAS_MAX} replicas");
         if granted == 0 {
-            let event = NewEvent::new(service.object(), EVENT_WARNING, format!("cannot scale out: {limit}"));
+            let event = NewEvent::new(
+                service.reference(),
+                EventKind::Warning,
+                format!("cannot scale out: {limit}"),
+            );
             return Some((unchanged(state, service), vec![record_once(state, event)?]));
         }
         scaling.replicas = current + granted;
@@ -223,7 +228,11 @@ fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (
         scaling.reason
     );
     ops.push(Op::put(scaled));
-    ops.push(Op::Record(NewEvent::new(service.object(), EVENT_SCALED, message)));
+    ops.push(Op::Record(NewEvent::new(
+        service.reference(),
+        EventKind::Autoscaled,
+        message,
+    )));
     (unchanged(state, service), ops)
 }
 
@@ -301,9 +310,9 @@ mod tests {
         assert_eq!(revision.spec, service.spec, "the revision has the same spec");
         let event = state.events().next_back().expect("an event");
         assert_eq!(
-            (event.kind.as_str(), event.message.as_str()),
+            (event.kind, event.message.as_str()),
             (
-                EVENT_SCALED,
+                EventKind::Autoscaled,
                 "1 to 3 replicas: CPU usage is at 300 % of the target, 0.1"
             )
         );

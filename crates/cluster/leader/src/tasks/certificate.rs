@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{CertificateStatus, Service};
 use gantry_model::resource::{DEFAULT_DATA_KEY, Spec, single_entry};
@@ -228,7 +229,7 @@ pub fn store_issued(
         update_service(&mut builder, &user, spec, UpdateCause::Certificate)?;
     }
     let message = format!("for {}, issued by {}", due.host, due.acme.directory);
-    builder.record(requester.object(), "certificate_given", message);
+    builder.record(requester.reference(), EventKind::CertificateGiven, message);
     finish_as_editor(builder)
 }
 
@@ -259,7 +260,7 @@ pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason
     let wait = DurationMs(RETRY_FIRST.0.saturating_mul(factor)).min(RETRY_MAX);
     let reason = format!("no certificate for {}: {reason}", due.host);
     let reason = truncate(&reason, MESSAGE_BYTES_MAX).to_string();
-    builder.record(claimant.object(), "certificate_refused", reason.clone());
+    builder.record(claimant.reference(), EventKind::CertificateRefused, reason.clone());
     let status = CertificateStatus {
         challenges: Default::default(),
         failures: failures.saturating_add(1),

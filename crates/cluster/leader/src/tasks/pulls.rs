@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use gantry_env::Env;
 use gantry_model::build::RegistryAuth;
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
     LABEL_TRUSTED_FOR_IMAGES, Node, NodeStatus, PendingImage, PullStatus, RevisionRecord, Service,
@@ -169,7 +170,11 @@ impl Pull {
             let reason = format!("{digest} is not the pinned image");
             return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
         }
-        builder.record(existing.object(), "pulled", format!("image {} is {digest}", self.image));
+        builder.record(
+            existing.reference(),
+            EventKind::Pulled,
+            format!("image {} is {digest}", self.image),
+        );
         let mut service = existing.clone();
         let mut images = std::mem::take(&mut service.pull).into_inner().images;
         images.retain(|pull| pull.image != self.image);
@@ -220,7 +225,11 @@ impl Pull {
             failed,
         };
         if is_new {
-            builder.record(service.object(), "pull_failed", format!("image {}: {text}", self.image));
+            builder.record(
+                service.reference(),
+                EventKind::PullFailed,
+                format!("image {}: {text}", self.image),
+            );
         }
         store(&mut builder, service);
         builder.finish()

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Replica, Rollout, Service};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Mode, Rebalance, ServiceSpec, VolumeRule};
@@ -245,7 +246,7 @@ fn ops(state: &State, replica: &Replica, reason: String) -> (Precondition, Vec<O
         modified: state.modified(&key),
         key,
     };
-    let event = NewEvent::new(replica.object(), "relocated", reason.clone());
+    let event = NewEvent::new(replica.reference(), EventKind::Relocated, reason.clone());
     let relocate = Op::Relocate {
         replica: replica.id,
         reason: Some(reason),
@@ -368,7 +369,7 @@ mod tests {
         assert_eq!(moving.relocation_reason(), Some("n2 runs 0 of its replicas, n1 2"));
         let event = fixture.state.events().next_back().expect("an event");
         assert_eq!(
-            (event.object.as_str(), event.kind.as_str()),
+            (event.object.to_string().as_str(), event.kind.to_string().as_str()),
             ("replica shop/s1.2", "relocated")
         );
     }

@@ -11,8 +11,9 @@
 //! then counts as lost.
 //! Out of scope: the keys themselves, which only the nodes know (`gantry-datapath`).
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, Node, NodeStatus, TunnelRotation};
-use gantry_model::{Encryption, KeyEpoch, NodeId, Timestamp, plural};
+use gantry_model::{Encryption, KeyEpoch, NodeId, ObjectRef, Timestamp, plural};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 /// Returns the next rotation step, if one is due. `acknowledged` returns the revision that a node has applied.
@@ -47,7 +48,7 @@ pub fn rotate_tunnels(state: &State, now: Timestamp, acknowledged: impl Fn(NodeI
     };
     let mut transaction = step(state, now, cluster, (next, now), &nodes);
     let message = format!("new keys are in use on {}", plural(nodes.len(), "node"));
-    let event = NewEvent::new("cluster", "tunnel_keys_changed", message);
+    let event = NewEvent::new(ObjectRef::cluster(), EventKind::TunnelKeysChanged, message);
     transaction.ops.push(Op::Record(event));
     Some(transaction)
 }

@@ -3,17 +3,15 @@
 //! **Invariant:** what is due is a function of the stored status, so a new leader neither skips nor repeats a backup.
 //! Out of scope: calling the agent that makes the backup (`control-plane`).
 
+use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, CronSpec};
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name, Timestamp};
+use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ObjectRef, Timestamp};
 use gantry_reconcile::next_run;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;
-
-/// The kind of the event for a successful or cancelled backup.
-const EVENT_BACKUP: &str = "backup";
 
 /// Delay before a failed backup is repeated, unless the schedule has one sooner, and before a check that read no data is repeated.
 const RETRY_DELAY: DurationMs = DurationMs::secs(300);
@@ -58,7 +56,7 @@ pub enum Outcome {
 }
 
 /// The kind and the message of an event.
-type Event = (&'static str, String);
+type Event = (EventKind, String);
 
 /// Returns the backups to make now, including those that are running. Reads every volume record.
 #[must_use]
@@ -120,13 +118,13 @@ pub fn record(state: &State, now: Timestamp, volume: &VolumeRecord, outcome: Out
             if status.obstacle.take().is_some() || (is_manual && status.check_failure.is_some()) {
                 status.checked_at = None;
             }
-            Some((EVENT_BACKUP, "backed up".to_string()))
+            Some((EventKind::Backup, "backed up".to_string()))
         }
         Outcome::Cancelled => {
             status.since = now;
             status.failed_at = None;
             status.failure = None;
-            Some((EVENT_BACKUP, "backup cancelled".to_string()))
+            Some((EventKind::Backup, "backup cancelled".to_string()))
         }
         Outcome::Blocked(obstacle) => {
             status.obstacle = Some(obstacle);
@@ -184,7 +182,7 @@ pub fn record_check(
         Outcome::Failed(reason) => note_failure(&mut status.check_failure, "check of the snapshots", &reason),
         Outcome::Blocked(obstacle) => {
             let message = format!("backups are blocked: {}", refusal(state, volume, obstacle));
-            (status.obstacle.replace(obstacle) != Some(obstacle)).then_some((EVENT_WARNING, message))
+            (status.obstacle.replace(obstacle) != Some(obstacle)).then_some((EventKind::Warning, message))
         }
         Outcome::Cancelled => None,
         Outcome::Saved { .. } | Outcome::Unverified(_) => return None,
@@ -272,7 +270,7 @@ pub(crate) fn maintain(state: &State, now: Timestamp, volume: &VolumeRecord) -> 
         is_overdue: late.is_some(),
         ..status.clone()
     };
-    let event = late.map(message).map(|message| (EVENT_WARNING, message));
+    let event = late.map(message).map(|message| (EventKind::Warning, message));
     Some(store(state, now, volume, Some(status), event))
 }
 
@@ -313,7 +311,7 @@ fn remove_obstacle(status: &mut BackupStatus) {
 fn note_failure(stored: &mut Option<String>, what: &str, reason: &str) -> Option<Event> {
     let reason = truncate(reason, MESSAGE_BYTES_MAX);
     let previous = stored.replace(reason.to_string());
-    (previous.as_deref() != Some(reason)).then(|| (EVENT_WARNING, format!("{what} failed: {reason}")))
+    (previous.as_deref() != Some(reason)).then(|| (EventKind::Warning, format!("{what} failed: {reason}")))
 }
 
 /// The first scheduled time after the last successful or cancelled backup.
@@ -334,7 +332,7 @@ fn store(
     status: Option<BackupStatus>,
     event: Option<Event>,
 ) -> Transaction {
-    let object = format!("volume {}/{}", volume.user.namespace, volume.name);
+    let object = ObjectRef::volume(&volume.user.namespace, &volume.name);
     let event = event.map(|(kind, message)| NewEvent::new(object, kind, truncate(&message, MESSAGE_BYTES_MAX)));
     let updated = VolumeRecord {
         backup: status.map(Box::new),

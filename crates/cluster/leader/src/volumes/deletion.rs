@@ -5,11 +5,12 @@
 //! Out of scope: calling the nodes (`control-plane`).
 
 use gantry_model::container::Volume;
+use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
 use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
-use gantry_model::{NodeId, QualifiedName, ServiceId, Timestamp};
+use gantry_model::{NodeId, ObjectRef, QualifiedName, ServiceId, Timestamp};
 use gantry_reconcile::copies::Located;
-use gantry_state::{EVENT_WARNING, Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
 use crate::writes::unchanged;
 
@@ -108,8 +109,12 @@ pub fn finish(state: &State, now: Timestamp, record: &VolumeRecord) -> Transacti
 /// Ends a deletion and keeps the data. Does nothing if the record has changed since.
 #[must_use]
 pub fn cancel(state: &State, now: Timestamp, record: &VolumeRecord) -> Transaction {
-    let object = format!("volume {}/{}", record.user.namespace, name_or_prefix(record));
-    let warning = NewEvent::new(object, EVENT_WARNING, "was not removed, because it is in use again");
+    let object = ObjectRef::volume(&record.user.namespace, name_or_prefix(record));
+    let warning = NewEvent::new(
+        object,
+        EventKind::Warning,
+        "was not removed, because it is in use again",
+    );
     replace(state, now, record, vec![keep(record), Op::Record(warning)])
 }
 

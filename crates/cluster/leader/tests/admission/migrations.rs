@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gantry_leader::admission::{self, RolloutAction};
+use gantry_model::event::EventKind;
 use gantry_model::object::RolloutState;
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Dependency, DependencyCondition, FailureAction, RestartCondition};
@@ -96,7 +97,7 @@ fn automatic_rollback_warns_that_the_previous_revision_runs_again() {
     let acks = &NoAcks;
     let plan = reconcile(&View { state, now, acks }, migrate.id, &mut || ReplicaId(2));
     let warning = plan.ops.iter().find_map(|op| match op {
-        Op::Record(event) if event.kind == "warning" => Some(event.message.as_str()),
+        Op::Record(event) if event.kind == EventKind::Warning => Some(event.message.as_str()),
         _ => None,
     });
     assert_eq!(

@@ -1,12 +1,12 @@
 //! Volumes whose history a recovery of the cluster has lost.
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
-use gantry_leader::refused_nodes;
 use gantry_leader::volumes::renaming::{self, Step};
 use gantry_leader::volumes::retention;
-use gantry_model::Uid;
+use gantry_model::event::EventKind;
 use gantry_model::object::{Recovery, Replica, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, Lineage, VolumeCopy};
+use gantry_model::{ObjectRef, Uid};
 use gantry_reconcile::copies::{self, Verdict};
 use gantry_state::NewEvent;
 use serde_json::{from_value, json};
@@ -81,7 +81,11 @@ fn a_refused_node_is_named_when_a_volume_starts_empty_and_by_doctor() {
     assert!(retention::findings(&cluster.state).is_empty());
 
     let node = format!("node {}", NodeId(2));
-    let refusal = NewEvent::new(node.clone(), refused_nodes::EVENT_REFUSED, "refused");
+    let refusal = NewEvent::new(
+        ObjectRef::node(NodeId(2).to_string()),
+        EventKind::UnknownNode,
+        "refused",
+    );
     cluster.commit(&Transaction::new(Timestamp(2), vec![Op::Record(refusal)]));
     let found = warnings(&cluster);
     assert!(

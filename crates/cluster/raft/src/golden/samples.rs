@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
+use gantry_model::event::EventKind;
 use gantry_model::explain::{Explanation, NodeRejection};
 use gantry_model::object::{
     ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, Node,
@@ -22,8 +23,8 @@ use gantry_model::spec::{
     Application, DataKind, ExecHook, Hook, LocalKind, Probe, ProbeAction, ServiceSpec, SharedMount, SharedVolume,
 };
 use gantry_model::{
-    ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, QualifiedName, ReplicaId, ServerId, ServiceId,
-    Timestamp, TokenId, Uid,
+    ByteSize, Bytes64, DataId, Digest, DurationMs, MoveId, Name, NodeId, ObjectRef, QualifiedName, ReplicaId, ServerId,
+    ServiceId, Timestamp, TokenId, Uid,
 };
 use gantry_state::{Claim, Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
 use serde::de::DeserializeOwned;
@@ -481,7 +482,11 @@ fn operations() -> Vec<Op> {
             node: NodeId(8),
         },
         Op::Delete(Key::Tag("docker.io/library/app:0".to_string())),
-        Op::Record(NewEvent::new("node alpha", "joined", "at 192.0.2.1")),
+        Op::Record(NewEvent::new(
+            ObjectRef::node("alpha"),
+            EventKind::Joined,
+            "at 192.0.2.1",
+        )),
         Op::Audit(Box::new(AuditRecord {
             at: AT,
             user: "alice".to_string(),

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use gantry_model::event::EventKind;
 use gantry_model::object::TagRecord;
-use gantry_model::{ServerId, Timestamp};
+use gantry_model::{ObjectKind, ObjectRef, ServerId, Timestamp};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{Options, Peer, ProposeError, Proposed, Replicated, Transport, TransportError};
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
@@ -245,7 +246,7 @@ pub fn put(number: u64) -> Transaction {
         digest: format!("sha256:{number:064}"),
         updated_at: Timestamp(number),
     };
-    let event = NewEvent::new(tag(number), "tagged", "");
+    let event = NewEvent::new(ObjectRef::new(ObjectKind::Image, tag(number)), EventKind::Tagged, "");
     Transaction::new(
         Timestamp(number),
         vec![Op::Put(Box::new(Object::Tag(record))), Op::Record(event)],

@@ -1,5 +1,7 @@
 //! A transaction is applied at most once, and its proposer gets an accurate result.
 
+use gantry_model::ObjectRef;
+use gantry_model::event::EventKind;
 use gantry_raft::{PROPOSAL_BYTES_MAX, ProposeError};
 use gantry_state::{NewEvent, Op, Outcome, Precondition, PreconditionFailure, Transaction};
 
@@ -8,7 +10,7 @@ use crate::harness::{Cluster, committed, key, put};
 fn record(kind: &str) -> Transaction {
     Transaction::new(
         gantry_model::Timestamp(1),
-        vec![Op::Record(NewEvent::new("test", kind, ""))],
+        vec![Op::Record(NewEvent::new(ObjectRef::cluster(), kind.into(), ""))],
     )
 }
 
@@ -25,7 +27,13 @@ async fn forwarded_proposal_with_a_lost_response_is_applied_once_and_reported_un
     }
     cluster.net.drop_proposal_responses(false);
     let state = cluster.converged().await;
-    assert_eq!(state.events().filter(|event| event.kind == "once").count(), 20);
+    assert_eq!(
+        state
+            .events()
+            .filter(|event| event.kind == EventKind::from("once"))
+            .count(),
+        20
+    );
     cluster.stop_all().await;
 }
 
@@ -63,7 +71,7 @@ async fn acknowledged_writes_are_neither_lost_nor_duplicated_across_leader_chang
     let state = cluster.converged().await;
     let mut counts = std::collections::BTreeMap::new();
     for event in state.events() {
-        *counts.entry(event.kind.clone()).or_insert(0) += 1;
+        *counts.entry(event.kind.to_string()).or_insert(0) += 1;
     }
     assert!(counts.values().all(|count| *count == 1), "{counts:?}");
     assert!(acknowledged.iter().all(|kind| counts.contains_key(kind)));
@@ -116,7 +124,7 @@ async fn oversized_transaction_is_rejected_before_it_is_written() {
     let cluster = Cluster::new(1, |_| ()).await;
     let server = cluster.server(crate::harness::id(1));
     let large = |bytes: usize| {
-        let event = NewEvent::new("test", "large", "x".repeat(bytes));
+        let event = NewEvent::new(ObjectRef::cluster(), EventKind::from("large"), "x".repeat(bytes));
         Transaction::new(gantry_model::Timestamp(1), vec![Op::Record(event)])
     };
     committed(server.propose(large(PROPOSAL_BYTES_MAX - 200)).await);

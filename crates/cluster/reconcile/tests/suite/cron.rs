@@ -43,7 +43,11 @@ fn names(world: &World, id: ServiceId) -> Vec<String> {
 }
 
 fn events(world: &World, kind: &str) -> usize {
-    world.state.events().filter(|event| event.kind == kind).count()
+    world
+        .state
+        .events()
+        .filter(|event| event.kind.to_string() == kind)
+        .count()
 }
 
 /// Advances the clock to the service's requeue time.
@@ -245,7 +249,7 @@ fn run_exceeding_cluster_replica_limit_is_skipped() {
     let ops = world.plan(id).ops;
     let has_event = |kind: &str| {
         ops.iter()
-            .any(|op| matches!(op, Op::Record(event) if event.kind == kind))
+            .any(|op| matches!(op, Op::Record(event) if event.kind.to_string() == kind))
     };
     assert!(has_event("run_skipped") && !has_event("run_started"), "{ops:?}");
 }

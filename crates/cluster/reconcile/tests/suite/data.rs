@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, NodeCondition, NodeStatus, Slot};
 use gantry_model::spec::{
     Delivery, Mode, Mount, MountKind, ProjectMount, Propagation, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
@@ -11,7 +12,6 @@ use gantry_model::{DurationMs, Name, NodeId, ServiceId, Timestamp};
 use gantry_reconcile::{
     Target, check_volumes, deletion_blocker, demand_of_new_slot, explain, host_path_warnings, remaining, rollback_to,
 };
-use gantry_state::EVENT_WARNING;
 
 use crate::world::World;
 use crate::world::users::replicated;
@@ -52,7 +52,7 @@ fn nodes_of(world: &World, services: &[ServiceId]) -> BTreeSet<NodeId> {
 }
 
 fn warnings(world: &World) -> Vec<String> {
-    let warnings = world.state.events().filter(|event| event.kind == EVENT_WARNING);
+    let warnings = world.state.events().filter(|event| event.kind == EventKind::Warning);
     warnings.map(|event| event.message).collect()
 }
 

@@ -1,10 +1,10 @@
 //! A writable shipped file is configuration until a container modifies it, and data from then on.
 
+use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, NodeStatus, Slot};
 use gantry_model::spec::{Delivery, ProjectMount, ServiceSpec, UpdateOrder, VolumeRule, anonymous_prefix};
 use gantry_model::{NodeId, ServiceId, Timestamp};
 use gantry_reconcile::remaining;
-use gantry_state::EVENT_WARNING;
 
 use crate::world::World;
 use crate::world::users::replicated;
@@ -49,7 +49,7 @@ fn modify(world: &mut World, id: ServiceId, spec: &ServiceSpec) -> String {
 }
 
 fn warnings(world: &World) -> Vec<String> {
-    let warnings = world.state.events().filter(|event| event.kind == EVENT_WARNING);
+    let warnings = world.state.events().filter(|event| event.kind == EventKind::Warning);
     warnings.map(|event| event.message).collect()
 }
 

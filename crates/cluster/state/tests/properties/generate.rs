@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{
@@ -16,7 +17,9 @@ use gantry_model::spec::{
     ContainerSpec, DataKind, Dependency, DependencyCondition, HostPattern, IngressRule, Mode, PathPattern, Placement,
     PortMode, PortSpec, Protocol, RestartPolicy, ServiceSpec, UpdateConfig,
 };
-use gantry_model::{ByteSize, DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId};
+use gantry_model::{
+    ByteSize, DataId, Digest, Name, NodeId, ObjectRef, QualifiedName, ReplicaId, ServiceId, Timestamp, TokenId,
+};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, RegistryObject, Transaction};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -99,7 +102,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
             down_since: Timestamp(since),
         }),
         1 => (id(), 0..100u64).prop_map(|(id, since)| Op::MarkNodeDown { node: NodeId(id), ready_since: Timestamp(since) }),
-        1 => Just(Op::Record(NewEvent::new("world", "turned", "again"))),
+        1 => Just(Op::Record(NewEvent::new(ObjectRef::cluster(), EventKind::from("turned"), "again"))),
     ];
     prop_oneof![20 => single.prop_map(|op| vec![op]), 3 => service()]
 }

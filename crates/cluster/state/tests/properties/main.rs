@@ -7,6 +7,8 @@ mod model;
 
 use std::sync::Arc;
 
+use gantry_model::ObjectRef;
+use gantry_model::event::EventKind;
 use gantry_state::{
     EVENTS_KEPT, NewEvent, Op, Outcome, Precondition, PreconditionFailure, SNAPSHOT_FORMAT, State, Transaction,
 };
@@ -171,7 +173,11 @@ fn old_events_are_evicted_and_sequence_numbers_continue() {
     let mut state = State::default();
     let count = EVENTS_KEPT as u64 + 100;
     for index in 1..=count {
-        let event = Op::Record(NewEvent::new("test", "counted", index.to_string()));
+        let event = Op::Record(NewEvent::new(
+            ObjectRef::cluster(),
+            EventKind::from("counted"),
+            index.to_string(),
+        ));
         state.apply(index, 1, &Transaction::new(gantry_model::Timestamp(index), vec![event]));
     }
     assert_eq!(state.events().count(), EVENTS_KEPT);

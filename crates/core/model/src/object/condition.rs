@@ -54,7 +54,7 @@ impl NodeCondition {
         !matches!(self, Self::PortInUse(_))
     }
 
-    /// Returns the kind of the event that is recorded when the condition starts.
+    /// Returns the name of the condition in metrics and in the event that is recorded when it starts.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {

@@ -20,6 +20,7 @@ mod stop_reason;
 mod token;
 mod volume;
 
+pub use crate::slot::Slot;
 pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
 pub use data::DataRecord;
@@ -36,7 +37,7 @@ pub use node::{
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
-pub use replica::{Relocation, Replica, ReplicaExtra, Slot};
+pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{MapDiff, ReplicaCondition, ReplicaMetadata};
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{

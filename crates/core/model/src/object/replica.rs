@@ -1,6 +1,5 @@
 //! One copy of a workload.
 
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -10,37 +9,10 @@ use super::{ReplicaMetadata, StopReason};
 use crate::boxed_or_default::static_default;
 use crate::explain::Explanation;
 use crate::phase::{Desired, Observed, Phase};
-use crate::{BoxedOrDefault, MaybeTime, Name, NodeId, ReplicaId, ServiceId, Timestamp};
-
-/// The stable position that successive replicas fill.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Slot {
-    /// 1 to n in a replicated service or job.
-    Index(u32),
-    /// The node, in a global service or job.
-    Node(NodeId),
-}
-
-impl Slot {
-    /// Returns the zero-based index, or `None` for a node slot.
-    #[must_use]
-    pub const fn index(self) -> Option<u32> {
-        match self {
-            Self::Index(index) => Some(index.saturating_sub(1)),
-            Self::Node(_) => None,
-        }
-    }
-}
-
-impl fmt::Display for Slot {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Index(index) => write!(formatter, "{index}"),
-            Self::Node(node) => write!(formatter, "{node}"),
-        }
-    }
-}
+use crate::slot::Slot;
+use crate::{
+    BoxedOrDefault, MaybeTime, Name, NodeId, ObjectKind, ObjectRef, ReplicaId, ReplicaRef, ServiceId, Timestamp,
+};
 
 /// A replica: placed once, on one node, never moved.
 ///
@@ -147,6 +119,18 @@ impl Replica {
     #[must_use]
     pub fn object(&self) -> String {
         format!("replica {}/{}", self.namespace, self.name())
+    }
+
+    /// Returns a reference to the replica.
+    #[must_use]
+    pub fn reference(&self) -> ObjectRef {
+        ObjectRef {
+            replica: Some(ReplicaRef {
+                slot: self.slot,
+                id: self.id,
+            }),
+            ..ObjectRef::namespaced(ObjectKind::Replica, &self.namespace, &self.service_name)
+        }
     }
 
     /// Returns its own metadata.

@@ -9,7 +9,7 @@ use super::{Exposure, PullStatus, Rollout};
 use crate::boxed_or_default::static_default;
 use crate::resource::RecordMeta;
 use crate::spec::{LocalKind, PolicyRule, PortSpec, ServiceSpec, anonymous_service_prefix};
-use crate::{BoxedOrDefault, Name, ServiceId, SmallMap, Text, Timestamp};
+use crate::{BoxedOrDefault, Name, ObjectRef, ServiceId, SmallMap, Text, Timestamp};
 
 /// Default number of revisions to keep, as for a Kubernetes Deployment (`revisionHistoryLimit` 10).
 pub const HISTORY_REVISIONS: usize = 10;
@@ -75,6 +75,12 @@ impl Service {
     #[must_use]
     pub fn object(&self) -> String {
         format!("service {}/{}", self.namespace, self.name)
+    }
+
+    /// Returns a reference to the service.
+    #[must_use]
+    pub fn reference(&self) -> ObjectRef {
+        ObjectRef::service(&self.namespace, &self.name)
     }
 
     /// Ports and ingress rules of outgoing revisions that its rollout keeps open.

@@ -36,7 +36,7 @@ pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};
 
 use crate::spec::DataKind;
-use crate::{Name, Text};
+use crate::{Name, ObjectRef, Text};
 
 /// An object with common metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -288,16 +288,21 @@ impl ResourceKey {
         self.generic_type = generic_type;
         self
     }
+
+    /// Returns a reference to the resource. The kind of a generic one is its plural name, with its group.
+    #[must_use]
+    pub fn reference(&self) -> ObjectRef {
+        let kind = match &self.generic_type {
+            None => self.kind.to_string(),
+            Some(generic) if generic.group.is_empty() => generic.kind.to_string(),
+            Some(generic) => format!("{}.{}", generic.kind, generic.group),
+        };
+        ObjectRef::namespaced(kind.as_str().into(), &*self.namespace, &*self.name)
+    }
 }
 
 impl fmt::Display for ResourceKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let separator = if self.namespace.is_empty() { "" } else { "/" };
-        match &self.generic_type {
-            None => write!(formatter, "{}", self.kind)?,
-            Some(GenericType { group, kind }) if group.is_empty() => write!(formatter, "{kind}")?,
-            Some(GenericType { group, kind }) => write!(formatter, "{kind}.{group}")?,
-        }
-        write!(formatter, " {}{separator}{}", self.namespace, self.name)
+        write!(formatter, "{}", self.reference())
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Clocks, Controller, Leases, OutcomeUnknown, TermStatus, VolatileState};
+use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeStatus, RootCertificate, TagRecord};
 use gantry_model::{DurationMs, NodeId, ReplicaId};
 use gantry_state::{Change, Object, Op, Outcome, State, Transaction};
@@ -411,7 +412,7 @@ impl World {
         };
         // The controller quarantines services after panics and invalid specs. Here, either is a bug.
         for op in &write.ops {
-            let is_quarantine = matches!(op, Op::Record(event) if event.kind == gantry_leader::EVENT_QUARANTINED);
+            let is_quarantine = matches!(op, Op::Record(event) if event.kind == EventKind::Quarantined);
             assert!(!is_quarantine, "a valid service was quarantined: {op:?}");
         }
         bugs::corrupt(bug, &mut write, leader.controller.state());

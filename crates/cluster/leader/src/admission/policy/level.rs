@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use gantry_env::Env;
+use gantry_model::event::EventKind;
 use gantry_model::limits::truncate;
 use gantry_model::object::{Service, VolumeRecord};
 use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec,
 };
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, ErrorCode, Name, ObjectKind, ObjectRef};
 use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
@@ -222,7 +223,11 @@ fn set_level(namespace: &mut Resource, level: Option<PodSecurityLevel>) {
 }
 
 fn with_event(mut transaction: Transaction, namespace: &Name, message: String) -> Transaction {
-    let event = NewEvent::new(format!("namespace {namespace}"), "updated", message);
+    let event = NewEvent::new(
+        ObjectRef::new(ObjectKind::Namespace, namespace.as_str()),
+        EventKind::Updated,
+        message,
+    );
     transaction.ops.push(Op::Record(event));
     transaction
 }

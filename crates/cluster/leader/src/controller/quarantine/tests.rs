@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use gantry_env::Seeded;
+use gantry_model::event::EventKind;
 use gantry_model::object::RevisionRecord;
 use gantry_model::spec::Mode;
-use gantry_model::{Name, NodeId};
+use gantry_model::{Name, NodeId, ObjectRef};
 use gantry_state::{Object, Transaction};
 
 use super::*;
@@ -95,7 +96,7 @@ impl Leader {
     fn events(&self) -> usize {
         self.state
             .events()
-            .filter(|event| event.kind == EVENT_QUARANTINED)
+            .filter(|event| event.kind == EventKind::Quarantined)
             .count()
     }
 }
@@ -178,10 +179,19 @@ fn a_report_that_cannot_be_applied_is_dropped_and_the_others_are_written() {
         let mut ops = transaction.ops.iter();
         ops.any(|op| matches!(op, Op::Record(event) if event.message == "bad"))
     };
-    let reports = ["first", "bad", "last"].map(|message| Op::Record(NewEvent::new("node alpha", "report", message)));
+    let reports = ["first", "bad", "last"].map(|message| {
+        Op::Record(NewEvent::new(
+            ObjectRef::node("alpha"),
+            EventKind::from("report"),
+            message,
+        ))
+    });
     leader.controller.report(reports.into());
     leader.settle(10);
-    let written = leader.state.events().filter(|event| event.kind == "report");
+    let written = leader
+        .state
+        .events()
+        .filter(|event| event.kind == EventKind::from("report"));
     let written: Vec<String> = written.map(|event| event.message).collect();
     assert_eq!(written, ["first", "last"]);
     assert_eq!((leader.reason(), leader.placed(BAD)), ("", 1));

@@ -3,9 +3,10 @@
 use gantry_env::Env;
 use gantry_kube_objects::Json;
 use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::event::EventKind;
 use gantry_model::object::Replica;
 use gantry_model::phase::Observed;
-use gantry_state::{EVENT_WARNING, NewEvent, Op, Transaction};
+use gantry_state::{NewEvent, Op, Transaction};
 
 use super::Cluster;
 
@@ -26,7 +27,7 @@ impl Cluster {
 
     /// Records an agent's warning about a pod.
     pub fn warn_about(&mut self, pod: &str, message: &str) {
-        let event = NewEvent::new(self.replica_of(pod).object(), EVENT_WARNING, message);
+        let event = NewEvent::new(self.replica_of(pod).reference(), EventKind::Warning, message);
         self.commit(&Transaction::new(self.env.now(), vec![Op::Record(event)]));
     }
 

@@ -1,7 +1,7 @@
 //! The manual matches the binary: its manifests are valid, and the commands of each guide succeed in order.
 //!
 //! A guide's `yaml` blocks are saved as `compose.yaml` and its `dockerfile` blocks as `Dockerfile`. Its `sh` blocks run on
-//! a node. Blocks tagged `sh no-run` are skipped here; `crates/cli/src/manual.rs` parses their commands.
+//! a node. Blocks tagged `sh no-run` are skipped here; `crates/cli/binary/src/manual.rs` parses their commands.
 //! Blocks tagged `yaml kubernetes` are only checked.
 
 use std::fs;

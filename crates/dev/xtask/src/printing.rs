@@ -2,8 +2,8 @@
 
 use crate::sources::Source;
 
-const CLI_DIR: &str = "crates/cli/src/";
-const OUTPUT_DIR: &str = "crates/cli/src/output/";
+const CLI_DIRS: [&str; 2] = ["crates/cli/library/src/", "crates/cli/binary/src/"];
+const OUTPUT_DIR: &str = "crates/cli/library/src/output/";
 
 /// The ways to reach stdout and stderr. The macros include their `eprint` forms.
 const DENIED: [&str; 4] = ["print!(", "println!(", "stdout()", "stderr()"];
@@ -19,7 +19,7 @@ const ALLOWED: [&str; 5] = [
 
 /// Returns findings as `path:line: message`.
 pub fn check(Source { path, text }: &Source) -> Vec<String> {
-    if !path.starts_with(CLI_DIR) || path.starts_with(OUTPUT_DIR) {
+    if !CLI_DIRS.iter().any(|dir| path.starts_with(dir)) || path.starts_with(OUTPUT_DIR) {
         return Vec::new();
     }
     let mut findings = Vec::new();
@@ -49,7 +49,7 @@ mod tests {
             };
             check(&source).len()
         };
-        assert_eq!(findings("crates/cli/src/commands/new.rs"), 2);
-        assert_eq!(findings("crates/cli/src/output/mod.rs"), 0);
+        assert_eq!(findings("crates/cli/library/src/commands/new.rs"), 2);
+        assert_eq!(findings("crates/cli/library/src/output/mod.rs"), 0);
     }
 }

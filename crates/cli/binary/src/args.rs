@@ -1,0 +1,131 @@
+//! The whole command line: the client commands, and those that only this binary has.
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+use gantry_cli_library::Global;
+
+use crate::cluster;
+use crate::completion::CompletionArgs;
+use crate::daemon::agent::AgentArgs;
+use crate::daemon::dev::DevArgs;
+use crate::daemon::server::ServerArgs;
+use crate::oci::OciArgs;
+
+/// Run containers on one machine or hundreds, using your existing Compose file.
+#[derive(Debug, Parser)]
+// As in Docker, the last occurrence of a flag wins, because aliases and scripts append to a command line.
+#[command(
+    name = "gantry",
+    version,
+    propagate_version = true,
+    max_term_width = 100,
+    args_override_self = true
+)]
+pub struct Cli {
+    #[command(flatten)]
+    pub global: Global,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+// Arguments of `gantry man`.
+#[derive(Debug, Args)]
+pub struct ManArgs {
+    /// Directory to write one page per command to, such as /usr/local/share/man/man1
+    #[arg(value_name = "DIR")]
+    pub directory: PathBuf,
+}
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// Create or join a cluster and manage its servers
+    #[command(subcommand)]
+    Cluster(cluster::Command),
+    #[command(flatten)]
+    Client(Box<gantry_cli_library::Command>),
+    /// Run a control plane server
+    Server(Box<ServerArgs>),
+    /// Run a node agent
+    Agent(Box<AgentArgs>),
+    /// Run a single-node cluster (server and agent in one process)
+    Dev(Box<DevArgs>),
+    /// Run containers using the runc-compatible OCI runtime
+    Oci(OciArgs),
+    /// Generate a shell completion script
+    Completion(CompletionArgs),
+    /// Generate man pages
+    Man(ManArgs),
+}
+
+impl Command {
+    /// Returns whether `--namespace` has an effect on the command.
+    pub fn takes_namespace(&self) -> bool {
+        matches!(self, Self::Client(command) if command.takes_namespace())
+    }
+
+    /// Returns whether the command runs until it is stopped.
+    pub const fn is_daemon(&self) -> bool {
+        matches!(self, Self::Server(_) | Self::Agent(_) | Self::Dev(_))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+    use gantry_cli_library::output::Format;
+
+    use super::*;
+
+    #[test]
+    fn command_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    /// Arguments that share an id are read as each other, which only shows at run time.
+    #[test]
+    fn subcommands_do_not_reuse_global_argument_ids() {
+        fn walk(command: &clap::Command, shared: &[String]) {
+            for argument in command.get_arguments().filter(|argument| !argument.is_global_set()) {
+                let id = argument.get_id().to_string();
+                assert!(!shared.contains(&id), "{} of {}", id, command.get_name());
+            }
+            command.get_subcommands().for_each(|inner| walk(inner, shared));
+        }
+        let mut cli = Cli::command();
+        let shared: Vec<String> = cli
+            .get_arguments()
+            .map(|argument| argument.get_id().to_string())
+            .collect();
+        cli.build();
+        assert!(shared.contains(&"context".to_string()));
+        cli.get_subcommands().for_each(|command| walk(command, &shared));
+    }
+
+    #[test]
+    fn subcommand_descriptions_match_the_command_list() {
+        fn walk(listed: &clap::Command, called: &clap::Command) {
+            for inner in listed.get_subcommands() {
+                let name = inner.get_name();
+                let own = called
+                    .find_subcommand(name)
+                    .expect("both commands come from the same definition");
+                let text = |command: &clap::Command| command.get_about().map(ToString::to_string);
+                assert_eq!(text(inner), text(own), "{name}");
+                assert!(text(own).is_some(), "{name}");
+                walk(inner, own);
+            }
+        }
+        let mut called = Cli::command();
+        called.build();
+        walk(&Cli::command(), &called);
+    }
+
+    #[test]
+    fn global_options_may_follow_the_subcommand() {
+        let cli = Cli::try_parse_from(["gantry", "ps", "web", "-n", "shop", "-o", "json"]).expect("valid");
+        assert_eq!(cli.global.namespace(), "shop");
+        assert_eq!(cli.global.output, Format::Json);
+    }
+}

@@ -1,0 +1,126 @@
+//! The `gantry` binary: the client commands of `gantry-cli-library`, the daemons, and the commands that open a server's files.
+
+mod args;
+pub mod cluster;
+mod completion;
+mod config_file;
+mod daemon;
+mod docker_aliases;
+mod help;
+mod manual;
+mod oci;
+
+use std::process::ExitCode;
+
+use clap::CommandFactory;
+use gantry_cli_library::{EXIT_NOT_RUN, Failure, Global, Outcome, output};
+use gantry_model::{ApiError, ErrorCode};
+
+use self::args::{Cli, Command};
+
+/// Worker threads of a server or agent. Their work mostly waits on disks, networks and the kernel.
+const DAEMON_THREADS: usize = 2;
+
+/// The conventional exit code for a usage error.
+const EXIT_USAGE: u8 = 2;
+
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: gantry_sys::allocator::Allocator = gantry_sys::allocator::Allocator;
+
+fn main() -> ExitCode {
+    if let Some(code) = gantry_control_plane::run_manifest_trial_if_invoked() {
+        exit_fast(code);
+    }
+    if let Some(outcome) = gantry_upgrade::run_step(check_configuration) {
+        exit_fast(outcome.map_or_else(|error| Failure::from(error).report(), |()| 0));
+    }
+    if let Some(code) = oci::run_if_invoked(std::env::args_os()) {
+        exit_fast(code);
+    }
+    if let Some(outcome) = daemon::helpers::run_if_invoked() {
+        exit_fast(outcome.map_or_else(|failure| failure.report(), |()| 0));
+    }
+    clap_complete::CompleteEnv::with_factory(Cli::command).complete();
+    let words = config_file::expand(std::env::args_os().collect())
+        .unwrap_or_else(|error| exit_fast(Failure::from(error).report()));
+    let cli = match docker_aliases::parse(words) {
+        Ok(cli) if cli.global.namespace.is_some() && !cli.command.takes_namespace() => {
+            let message = "-n/--namespace cannot be used with this command: its resources are not namespaced\n";
+            exit_fast(report_usage(&clap::Error::raw(
+                clap::error::ErrorKind::ArgumentConflict,
+                message,
+            )))
+        }
+        Ok(mut cli) => {
+            cli.global.resolve_format();
+            cli
+        }
+        Err(error) => exit_fast(report_usage(&error)),
+    };
+    let is_daemon = cli.command.is_daemon();
+    let runtime = if is_daemon {
+        tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(DAEMON_THREADS)
+            .enable_all()
+            .build()
+    } else {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()
+    };
+    let outcome = match runtime {
+        Ok(runtime) => {
+            let outcome = match runtime.block_on(run(&cli.global, cli.command)) {
+                Err(failure) if !is_daemon => Err(runtime.block_on(failure.diagnose(&cli.global))),
+                outcome => outcome,
+            };
+            // A thread may still be blocked on stdin. It exits with the process.
+            runtime.shutdown_background();
+            outcome
+        }
+        Err(error) => Err(Failure::from(error)),
+    };
+    let code = outcome.map_or_else(|failure| failure.report(), |()| 0);
+    if is_daemon {
+        return ExitCode::from(code);
+    }
+    exit_fast(code)
+}
+
+/// Checks the command line and the configuration file of a daemon, without starting it.
+fn check_configuration() -> Result<(), ApiError> {
+    let words = config_file::expand(std::env::args_os().collect())?;
+    let invalid = |error: clap::Error| ApiError::new(ErrorCode::Invalid, "options", error.to_string());
+    docker_aliases::parse(words).map(drop).map_err(invalid)
+}
+
+/// Prints help or a usage error, and returns the exit code. `run` propagates its container's exit code, so, as in
+/// Docker, its usage errors use a code that programs do not.
+fn report_usage(error: &clap::Error) -> u8 {
+    // Ignore errors in case the output is closed.
+    drop(error.print());
+    match error.use_stderr() {
+        true if docker_aliases::runs_container(std::env::args_os()) => EXIT_NOT_RUN,
+        true => EXIT_USAGE,
+        false => 0,
+    }
+}
+
+/// Exits without running library exit handlers, which only free memory. Daemons exit normally, because the database
+/// must be closed.
+fn exit_fast(code: u8) -> ! {
+    output::flush();
+    gantry_sys::process::exit_now(i32::from(code))
+}
+
+async fn run(global: &Global, command: Command) -> Outcome {
+    match command {
+        Command::Cluster(command) => cluster::run(global, command).await,
+        Command::Client(command) => gantry_cli_library::run(global, *command).await,
+        Command::Server(args) => daemon::server::run(*args).await,
+        Command::Agent(args) => daemon::agent::run(*args).await,
+        Command::Dev(args) => daemon::dev::run(global, *args).await,
+        Command::Oci(args) => args.run(),
+        Command::Completion(args) => completion::registration(&args),
+        Command::Man(args) => manual::write_man_pages(&args),
+    }
+}

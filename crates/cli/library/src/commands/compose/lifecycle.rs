@@ -1,0 +1,182 @@
+//! `gantry compose start`, `stop` and `restart`.
+
+use std::time::Duration;
+
+use clap::Args;
+use gantry_client::Client;
+use gantry_model::object::Service;
+use gantry_model::{ApiError, ErrorCode, Name};
+
+use super::options::ProjectOptions;
+use super::project::Project;
+use crate::args::Global;
+use crate::failure::{Failure, Outcome};
+use crate::operations::project::selection::{self, Names, Services, strings};
+use crate::operations::project::tracker::Tracker;
+use crate::operations::project::view::Goal;
+use crate::operations::project::{StopTimeout, request_start, restart_services, stop_services};
+use crate::output;
+
+// Options that wait for readiness.
+#[derive(Debug, Args)]
+pub struct ReadinessArgs {
+    /// Wait for the services to be running and healthy (implies detached mode)
+    #[arg(long)]
+    pub wait: bool,
+    /// Maximum time to wait, in seconds
+    #[arg(long, value_name = "SECONDS")]
+    wait_timeout: Option<u64>,
+}
+
+impl ReadinessArgs {
+    /// Waits until the services have started or are ready.
+    ///
+    /// # Errors
+    /// See [`Tracker::wait`].
+    pub async fn wait_for(&self, tracker: &mut Tracker, names: &Names) -> Outcome {
+        tracker.timeout = self
+            .wait_timeout
+            .filter(|seconds| *seconds > 0)
+            .map(Duration::from_secs);
+        let goal = if self.wait { Goal::Ready } else { Goal::Started };
+        let outcome = tracker.wait(names, goal).await;
+        tracker.timeout = None;
+        outcome
+    }
+}
+
+// Arguments of `gantry compose start`.
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    /// Services to start, with their dependencies [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    readiness: ReadinessArgs,
+}
+
+// Arguments of `gantry compose stop`.
+#[derive(Debug, Args)]
+pub struct StopArgs {
+    /// Services to stop [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    #[command(flatten)]
+    timeout: StopTimeout,
+}
+
+// Arguments of `gantry compose restart`.
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    /// Services to restart [default: all]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Do not restart the services that depend on them with `restart: true`
+    #[arg(long)]
+    no_deps: bool,
+    #[command(flatten)]
+    timeout: StopTimeout,
+}
+
+/// A project with its services in the cluster.
+struct Target {
+    project: Project,
+    client: Client,
+    deployed: Vec<Service>,
+}
+
+impl Target {
+    async fn open(global: &Global, options: &ProjectOptions, named: &[String]) -> Result<Self, Failure> {
+        let project = Project::select(global, &options.files_for(named))?;
+        let client = Client::open(&project.global).await?;
+        let mut deployed = selection::deployed(&client, &project.namespace).await?;
+        deployed.retain(|service| !service.deleting);
+        Ok(Self {
+            project,
+            client,
+            deployed,
+        })
+    }
+
+    fn services(&self) -> Services<'_> {
+        Services::of(self.project.manifest.as_ref(), &self.deployed)
+    }
+
+    fn is_deployed(&self, name: &Name) -> bool {
+        self.deployed.iter().any(|service| service.name == *name)
+    }
+
+    /// Returns the deployed ones among `names`, of which there must be one.
+    fn existing(&self, mut names: Vec<Name>) -> Result<Vec<Name>, ApiError> {
+        names.retain(|name| self.is_deployed(name));
+        if names.is_empty() {
+            let object = format!("project {}", self.project.namespace);
+            let error = ApiError::new(
+                ErrorCode::NotFound,
+                object,
+                "none of the selected services exists in the cluster",
+            );
+            return Err(error.hint("create them with `gantry compose up`"));
+        }
+        Ok(names)
+    }
+}
+
+/// Starts stopped services.
+pub async fn start(global: &Global, options: &ProjectOptions, args: &StartArgs) -> Outcome {
+    let target = Target::open(global, options, &args.services).await?;
+    let services = target.services();
+    let namespace = &target.project.namespace;
+    let names = target.existing(services.with_dependencies(&services.named(&args.services)?))?;
+    if options.dry_run {
+        return preview("start", namespace, &strings(&names));
+    }
+    let version = request_start(&target.client, namespace, strings(&names)).await?;
+    let mut tracker = Tracker::new(&target.client, namespace, version, options.progress());
+    args.readiness
+        .wait_for(&mut tracker, &names.into_iter().collect())
+        .await
+}
+
+/// Stops services.
+pub async fn stop(global: &Global, options: &ProjectOptions, args: &StopArgs) -> Outcome {
+    let target = Target::open(global, options, &args.services).await?;
+    let mut names = target.project.named_to_stop(&target.services(), &args.services)?;
+    names.retain(|name| target.is_deployed(name));
+    if options.dry_run {
+        return preview("stop", &target.project.namespace, &strings(&names));
+    }
+    stop_services(
+        &target.client,
+        &target.project.namespace,
+        &names,
+        args.timeout,
+        options.progress(),
+    )
+    .await
+}
+
+/// Replaces the replicas of services.
+pub async fn restart(global: &Global, options: &ProjectOptions, args: &RestartArgs) -> Outcome {
+    let target = Target::open(global, options, &args.services).await?;
+    let services = target.services();
+    let namespace = &target.project.namespace;
+    let selected = services.with_dependants(services.named_to_stop(&args.services)?, |how| {
+        how.restart && !args.no_deps
+    });
+    let mut ordered = services.with_dependencies(&selected);
+    ordered.retain(|name| selected.contains(name));
+    let names = target.existing(ordered)?;
+    if options.dry_run {
+        return preview("restart", namespace, &strings(&names));
+    }
+    restart_services(&target.client, namespace, &names, args.timeout, options.progress()).await
+}
+
+/// Prints what `--dry-run` leaves undone.
+pub fn preview(verb: &str, namespace: &str, names: &[String]) -> Outcome {
+    for name in names {
+        output::emit(&format!("would {verb} service {namespace}/{name}\n"))?;
+    }
+    Ok(())
+}

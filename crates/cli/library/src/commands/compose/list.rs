@@ -1,0 +1,330 @@
+//! `gantry compose ps` and `ls`, with Compose's columns and JSON fields.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use gantry_auth::{resource, verb};
+use gantry_client::{Client, Query};
+use gantry_env::{Env, System};
+use gantry_model::object::{Node, NodeStatus, Replica, RevisionRecord, Service, Slot};
+use gantry_model::phase::{Desired, Health, Phase};
+use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
+use gantry_model::{ApiError, ErrorCode, Timestamp};
+use serde_json::{Value, json};
+
+use super::options::ProjectOptions;
+use super::project::Project;
+use crate::args::Global;
+use crate::failure::Outcome;
+use crate::operations::project::selection::{self, Services};
+use crate::operations::replicas::exit_before_restart;
+use crate::output::{self, Column, Format, Table, age};
+
+/// The states that Compose can filter by.
+const STATES: [&str; 7] = [
+    "paused",
+    "restarting",
+    "removing",
+    "running",
+    "dead",
+    "created",
+    "exited",
+];
+
+/// Length of a truncated command, as in Docker.
+const COMMAND_LENGTH_MAX: usize = 20;
+
+// Arguments of `gantry compose ps`.
+#[derive(Debug, Args)]
+pub struct PsArgs {
+    /// Only show these services
+    #[arg(value_name = "SERVICE")]
+    names: Vec<String>,
+    /// Also show replicas that have exited or not started, and those of `run`
+    #[arg(short, long)]
+    all: bool,
+    /// Filter by a property
+    #[arg(long, value_name = "status=STATE", value_parser = state_filter)]
+    filter: Vec<String>,
+    /// Filter by state
+    #[arg(long, value_name = "STATE", value_parser = STATES)]
+    status: Vec<String>,
+    /// Do not truncate output
+    #[arg(long)]
+    no_trunc: bool,
+    /// Include services that the Compose file does not define [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    orphans: Option<bool>,
+    /// Only display IDs
+    #[arg(short, long)]
+    quiet: bool,
+    /// Only display service names
+    #[arg(long)]
+    services: bool,
+}
+
+// Arguments of `gantry compose ls`.
+#[derive(Debug, Args)]
+pub struct LsArgs {
+    /// Also show stopped projects
+    #[arg(short, long)]
+    all: bool,
+    /// Only show projects whose name contains this text, which `^` and `$` anchor
+    #[arg(long, value_name = "name=TEXT", value_parser = name_filter)]
+    filter: Vec<String>,
+    /// Only display project names
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+fn state_filter(text: &str) -> Result<String, String> {
+    let state = text.strip_prefix("status=").filter(|state| STATES.contains(state));
+    state
+        .map(str::to_string)
+        .ok_or_else(|| format!("expected status=STATE, with one of {}", STATES.join(", ")))
+}
+
+fn name_filter(text: &str) -> Result<String, String> {
+    let is_plain = |name: &&str| {
+        name.chars()
+            .all(|character| character.is_ascii_alphanumeric() || "-_^$".contains(character))
+    };
+    let name = text.strip_prefix("name=").filter(is_plain);
+    name.map(str::to_string)
+        .ok_or_else(|| "expected name=TEXT; of regular expressions, only ^ and $ are supported".to_string())
+}
+
+/// Lists the replicas of a project.
+pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Outcome {
+    let project = Project::select(global, &options.files_for(&args.names))?;
+    let client = Client::open(&project.global).await?;
+    let query = Query::namespace(&project.namespace);
+    let (services, mut replicas, revisions, nodes) = tokio::try_join!(
+        client.list::<Service>(&query),
+        client.list::<Replica>(&query),
+        client.list::<RevisionRecord>(&query),
+        client.nodes(),
+    )?;
+    let named = Services::of(project.manifest.as_ref(), &services).named(&args.names)?;
+    let shows_others = args.names.is_empty() && args.orphans != Some(false);
+    let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
+    replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
+    let mut table = ps_table();
+    let mut slots = BTreeSet::new();
+    let mut shown = BTreeSet::<&str>::new();
+    for replica in &replicas {
+        let is_newest = slots.insert((replica.service, replica.slot));
+        let Some(service) = services.iter().find(|service| service.id == replica.service) else {
+            continue;
+        };
+        let is_revision =
+            |revision: &&RevisionRecord| revision.service == service.id && revision.number == replica.revision;
+        let row = Row {
+            spec: revisions
+                .iter()
+                .find(is_revision)
+                .map_or(&service.spec, |revision| &revision.spec),
+            node: nodes.iter().find(|node| Some(node.id) == replica.node),
+            service,
+            replica,
+        };
+        let is_wanted = match states.is_empty() {
+            true => args.all || matches!(row.state(), "running" | "restarting" | "unknown"),
+            false => states.contains(&row.state()),
+        };
+        let is_current = is_newest && !row.is_scaled_in();
+        let is_listed =
+            (is_current || !replica.observed.phase.is_terminal()) && (args.all || !service.spec.is_one_off());
+        if is_wanted && is_listed && (shows_others || named.contains(row.service_name())) {
+            shown.extend(selection::is_declared(service).then_some(service.name.as_str()));
+            row.add_to(&mut table, args.no_trunc, System.now());
+        }
+    }
+    let ids = table
+        .rows
+        .iter()
+        .map(|row| row.docker["ID"].as_str().unwrap_or_default());
+    match global.output {
+        _ if args.quiet => output::emit(&lines(ids))?,
+        _ if args.services => output::emit(&lines(shown.into_iter()))?,
+        format => print(format, &table)?,
+    }
+    Ok(())
+}
+
+fn lines<'a>(words: impl Iterator<Item = &'a str>) -> String {
+    words.map(|word| format!("{word}\n")).collect()
+}
+
+/// As in Compose, an empty table has its header.
+fn print(format: Format, table: &Table) -> std::io::Result<()> {
+    match format {
+        Format::Table | Format::Wide => output::emit(&table.render(format == Format::Wide)),
+        Format::Json | Format::Yaml | Format::Name | Format::Template(_) => output::list(format, table, ""),
+    }
+}
+
+fn ps_table() -> Table {
+    let titles = ["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"];
+    Table::new(
+        titles
+            .map(Column::new)
+            .into_iter()
+            .chain([Column::wide("NODE")])
+            .collect(),
+    )
+}
+
+/// A replica, as Compose describes a container.
+struct Row<'a> {
+    service: &'a Service,
+    replica: &'a Replica,
+    spec: &'a ServiceSpec,
+    node: Option<&'a Node>,
+}
+
+impl Row<'_> {
+    fn service_name(&self) -> &gantry_model::Name {
+        self.spec.one_off_of().unwrap_or(&self.service.name)
+    }
+
+    /// Returns whether the service no longer has the replica's slot. Compose removes such a container.
+    fn is_scaled_in(&self) -> bool {
+        let index = self.replica.slot.index();
+        matches!(self.service.spec.mode, Mode::Replicated { replicas } if index >= Some(replicas))
+    }
+
+    fn state(&self) -> &'static str {
+        let phase = self.replica.observed.phase;
+        match phase {
+            Phase::Completed | Phase::Stopped | Phase::Failed => "exited",
+            Phase::Rejected | Phase::Lost => "dead",
+            Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting => "created",
+            Phase::Running if self.node.is_some_and(|node| node.status == NodeStatus::Down) => "unknown",
+            Phase::Running if self.replica.desired == Desired::Remove => "removing",
+            Phase::Running if exit_before_restart(self.replica).is_some() => "restarting",
+            Phase::Running => "running",
+        }
+    }
+
+    fn health(&self) -> &'static str {
+        match self.replica.observed.health {
+            _ if self.state() != "running" => "",
+            Health::None => "",
+            Health::Starting => "starting",
+            Health::Healthy => "healthy",
+            Health::Unhealthy => "unhealthy",
+        }
+    }
+
+    fn status(&self, now: Timestamp) -> String {
+        let observed = &self.replica.observed;
+        let (code, ended) = (*observed.last_exit).map_or((0, observed.at), |exit| (exit.code, exit.at));
+        let up = age::docker(now.since(observed.started_at.get().unwrap_or(observed.at)));
+        let ago = age::docker(now.since(ended));
+        match (self.state(), self.health()) {
+            ("running", "") => format!("Up {up}"),
+            ("running", "starting") => format!("Up {up} (health: starting)"),
+            ("running", health) => format!("Up {up} ({health})"),
+            ("restarting", _) => format!("Restarting ({code}) {ago} ago"),
+            ("exited", _) => format!("Exited ({code}) {ago} ago"),
+            ("created", _) => "Created".to_string(),
+            ("removing", _) => "Removal In Progress".to_string(),
+            ("unknown", _) => "Unknown (its node is down)".to_string(),
+            _ => format!("Dead ({})", observed.message),
+        }
+    }
+
+    fn add_to(&self, table: &mut Table, no_trunc: bool, now: Timestamp) {
+        let replica = self.replica;
+        let container = &self.spec.template.first().spec;
+        let node = self.node.map_or("", |node| node.name.as_str());
+        let name = match replica.slot {
+            Slot::Node(_) if !node.is_empty() => format!("{}-{}-{node}", replica.namespace, replica.service_name),
+            Slot::Node(_) | Slot::Index(_) => {
+                format!("{}-{}-{}", replica.namespace, replica.service_name, replica.slot)
+            }
+        };
+        let words = container.entrypoint.iter().chain(&container.command).flatten();
+        let mut command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
+        if !no_trunc && command.chars().count() > COMMAND_LENGTH_MAX {
+            command = command.chars().take(COMMAND_LENGTH_MAX - 1).chain(['…']).collect();
+        }
+        let command = format!("{command:?}");
+        let published = self.service.ports.iter().filter(|_| replica.holds_resources());
+        let (ports, publishers): (Vec<String>, Vec<Value>) = published.map(port).unzip();
+        let created = format!("{} ago", age::docker(now.since(replica.created_at)));
+        let labels: BTreeMap<&String, &String> = self.spec.template.labels.iter().chain(&container.labels).collect();
+        let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let status = self.status(now);
+        let ports = ports.join(", ");
+        let service = self.service_name().as_str();
+        let exit = (*replica.observed.last_exit).filter(|_| self.state() != "running");
+        let docker = json!({
+            "ID": replica.id.to_string(), "Name": name, "Names": name, "Image": container.image, "Command": command,
+            "Project": replica.namespace, "Service": service, "CreatedAt": age::precise(replica.created_at),
+            "RunningFor": created, "State": self.state(), "Status": status, "Health": self.health(),
+            "ExitCode": exit.map_or(0, |exit| exit.code), "Ports": ports, "Publishers": publishers,
+            "Labels": labels.join(","), "Node": node,
+        });
+        let cells: [&str; 8] = [
+            &name,
+            &container.image,
+            &command,
+            service,
+            &created,
+            &status,
+            &ports,
+            node,
+        ];
+        table.push(name.as_str(), cells, json!(replica));
+        table.add_docker(docker);
+    }
+}
+
+/// Returns a published port as text and as an entry of `Publishers`.
+fn port(spec: &PortSpec) -> (String, Value) {
+    let address = spec.host_ip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into());
+    let published = spec.published.unwrap_or(0);
+    let target = spec.target;
+    let protocol = spec.protocol;
+    let text = format!("{}->{target}/{protocol}", std::net::SocketAddr::new(address, published));
+    let json = json!({ "URL": address, "TargetPort": target, "PublishedPort": published, "Protocol": protocol });
+    (text, json)
+}
+
+/// Lists the projects that the caller can see.
+pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
+    let client = Client::open(global).await?;
+    let scopes = match &global.namespace {
+        None if !client.is_allowed(verb::LIST, resource::SERVICES).await? => client.who_am_i().await?.namespaces,
+        Some(_) | None => vec![global.namespace()],
+    };
+    if scopes.is_empty() {
+        let error = ApiError::new(ErrorCode::Denied, "projects", "you have no role in any namespace");
+        return Err(error.hint("ask an admin for one; see `gantry auth whoami`").into());
+    }
+    let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS")]);
+    for scope in &scopes {
+        for summary in client.namespaces(scope).await? {
+            let anchored = format!("^{}$", summary.name);
+            let matches = args.filter.is_empty() || args.filter.iter().any(|text| anchored.contains(text.as_str()));
+            let status = match summary.replicas {
+                0 => format!("exited({})", summary.services),
+                running => format!("running({running})"),
+            };
+            if matches && summary.services > 0 && (args.all || summary.replicas > 0) {
+                let json = json!({ "Name": summary.name, "Status": status });
+                table.push(summary.name.as_str(), [summary.name.as_str(), status.as_str()], json);
+            }
+        }
+    }
+    let rows = || table.rows.iter().map(|row| row.json.clone()).collect::<Value>();
+    match global.output {
+        _ if args.quiet => output::emit(&table.first_column())?,
+        format if format.is_docker_json() => output::emit(&format!("{}\n", rows()))?,
+        format => print(format, &table)?,
+    }
+    Ok(())
+}

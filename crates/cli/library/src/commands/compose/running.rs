@@ -1,0 +1,131 @@
+//! Finds the running replicas that an argument of `exec`, `cp`, `top` or `watch` denotes.
+
+use gantry_client::{Client, Engine};
+use gantry_model::object::{Replica, Service, Slot};
+use gantry_model::phase::Phase;
+use gantry_model::{ApiError, ErrorCode};
+
+use crate::args::Global;
+use crate::operations::names;
+
+/// The services of a project and their running replicas.
+pub struct Running {
+    global: Global,
+    pub services: Vec<Service>,
+    /// In order of service and slot.
+    pub replicas: Vec<Replica>,
+}
+
+/// At least one replica.
+pub struct Selected {
+    pub replicas: Vec<Replica>,
+    /// The container of a service that shares the network of another one; empty for the first container.
+    pub container: String,
+}
+
+impl Running {
+    /// Reads the namespace of `global`.
+    pub async fn read(global: &Global, client: &Client) -> Result<Self, ApiError> {
+        let namespace = global.namespace();
+        let (services, mut replicas) = tokio::try_join!(client.services(&namespace), client.replicas(&namespace, ""))?;
+        replicas.retain(|replica| replica.is_active() && replica.observed.phase == Phase::Running);
+        replicas.sort_by_key(|replica| {
+            (
+                replica.service_name.clone(),
+                replica.slot,
+                std::cmp::Reverse(replica.created_at),
+            )
+        });
+        Ok(Self {
+            global: global.clone(),
+            services,
+            replicas,
+        })
+    }
+
+    /// Returns the service with this name, or else the one in whose replicas it runs.
+    pub fn service(&self, name: &str) -> Option<&Service> {
+        let hosts = |service: &&Service| {
+            let mut further = service.spec.template.containers.iter().skip(1);
+            further.any(|container| container.name.as_str() == name)
+        };
+        let named = self.services.iter().find(|service| service.name.as_str() == name);
+        named.or_else(|| self.services.iter().find(hosts))
+    }
+
+    /// Returns the replicas of the one-off commands of a service.
+    pub fn one_offs(&self, name: &str) -> Vec<Replica> {
+        let is_one_off = |service: &Service| service.spec.one_off_of().is_some_and(|of| of.as_str() == name);
+        let mut replicas = self.replicas.clone();
+        replicas.retain(|replica| self.service(replica.service_name.as_str()).is_some_and(is_one_off));
+        replicas
+    }
+
+    /// Selects the replicas of a service, or one replica by any of its names.
+    ///
+    /// # Errors
+    /// Fails if none is running.
+    pub async fn select(&self, client: &Client, name: &str, index: Option<u32>) -> Result<Selected, ApiError> {
+        let mut replicas = self.replicas.clone();
+        let mut container = String::new();
+        if let Some(service) = self.service(name) {
+            replicas.retain(|replica| replica.service == service.id);
+            if service.name.as_str() != name {
+                container = name.to_string();
+            }
+        } else {
+            let id = match names::replica(&self.global, client, name).await {
+                Ok(replica) => Some(replica.id),
+                Err(error) if error.code == ErrorCode::NotFound => None,
+                Err(error) => return Err(error),
+            };
+            replicas.retain(|replica| Some(replica.id) == id);
+        }
+        replicas.retain(|replica| index.is_none_or(|index| replica.slot == Slot::Index(index)));
+        if !replicas.is_empty() {
+            return Ok(Selected { replicas, container });
+        }
+        let reason = match index {
+            Some(index) => format!("has no running replica with index {index}"),
+            None => "is not running".to_string(),
+        };
+        let object = format!("service {}/{name}", self.global.namespace());
+        Err(ApiError::new(ErrorCode::NotFound, object, reason).hint("run `gantry compose ps -a` to see its state"))
+    }
+}
+
+/// Returns the engine of a replica, and the name there of `container`, which is empty for the first container.
+///
+/// # Errors
+/// Fails if no server is reachable.
+pub async fn engine_of(client: &Client, replica: &Replica, container: &str) -> Result<(Engine, String), ApiError> {
+    let (engine, name) = Engine::of_replica(client, replica).await?;
+    Ok(match container {
+        "" => (engine, name),
+        _ => (engine, format!("{name}/{container}")),
+    })
+}
+
+impl Selected {
+    /// Returns each replica with the selected container.
+    pub fn containers(self) -> Vec<(Replica, String)> {
+        let Self { replicas, container } = self;
+        replicas
+            .into_iter()
+            .map(|replica| (replica, container.clone()))
+            .collect()
+    }
+
+    /// Returns the replicas, for an operation that reaches only their first container.
+    ///
+    /// # Errors
+    /// Fails for another container.
+    pub fn first_containers(self) -> Result<Vec<Replica>, ApiError> {
+        if self.container.is_empty() {
+            return Ok(self.replicas);
+        }
+        let reason = "shares the network of another service, so this command does not reach it";
+        let error = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
+        Err(error.hint("use `gantry compose exec`"))
+    }
+}

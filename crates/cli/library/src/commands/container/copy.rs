@@ -1,0 +1,61 @@
+//! `gantry cp` and `gantry export`.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use clap::Args;
+use gantry_client::stream_problem;
+use gantry_proto::api::ContainerRequest;
+
+use super::locate::locate;
+use crate::args::{Global, NodeArgs};
+use crate::failure::{Failure, Outcome, file_error};
+use crate::operations::copy::{CopyPaths, to_output};
+
+// Arguments of `gantry cp`.
+#[derive(Debug, Args)]
+pub struct CopyArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Ignored; accepted for Docker compatibility
+    #[arg(short, long, hide = true)]
+    quiet: bool,
+    #[command(flatten)]
+    paths: CopyPaths,
+}
+
+// Arguments of `gantry export`.
+#[derive(Debug, Args)]
+pub struct ExportArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Write to a file instead of stdout
+    #[arg(long = "to", value_name = "FILE")]
+    file: Option<PathBuf>,
+    /// Container name or ID
+    container: String,
+}
+
+/// Copies files into or out of a container.
+pub async fn run(global: &Global, args: &CopyArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), args.paths.direction()?.0).await?;
+    args.paths.copy(&engine, &container).await
+}
+
+/// Exports a container's filesystem as a tar.
+pub async fn export(global: &Global, args: &ExportArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    let request = ContainerRequest { container };
+    let response = engine.client().export_container(engine.request(request)).await;
+    let mut chunks = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let Some(path) = &args.file else {
+        return to_output(&mut chunks).await;
+    };
+    let failed = |error: io::Error| Failure::from(file_error("write", path, &error));
+    let mut file = File::create(path).map_err(failed)?;
+    while let Some(chunk) = chunks.message().await.map_err(|status| stream_problem(&status))? {
+        file.write_all(&chunk.data).map_err(failed)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Port publishing options.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use gantry_model::ApiError;
+use gantry_model::spec::{PortMode, PortSpec, Protocol};
+
+use crate::values::invalid;
+
+const HINT: &str = "use [ADDRESS:][PORT:]PORT[/udp], such as 8080:80, 127.0.0.1::80 or 8000-8003:8000-8003";
+
+// Port publishing options.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Ports")]
+pub struct PortOptions {
+    /// Publish a container's port or port range to the host
+    #[arg(short, long, value_name = "[[ADDRESS:]PORT:]PORT[/PROTOCOL]")]
+    publish: Vec<String>,
+    /// Publish all exposed ports to random ports
+    #[arg(short = 'P', long)]
+    publish_all: bool,
+    /// Expose a port or a range of ports
+    #[arg(long, value_name = "PORT[/PROTOCOL]")]
+    expose: Vec<String>,
+}
+
+impl PortOptions {
+    pub(super) const fn publish_all(&self) -> bool {
+        self.publish_all
+    }
+
+    pub(super) fn specs(&self) -> Result<Vec<PortSpec>, ApiError> {
+        let mut all = Vec::new();
+        for text in &self.publish {
+            all.extend(parse("--publish", text)?);
+        }
+        for text in &self.expose {
+            // Exposed ports only have an effect with -P.
+            let exposed = parse("--expose", text)?;
+            if self.publish_all {
+                all.extend(exposed);
+            }
+        }
+        Ok(all)
+    }
+}
+
+fn parse(option: &str, text: &str) -> Result<Vec<PortSpec>, ApiError> {
+    let (rest, protocol) = match text.rsplit_once('/') {
+        None => (text, Protocol::Tcp),
+        Some((rest, name)) if name.eq_ignore_ascii_case("tcp") => (rest, Protocol::Tcp),
+        Some((rest, name)) if name.eq_ignore_ascii_case("udp") => (rest, Protocol::Udp),
+        Some((_, other)) => {
+            return Err(invalid(
+                option,
+                text,
+                format!("invalid protocol '{other}': expected tcp or udp"),
+                HINT,
+            ));
+        }
+    };
+    let (address, published, target) = split(option, text, rest)?;
+    let targets = range(option, text, target)?;
+    let published = match published {
+        // As with sockets, 0 means any port.
+        "" | "0" => None,
+        ports => Some(range(option, text, ports)?),
+    };
+    let count = targets.1 - targets.0;
+    // A host range for a single container port lets the node choose from the range.
+    let choice = published.filter(|(first, last)| count == 0 && last > first);
+    if choice.is_none() && published.is_some_and(|(first, last)| last - first != count) {
+        return Err(invalid(
+            option,
+            text,
+            "the host and container port ranges differ in length",
+            HINT,
+        ));
+    }
+    let spec = |offset: u16| PortSpec {
+        target: targets.0 + offset,
+        published: published.map(|(first, _)| first + offset),
+        published_last: choice.map(|(_, last)| last),
+        protocol,
+        mode: PortMode::Host,
+        host_ip: address,
+        interface: None,
+        name: None,
+    };
+    Ok((0..=count).map(spec).collect())
+}
+
+/// Splits into the address, the published ports and the target ports.
+fn split<'a>(option: &str, text: &str, rest: &'a str) -> Result<(Option<IpAddr>, &'a str, &'a str), ApiError> {
+    let (before, target) = rest.rsplit_once(':').unwrap_or(("", rest));
+    let (address, published) = if before.contains(':') || before.starts_with('[') {
+        before.rsplit_once(':').unwrap_or((before, ""))
+    } else {
+        ("", before)
+    };
+    if address.is_empty() {
+        return Ok((None, published, target));
+    }
+    let plain = address.trim_start_matches('[').trim_end_matches(']');
+    let parsed = plain.parse();
+    let address = parsed.map_err(|_| invalid(option, text, format!("invalid IP address '{address}'"), HINT))?;
+    Ok((Some(address), published, target))
+}
+
+fn range(option: &str, text: &str, ports: &str) -> Result<(u16, u16), ApiError> {
+    let number = |part: &str| {
+        let parsed = part.parse().ok().filter(|port: &u16| *port > 0);
+        parsed.ok_or_else(|| invalid(option, text, format!("invalid port '{part}'"), HINT))
+    };
+    let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+    let first = number(first)?;
+    let last = number(last)?;
+    if last < first {
+        return Err(invalid(
+            option,
+            text,
+            format!("invalid port range '{ports}': start exceeds end"),
+            HINT,
+        ));
+    }
+    Ok((first, last))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> Vec<String> {
+        let specs = parse("--publish", text).expect(text);
+        let address = |spec: &PortSpec| spec.host_ip.map(|address| format!("{address} ")).unwrap_or_default();
+        specs.iter().map(|spec| format!("{}{spec}", address(spec))).collect()
+    }
+
+    #[test]
+    fn parses_docker_port_syntax() {
+        assert_eq!(shown("80"), ["auto->80/tcp"]);
+        assert_eq!(shown("8080:80"), ["8080->80/tcp"]);
+        assert_eq!(shown("53:53/UDP"), ["53->53/udp"]);
+        assert_eq!(shown("0:80"), ["auto->80/tcp"]);
+        assert_eq!(shown("127.0.0.1:8080:80"), ["127.0.0.1 8080->80/tcp"]);
+        assert_eq!(shown("127.0.0.1::80"), ["127.0.0.1 auto->80/tcp"]);
+        assert_eq!(shown("[::1]:8080:80"), ["::1 8080->80/tcp"]);
+        assert_eq!(shown("8090-8095:80"), ["8090-8095->80/tcp"]);
+        assert_eq!(shown("8000-8001:9000-9001"), ["8000->9000/tcp", "8001->9001/tcp"]);
+        for bad in ["", "0", "x:80", "80:", "1-3:4-5", "9-1:9-1", "80/sctp", "host:1:2"] {
+            assert!(parse("--publish", bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Mounts: `-v`, `--mount` and `--tmpfs`.
+
+use clap::Args;
+use gantry_model::container::VolumesFrom;
+use gantry_model::spec::{ContainerSpec, Mount, MountKind, Propagation, TMPFS_HINT};
+use gantry_model::{ApiError, ByteSize};
+
+use crate::values::{invalid, split_fields};
+
+const VOLUME_HINT: &str =
+    "use /path, NAME:/path or /source:/path, with options after another colon: ro, rw, nocopy, rshared…";
+const MOUNT_HINT: &str = "use type=bind|volume|tmpfs,source=…,target=/path[,readonly][,bind-propagation=…][,volume-nocopy]\
+                            [,volume-subpath=…][,tmpfs-size=…][,tmpfs-mode=…]";
+
+// Mount options.
+#[derive(Debug, Clone, Default, Args)]
+#[command(next_help_heading = "Mounts")]
+pub struct VolumeOptions {
+    /// Mount a host directory, a named volume or a new anonymous volume
+    #[arg(short, long, value_name = "[SOURCE:]TARGET[:OPTIONS]")]
+    volume: Vec<String>,
+    /// Attach a filesystem mount to the container
+    #[arg(long, value_name = "KEY=VALUE,…")]
+    mount: Vec<String>,
+    /// Mount a tmpfs directory
+    #[arg(long, value_name = "TARGET[:size=…,mode=…]")]
+    tmpfs: Vec<String>,
+    /// Mount volumes from the specified container
+    #[arg(long, value_name = "CONTAINER[:ro]")]
+    volumes_from: Vec<String>,
+}
+
+impl VolumeOptions {
+    pub(super) fn volumes_from(&self) -> Result<Vec<VolumesFrom>, ApiError> {
+        let from = self.volumes_from.iter().map(|text| {
+            let (container, mode) = text.split_once(':').unwrap_or((text, "rw"));
+            let read_only = match mode {
+                "ro" => true,
+                "rw" | "z" | "Z" => false,
+                _ => {
+                    let reason = format!("invalid mode '{mode}': expected ro or rw");
+                    return Err(invalid("--volumes-from", text, reason, "use CONTAINER or CONTAINER:ro"));
+                }
+            };
+            let container = container.to_string();
+            Ok(VolumesFrom { container, read_only })
+        });
+        from.collect()
+    }
+
+    pub(super) fn apply(&self, container: &mut ContainerSpec) -> Result<(), ApiError> {
+        for text in &self.volume {
+            container.mounts.push(volume(text)?);
+        }
+        for text in &self.mount {
+            container.mounts.push(mount(text)?);
+        }
+        for text in &self.tmpfs {
+            container.mounts.push(tmpfs(text)?);
+        }
+        let mut targets: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
+        targets.sort_unstable();
+        if let Some(duplicate) = targets.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(invalid(
+                "--volume",
+                duplicate[0],
+                "duplicate mount point",
+                "use a different target for each mount",
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn volume_kind(name: Option<&str>, no_copy: bool, subpath: Option<String>) -> MountKind {
+    MountKind::Volume {
+        name: name.and_then(|name| name.parse().ok()),
+        node_name: name.map(str::to_string),
+        no_copy,
+        subpath,
+        device: None,
+    }
+}
+
+fn volume(text: &str) -> Result<Mount, ApiError> {
+    let to_error = |reason: String| invalid("--volume", text, reason, VOLUME_HINT);
+    let parts: Vec<&str> = text.split(':').collect();
+    let (source, target, options) = match parts.as_slice() {
+        [target] => (None, *target, ""),
+        [source, target] => (Some(*source), *target, ""),
+        [source, target, options] => (Some(*source), *target, *options),
+        _ => return Err(to_error("too many colons".to_string())),
+    };
+    if !target.starts_with('/') || target == "/" {
+        return Err(to_error(format!(
+            "invalid target '{target}': expected an absolute path other than /"
+        )));
+    }
+    let mut read_only = false;
+    let mut no_copy = false;
+    let mut propagation = Propagation::Rprivate;
+    for option in options.split(',').filter(|option| !option.is_empty()) {
+        match option {
+            "ro" | "readonly" => read_only = true,
+            "rw" => read_only = false,
+            "nocopy" => no_copy = true,
+            // SELinux labels, which no supported distribution enforces by default. Docker accepts them on every
+            // platform.
+            "z" | "Z" | "cached" | "delegated" | "consistent" => {}
+            other => {
+                propagation = parse_propagation(other).ok_or_else(|| to_error(format!("unknown option '{other}'")))?
+            }
+        }
+    }
+    let kind = match source {
+        None => volume_kind(None, no_copy, None),
+        Some(path) if path.starts_with('/') => MountKind::Bind {
+            source: path.to_string(),
+            create_host_path: true,
+            propagation,
+        },
+        Some(path) if is_explicitly_relative(path) => MountKind::Bind {
+            source: absolute(path).map_err(to_error)?,
+            create_host_path: true,
+            propagation,
+        },
+        Some(name) if is_volume_name(name) => volume_kind(Some(name), no_copy, None),
+        Some(name) => {
+            return Err(to_error(format!(
+                "invalid source '{name}': expected an absolute path or a volume name"
+            )));
+        }
+    };
+    Ok(Mount {
+        target: target.to_string(),
+        read_only,
+        kind,
+    })
+}
+
+/// Returns whether the path is explicitly relative. A bare word is a volume name.
+fn is_explicitly_relative(path: &str) -> bool {
+    path.starts_with("./") || path.starts_with("../") || path == "." || path == ".."
+}
+
+fn absolute(path: &str) -> Result<String, String> {
+    let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
+    Ok(absolute.display().to_string())
+}
+
+/// Docker's rule: a letter or digit, then letters, digits, `_`, `.` and `-`.
+fn is_volume_name(name: &str) -> bool {
+    let mut bytes = name.bytes();
+    bytes.next().is_some_and(|first| first.is_ascii_alphanumeric())
+        && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+fn parse_propagation(word: &str) -> Option<Propagation> {
+    Some(match word {
+        "rprivate" => Propagation::Rprivate,
+        "private" => Propagation::Private,
+        "rshared" => Propagation::Rshared,
+        "shared" => Propagation::Shared,
+        "rslave" => Propagation::Rslave,
+        "slave" => Propagation::Slave,
+        _ => return None,
+    })
+}
+
+/// The fields of `--mount`.
+#[derive(Default)]
+struct Fields {
+    kind: String,
+    source: Option<String>,
+    target: String,
+    read_only: bool,
+    propagation: Propagation,
+    no_copy: bool,
+    subpath: Option<String>,
+    size: Option<ByteSize>,
+    mode: Option<u32>,
+}
+
+fn mount(text: &str) -> Result<Mount, ApiError> {
+    let to_error = |reason: String| invalid("--mount", text, reason, MOUNT_HINT);
+    let mut fields = Fields {
+        kind: "volume".to_string(),
+        ..Fields::default()
+    };
+    for field in split_fields(text) {
+        let (key, value) = field.split_once('=').unwrap_or((&field, ""));
+        set(&mut fields, key, value).map_err(to_error)?;
+    }
+    if !fields.target.starts_with('/') || fields.target == "/" {
+        return Err(to_error("the target must be an absolute path other than /".to_string()));
+    }
+    let kind = match (fields.kind.as_str(), fields.source.as_deref()) {
+        ("bind", Some(source)) if source.starts_with('/') || is_explicitly_relative(source) => MountKind::Bind {
+            source: absolute(source).map_err(to_error)?,
+            create_host_path: false,
+            propagation: fields.propagation,
+        },
+        ("bind", _) => return Err(to_error("the source must start with / or ./".to_string())),
+        ("volume", Some(name)) if !is_volume_name(name) => {
+            return Err(to_error(format!("invalid volume name '{name}'")));
+        }
+        ("volume", name) => volume_kind(name, fields.no_copy, fields.subpath),
+        ("tmpfs", None) => MountKind::Tmpfs {
+            size: fields.size,
+            mode: fields.mode,
+            options: Vec::new(),
+        },
+        ("tmpfs", Some(_)) => return Err(to_error("a tmpfs mount cannot have a source".to_string())),
+        (other, _) => return Err(to_error(format!("invalid mount type '{other}'"))),
+    };
+    Ok(Mount {
+        target: fields.target,
+        read_only: fields.read_only,
+        kind,
+    })
+}
+
+fn set(fields: &mut Fields, key: &str, value: &str) -> Result<(), String> {
+    let parse_bool = |value: &str| match value {
+        "" | "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        other => Err(format!("invalid value '{other}': expected true or false")),
+    };
+    match key {
+        "type" => fields.kind = value.to_string(),
+        "source" | "src" => fields.source = Some(value.to_string()).filter(|value| !value.is_empty()),
+        "target" | "dst" | "destination" => fields.target = value.to_string(),
+        "readonly" | "ro" => fields.read_only = parse_bool(value)?,
+        "bind-propagation" => {
+            fields.propagation =
+                parse_propagation(value).ok_or_else(|| format!("invalid propagation mode '{value}'"))?;
+        }
+        "volume-nocopy" => fields.no_copy = parse_bool(value)?,
+        "volume-subpath" => fields.subpath = Some(value.to_string()),
+        "tmpfs-size" => fields.size = Some(value.parse().map_err(|error| format!("{error}"))?),
+        "tmpfs-mode" => fields.mode = Some(mode(value)?),
+        // These values are the defaults and the only ones supported.
+        "volume-driver" if value == "local" => {}
+        "bind-recursive" if value == "enabled" => {}
+        // Only meaningful in Docker Desktop, where the engine runs in a VM.
+        "consistency" => {}
+        "" => return Err("empty field".to_string()),
+        other => return Err(format!("unknown field '{other}'")),
+    }
+    Ok(())
+}
+
+fn mode(text: &str) -> Result<u32, String> {
+    let parsed = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o7777);
+    parsed.ok_or_else(|| format!("invalid mode '{text}': expected octal digits"))
+}
+
+fn tmpfs(text: &str) -> Result<Mount, ApiError> {
+    let (target, options) = text.split_once(':').unwrap_or((text, ""));
+    if !target.starts_with('/') || target == "/" {
+        let reason = format!("invalid target '{target}': expected an absolute path other than /");
+        return Err(invalid(
+            "--tmpfs",
+            text,
+            reason,
+            "use /path or /path:size=64m,mode=1777",
+        ));
+    }
+    let read = MountKind::tmpfs(options);
+    let (kind, read_only) = read.map_err(|reason| invalid("--tmpfs", text, reason, TMPFS_HINT))?;
+    Ok(Mount {
+        target: target.to_string(),
+        read_only,
+        kind,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fields_may_be_quoted() {
+        assert_eq!(
+            split_fields("type=bind,\"src=/a, b\",ro"),
+            ["type=bind", "src=/a, b", "ro"]
+        );
+        assert_eq!(split_fields("\"a\"\"b\",c\"d"), ["a\"b", "c\"d"]);
+        assert_eq!(split_fields(""), [""]);
+    }
+}

@@ -1,0 +1,460 @@
+//! Container commands that make one call per container.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use clap::Args;
+use gantry_client::{Engine, stream_problem};
+use gantry_model::container::{Container, FileChange, FileChangeKind};
+use gantry_model::{ApiError, DurationMs};
+use gantry_proto::Convert;
+use gantry_proto::api::wait_container_request::Until;
+use gantry_proto::api::{
+    CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
+    StopContainerRequest, TopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
+};
+use serde_json::Value;
+
+use super::locate::locate;
+use super::options::resources::ResourceOptions;
+use super::options::restart as restart_policy;
+use super::replicas::{Action, for_each, instead, require_unqualified};
+use crate::args::{Global, NodeArgs};
+use crate::failure::Outcome;
+use crate::operations::batch::name_line;
+use crate::operations::images::publish::publish;
+use crate::output::{self, Column, Format, Table};
+
+// Containers by name, id or id prefix.
+#[derive(Debug, Args)]
+pub struct NamesArgs {
+    #[command(flatten)]
+    pub(super) node: NodeArgs,
+    /// Container names or IDs
+    #[arg(required = true)]
+    pub(super) containers: Vec<String>,
+}
+
+// Arguments of `gantry top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Container name or ID
+    container: String,
+    /// Options for ps on the node, such as aux or -o pid,comm
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "PS OPTIONS")]
+    options: Vec<String>,
+}
+
+// Arguments of `gantry port`.
+#[derive(Debug, Args)]
+pub struct PortArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Container name or ID
+    container: String,
+    /// Only show the mapping of this port, such as 80 or 53/udp
+    port: Option<String>,
+}
+
+// One container.
+#[derive(Debug, Args)]
+pub struct SingleArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Container name or ID
+    container: String,
+}
+
+// Arguments of `gantry stop` and `gantry restart`.
+#[derive(Debug, Args)]
+pub struct StopArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Seconds to wait before killing the container [default: its stop timeout, or 10]
+    #[arg(short, long, visible_alias = "timeout", value_name = "SECONDS")]
+    time: Option<u64>,
+    /// Signal to send to the container [default: its stop signal]
+    #[arg(short, long, value_name = "SIGNAL", default_value = "", hide_default_value = true)]
+    signal: String,
+    /// Container names or IDs
+    #[arg(required = true)]
+    containers: Vec<String>,
+}
+
+// Arguments of `gantry kill`.
+#[derive(Debug, Args)]
+pub struct KillArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Signal to send to the container (name or number)
+    #[arg(short, long, value_name = "SIGNAL", default_value = "SIGKILL")]
+    signal: String,
+    /// Container names or IDs
+    #[arg(required = true)]
+    containers: Vec<String>,
+}
+
+// Arguments of `gantry wait`.
+#[derive(Debug, Args)]
+pub struct WaitArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Condition to wait for: not-running, next-exit, removed or healthy
+    #[arg(long, value_name = "CONDITION", default_value = "not-running", value_parser = until)]
+    until: i32,
+    /// Container names or IDs
+    #[arg(required = true)]
+    containers: Vec<String>,
+}
+
+// Arguments of `gantry rm`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Force removal of running containers
+    #[arg(short, long)]
+    force: bool,
+    /// Remove anonymous volumes associated with the containers
+    #[arg(short, long)]
+    volumes: bool,
+    /// Container names or IDs
+    #[arg(required = true)]
+    containers: Vec<String>,
+}
+
+// Arguments of `gantry rename`.
+#[derive(Debug, Args)]
+pub struct RenameArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Container name or ID
+    container: String,
+    /// New name
+    name: String,
+}
+
+// Arguments of `gantry update`.
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    resources: ResourceOptions,
+    /// Restart policy: no, on-failure, on-failure:MAX, always or unless-stopped
+    #[arg(long, value_name = "POLICY")]
+    restart: Option<String>,
+    /// Container names or IDs
+    #[arg(required = true)]
+    containers: Vec<String>,
+}
+
+// Arguments of `gantry commit`.
+#[derive(Debug, Args)]
+pub struct CommitArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Author of the image
+    #[arg(short, long, default_value = "", hide_default_value = true)]
+    author: String,
+    /// Commit message
+    #[arg(short, long, default_value = "", hide_default_value = true)]
+    message: String,
+    /// Apply a Dockerfile instruction to the image, such as 'CMD ["/bin/web"]'
+    #[arg(short, long, value_name = "INSTRUCTION")]
+    change: Vec<String>,
+    /// Do not pause the container during commit
+    #[arg(long)]
+    no_pause: bool,
+    /// Pause the container during commit (the default)
+    #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pause: Option<bool>,
+    /// Container name or ID
+    container: String,
+    /// Name and optionally a tag for the image
+    #[arg(default_value = "", hide_default_value = true)]
+    reference: String,
+}
+
+fn until(text: &str) -> Result<i32, String> {
+    let until = match text {
+        "not-running" => Until::NotRunning,
+        "next-exit" => Until::NextExit,
+        "removed" => Until::Removed,
+        "healthy" => Until::Healthy,
+        _ => return Err("expected not-running, next-exit, removed or healthy".to_string()),
+    };
+    Ok(until.into())
+}
+
+/// Stops containers.
+pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(stop_request(args, container));
+        let mut client = engine.client();
+        async move { client.stop_container(request).await }
+    };
+    let action = Action::Stop(stop_request(args, String::new()));
+    for_each((global, &engine), action, &args.containers, call, name_line).await
+}
+
+/// Restarts containers.
+pub async fn restart(global: &Global, args: &StopArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(stop_request(args, container));
+        let mut client = engine.client();
+        async move { client.restart_container(request).await }
+    };
+    let action = Action::Restart(stop_request(args, String::new()));
+    for_each((global, &engine), action, &args.containers, call, name_line).await
+}
+
+fn stop_request(args: &StopArgs, container: String) -> StopContainerRequest {
+    StopContainerRequest {
+        container,
+        grace_ms: args.time.map(|seconds| DurationMs::secs(seconds).0),
+        signal: args.signal.clone(),
+    }
+}
+
+/// Sends a signal to containers.
+pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let signal = args.signal.clone();
+        let request = engine.request(KillContainerRequest { container, signal });
+        let mut client = engine.client();
+        async move { client.kill_container(request).await }
+    };
+    let action = Action::Kill(args.signal.clone());
+    for_each((global, &engine), action, &args.containers, call, name_line).await
+}
+
+/// Pauses containers.
+pub async fn pause(global: &Global, args: &NamesArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(ContainerRequest { container });
+        let mut client = engine.client();
+        async move { client.pause_container(request).await }
+    };
+    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
+}
+
+/// Unpauses containers.
+pub async fn unpause(global: &Global, args: &NamesArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(ContainerRequest { container });
+        let mut client = engine.client();
+        async move { client.unpause_container(request).await }
+    };
+    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
+}
+
+/// Waits for containers and prints their exit codes.
+pub async fn wait(global: &Global, args: &WaitArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let until = args.until;
+        let request = engine.request(WaitContainerRequest { container, until });
+        let mut client = engine.client();
+        async move { client.wait_container(request).await }
+    };
+    let show = |_: &str, reply: WaitContainerReply| format!("{}\n", reply.exit_code);
+    for_each(
+        (global, &engine),
+        Action::Wait(args.until),
+        &args.containers,
+        call,
+        show,
+    )
+    .await
+}
+
+/// Removes containers.
+pub async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(RemoveContainerRequest {
+            container,
+            force: args.force,
+            volumes: args.volumes,
+        });
+        let mut client = engine.client();
+        async move { client.remove_container(request).await }
+    };
+    let action = Action::Remove { force: args.force };
+    for_each((global, &engine), action, &args.containers, call, name_line).await
+}
+
+/// Renames a container.
+pub async fn rename(global: &Global, args: &RenameArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let name = args.name.clone();
+        let request = engine.request(RenameContainerRequest { container, name });
+        let mut client = engine.client();
+        async move { client.rename_container(request).await }
+    };
+    let containers = std::slice::from_ref(&args.container);
+    for_each((global, &engine), Action::Edit, containers, call, |_, _| String::new()).await
+}
+
+/// Updates resource limits and restart policies.
+pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
+    let limits = args.resources.limits()?;
+    let restart = args.restart.as_deref().map(restart_policy).transpose()?;
+    let resources = (limits != gantry_model::spec::Resources::default()).then(|| limits.to_proto());
+    let unless_stopped = restart.as_ref().is_some_and(|(_, unless_stopped)| *unless_stopped);
+    let restart = restart.map(|(policy, _)| policy.to_proto());
+    if resources.is_none() && restart.is_none() {
+        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
+        return Err(error.hint("provide at least one option, such as --memory 512m").into());
+    }
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |container| {
+        let request = engine.request(UpdateContainerRequest {
+            container,
+            resources: resources.clone(),
+            restart,
+            unless_stopped,
+        });
+        let mut client = engine.client();
+        async move { client.update_container(request).await }
+    };
+    for_each((global, &engine), Action::Edit, &args.containers, call, name_line).await
+}
+
+/// Lists a container's processes.
+pub async fn top(global: &Global, args: &TopArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    let request = TopContainerRequest {
+        container,
+        options: args.options.clone(),
+    };
+    let response = engine.client().top_container(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let rows = std::iter::once(&reply.titles).chain(reply.processes.iter().map(|process| &process.fields));
+    let rows: Vec<&Vec<String>> = rows.collect();
+    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max();
+    let mut text = String::new();
+    for row in &rows {
+        let cells = row.iter().enumerate().map(|(index, cell)| {
+            let width = width(index).unwrap_or_default();
+            format!("{cell:<width$}")
+        });
+        let line: Vec<String> = cells.collect();
+        text.push_str(line.join("   ").trim_end());
+        text.push('\n');
+    }
+    output::emit(&text)?;
+    Ok(())
+}
+
+/// Lists a container's changed files.
+pub async fn diff(global: &Global, args: &SingleArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    let request = ContainerRequest { container };
+    let response = engine.client().diff_container(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    for item in &reply.items {
+        let change = FileChange::from_proto(item.clone())?;
+        let letter = match change.kind {
+            FileChangeKind::Changed => 'C',
+            FileChangeKind::Added => 'A',
+            FileChangeKind::Deleted => 'D',
+        };
+        let json = serde_json::json!(change);
+        output::stream_item(global.output, &change.path, (&json, &Value::Null), || {
+            format!("{letter} {}\n", change.path)
+        })?;
+    }
+    Ok(())
+}
+
+/// Lists a container's published ports.
+pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    let request = ContainerRequest { container };
+    let response = engine.client().inspect_container(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let found = Container::from_proto(reply)?;
+    let mut table = Table::new(vec![Column::new("PORT"), Column::new("PUBLISHED")]);
+    let mut lines = String::new();
+    for port in &found.ports {
+        let container_port = format!("{}/{}", port.target, port.protocol);
+        let requested = args.port.as_deref().map(str::to_lowercase);
+        if requested
+            .is_some_and(|requested| requested != container_port && format!("{requested}/tcp") != container_port)
+        {
+            continue;
+        }
+        let address = port.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let host_address = port
+            .published
+            .map(|published| SocketAddr::new(address, published).to_string());
+        let host_address = host_address.unwrap_or_default();
+        let json = serde_json::to_value(port).unwrap_or_default();
+        // For a single port, print only the address, for use in scripts.
+        lines.push_str(&match args.port {
+            Some(_) => format!("{host_address}\n"),
+            None => format!("{container_port} -> {host_address}\n"),
+        });
+        table.push(container_port.clone(), [container_port, host_address], json);
+    }
+    if let Some(port) = args.port.as_deref().filter(|_| table.rows.is_empty()) {
+        let object = format!("container {}", args.container);
+        let error = ApiError::new(
+            gantry_model::ErrorCode::NotFound,
+            object,
+            format!("does not publish port {port}"),
+        );
+        return Err(error
+            .hint("list its published ports with `gantry port CONTAINER`")
+            .into());
+    }
+    if global.output == Format::Table && !lines.is_empty() {
+        output::emit(&lines)?;
+        return Ok(());
+    }
+    output::list(global.output, &table, "no published ports")?;
+    Ok(())
+}
+
+/// Creates an image from a container's changes.
+pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let request = CommitContainerRequest {
+        container: args.container.clone(),
+        reference: args.reference.clone(),
+        message: args.message.clone(),
+        author: args.author.clone(),
+        changes: args.change.clone(),
+        pause: args.pause.unwrap_or(!args.no_pause),
+    };
+    let response = match require_unqualified(global, &args.container) {
+        Ok(()) => {
+            let response = engine.client().commit_container(engine.request(request)).await;
+            response.map_err(|status| stream_problem(&status))
+        }
+        Err(error) => Err(error),
+    };
+    let reply = match response {
+        Ok(response) => response.into_inner(),
+        Err(error) => {
+            let text = instead((global, &engine), &Action::Commit, &args.container, error).await?;
+            return Ok(output::emit(&text)?);
+        }
+    };
+    if !args.reference.is_empty() {
+        publish(global, &engine, std::slice::from_ref(&args.reference)).await?;
+    }
+    for image in reply.images {
+        output::emit(&format!("{}\n", image.digest))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! `gantry ingress`: HTTP routing rules and request statistics.
+
+use std::collections::BTreeSet;
+
+use clap::{Args, Subcommand};
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_model::object::NodeStatus;
+use gantry_model::resource::{Kind, RouteRule, Spec};
+use gantry_model::spec::{IngressRule, IngressTls};
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::{Empty, IngressReportReply};
+use serde_json::json;
+
+use crate::args::Global;
+use crate::failure::Outcome;
+use crate::operations::endpoints::target;
+use crate::operations::resources::namespace_of;
+use crate::output::{self, Column, Table};
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// List the ingress rules of all services and routes
+    Ls,
+    /// Show request counts and latencies per node and rule
+    Stats(StatsArgs),
+}
+
+// Arguments of `gantry ingress stats`.
+#[derive(Debug, Args)]
+pub struct StatsArgs {
+    /// Only show statistics for this node
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+}
+
+/// Runs a `gantry ingress` subcommand.
+pub async fn run(global: &Global, command: Command) -> Outcome {
+    match command {
+        Command::Ls => list(global).await,
+        Command::Stats(args) => stats(global, args.node).await,
+    }
+}
+
+async fn list(global: &Global) -> Outcome {
+    let client = Client::open(global).await?;
+    let mut table = Table::new(vec![
+        Column::new("HOST"),
+        Column::new("PATH"),
+        Column::new("SERVICE"),
+        Column::new("TARGET"),
+        Column::new("TLS"),
+        Column::wide("STICKY"),
+        Column::wide("TIMEOUT"),
+        Column::wide("RETRIES"),
+    ]);
+    let mut owned = BTreeSet::new();
+    for service in client.services(&global.namespace()).await? {
+        let name = format!("{}/{}", service.namespace, service.name);
+        for rule in &service.spec.ingress {
+            let cells = cells(&name, rule, rule.tls.as_ref().map(certificate));
+            table.push(rule.to_string(), cells, json!({ "service": name, "rule": rule }));
+            owned.insert(name.clone());
+        }
+    }
+    let routes = match client.list_resources(Kind::Route, &global.namespace()).await {
+        Err(error) if error.code == ErrorCode::Denied => {
+            output::note("warning: only the rules of services are shown, because you may not list routes");
+            Vec::new()
+        }
+        routes => routes?,
+    };
+    for route in &routes {
+        let Spec::Route(spec) = &route.spec else { continue };
+        let namespace = namespace_of(route);
+        if owned.contains(&format!("{namespace}/{}", route.metadata.name)) {
+            continue;
+        }
+        for RouteRule { frontend, rule } in &spec.rules {
+            let name = format!("{namespace}/{frontend}");
+            let secret = rule.tls.as_ref().map(|tls| tls.secret.source.to_string());
+            let json = json!({ "service": name, "route": route.metadata.name, "rule": rule });
+            table.push(rule.to_string(), cells(&name, rule, secret), json);
+        }
+    }
+    output::list(
+        global.output,
+        &table,
+        "no ingress rules found; add one with `x-gantry: {ingress: [{host: …, port: …}]}`",
+    )?;
+    Ok(())
+}
+
+fn cells(frontend: &str, rule: &IngressRule, secret: Option<String>) -> [String; 8] {
+    [
+        rule.host.to_string(),
+        rule.path.to_string(),
+        frontend.to_string(),
+        target(rule),
+        secret.unwrap_or_else(|| "-".to_string()),
+        rule.sticky.clone().unwrap_or_else(|| "-".to_string()),
+        rule.timeout.to_string(),
+        rule.retries.to_string(),
+    ]
+}
+
+/// Returns the name of the certificate's secret, or `pending` if it has not been issued yet.
+fn certificate(tls: &IngressTls) -> String {
+    if tls.acme.is_some() && tls.secret.id.is_none() {
+        return "pending".to_string();
+    }
+    tls.secret.source.to_string()
+}
+
+async fn stats(global: &Global, node: Option<String>) -> Outcome {
+    let names = match node {
+        Some(name) => vec![name],
+        None => ready_nodes(global).await?,
+    };
+    let mut table = Table::new(vec![
+        Column::new("NODE"),
+        Column::new("RULE"),
+        Column::new("SERVICE"),
+        Column::new("REPLICAS"),
+        Column::new("REQUESTS"),
+        Column::new("2XX"),
+        Column::new("3XX"),
+        Column::new("4XX"),
+        Column::new("5XX"),
+        Column::new("RETRIES"),
+        Column::new("P50"),
+        Column::new("P99"),
+        Column::wide("UNSERVED"),
+        Column::wide("UPGRADES"),
+    ]);
+    for name in names {
+        let report = report(global, &name).await?;
+        for warning in &report.problems {
+            output::note(&format!("node {name}: {warning}"));
+        }
+        for route in &report.routes {
+            let ms = |us: u64| format!("{}.{:03} ms", us / 1000, us % 1000);
+            let class = |index: usize| route.by_class.get(index).copied().unwrap_or_default().to_string();
+            let rule = format!("{}{}", route.host, route.path);
+            let cells = [
+                name.clone(),
+                rule.clone(),
+                route.service.clone(),
+                route.replicas.to_string(),
+                route.requests.to_string(),
+                class(1),
+                class(2),
+                class(3),
+                class(4),
+                route.retries.to_string(),
+                ms(route.p50_us),
+                ms(route.p99_us),
+                route.unserved.to_string(),
+                route.upgrades.to_string(),
+            ];
+            let json = json!({
+                "node": name, "service": route.service, "host": route.host, "path": route.path, "replicas": route.replicas,
+                "requests": route.requests, "by_class": route.by_class, "retries": route.retries, "unserved": route.unserved,
+                "upgrades": route.upgrades, "mean_us": route.mean_us, "p50_us": route.p50_us, "p99_us": route.p99_us,
+                "p999_us": route.p999_us,
+            });
+            table.push(format!("{name} {rule}"), cells, json);
+        }
+    }
+    output::list(
+        global.output,
+        &table,
+        "no ingress rules are being served; see `gantry ingress ls`",
+    )?;
+    Ok(())
+}
+
+async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
+    let client = Client::open(global).await?;
+    let nodes = client.nodes().await?;
+    let ready = nodes.into_iter().filter(|node| node.status == NodeStatus::Ready);
+    Ok(ready.map(|node| node.name).collect())
+}
+
+async fn report(global: &Global, node: &str) -> Result<IngressReportReply, ApiError> {
+    let engine = Engine::open(global, Some(node)).await?;
+    let response = engine.client().ingress_report(engine.request(Empty {})).await;
+    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
+}

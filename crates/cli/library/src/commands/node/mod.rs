@@ -1,0 +1,406 @@
+//! `gantry node`: manages nodes.
+
+mod add;
+mod cloud_init;
+mod drain;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use clap_complete::engine::ArgValueCompleter;
+use gantry_client::Client;
+use gantry_env::{Env, System};
+use gantry_model::object::{Availability, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
+use gantry_model::{ApiError, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::change_server_request::Action;
+use gantry_proto::api::{ChangeServerRequest, RemoveNodeRequest, UpdateNodeRequest};
+use gantry_rpc::Idempotency;
+
+use crate::args::Global;
+use crate::complete;
+use crate::failure::Outcome;
+use crate::operations::deploy::plan;
+use crate::output::{self, Column, InspectedObject, Table, age};
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// Install Gantry on machines over SSH and join them to the cluster
+    Add(add::AddArgs),
+    /// Print cloud-init user data with which a new machine joins the cluster
+    CloudInit(cloud_init::CloudInitArgs),
+    /// List nodes
+    Ls,
+    /// Display detailed information on one or more nodes
+    Inspect(NodeArgs),
+    /// Update the labels or availability of a node
+    Update(UpdateArgs),
+    /// Mark nodes unschedulable and move their replicas and volumes away
+    Drain(DrainArgs),
+    /// Mark nodes schedulable
+    Activate(NodeArgs),
+    /// Mark nodes unschedulable, leaving their replicas running
+    Pause(NodeArgs),
+    /// Promote the server on each node to voter
+    Promote(NodeArgs),
+    /// Demote the server on each node to learner
+    Demote(NodeArgs),
+    /// Remove nodes that are down and reschedule their replicas
+    Rm(RemoveArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct NodeArgs {
+    /// Node names, IDs or ID prefixes
+    #[arg(required = true, value_name = "NODE", add = ArgValueCompleter::new(complete::nodes))]
+    nodes: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    #[command(flatten)]
+    nodes: NodeArgs,
+    /// Leave volumes on the node, and the replicas that they pin
+    #[arg(long)]
+    keep_volumes: bool,
+    #[command(flatten)]
+    wait: drain::WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct UpdateArgs {
+    /// Node name, ID or ID prefix
+    #[arg(add = ArgValueCompleter::new(complete::nodes))]
+    node: String,
+    /// Add or update a node label
+    #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
+    label_add: Vec<String>,
+    /// Remove a node label
+    #[arg(long, value_name = "KEY", value_parser = key)]
+    label_rm: Vec<String>,
+    /// Availability of the node
+    #[arg(long, value_name = "active|pause|drain", value_parser = availability())]
+    availability: Option<Availability>,
+}
+
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    nodes: NodeArgs,
+    /// Remove a node that is not down (exclusive replicas restart elsewhere immediately, so the machine must be off)
+    #[arg(long)]
+    force: bool,
+    /// Remove the node even if it holds service data (replicas start on other nodes without it)
+    #[arg(long)]
+    abandon_volumes: bool,
+}
+
+fn availability() -> impl TypedValueParser<Value = Availability> {
+    PossibleValuesParser::new(["active", "pause", "drain"]).map(|text| match text.as_str() {
+        "pause" => Availability::Pause,
+        "drain" => Availability::Drain,
+        _ => Availability::Active,
+    })
+}
+
+/// Normalizes `KEY` to `KEY=`, because the API treats a bare key as a removal.
+fn label(text: &str) -> Result<String, String> {
+    match text.split_once('=') {
+        Some(("", _)) => Err("missing key: expected KEY=VALUE".to_string()),
+        Some(_) => Ok(text.to_string()),
+        None => Ok(format!("{text}=")),
+    }
+}
+
+fn key(text: &str) -> Result<String, String> {
+    if text.is_empty() || text.contains('=') {
+        return Err("expected a label key without a value".to_string());
+    }
+    Ok(text.to_string())
+}
+
+/// Runs a `gantry node` subcommand.
+pub async fn run(global: &Global, command: Command) -> Outcome {
+    let client = Client::open(global).await?;
+    match command {
+        Command::Add(args) => add::run(global, &client, &args).await,
+        Command::CloudInit(args) => cloud_init::run(global, &client, &args).await,
+        Command::Ls => list(global, &client).await,
+        Command::Inspect(args) => inspect(global, &client, &args).await,
+        Command::Update(args) => {
+            let labels = [args.label_add, args.label_rm].concat();
+            update(
+                &client,
+                UpdateNodeRequest {
+                    labels,
+                    ..request(&args.node, args.availability)
+                },
+            )
+            .await
+        }
+        Command::Drain(args) => {
+            warn_of_last_ingress_node(&client, &args.nodes.nodes).await;
+            for note in plan::drain_notes(&client, &args.nodes.nodes, args.keep_volumes).await? {
+                output::note(&note);
+            }
+            for node in &args.nodes.nodes {
+                let mut request = request(node, Some(Availability::Drain));
+                request.keep_volumes = args.keep_volumes;
+                update(&client, request).await?;
+            }
+            drain::wait(&client, &args.wait, &args.nodes.nodes).await
+        }
+        Command::Activate(args) => set_availability(&client, &args, Availability::Active).await,
+        Command::Pause(args) => set_availability(&client, &args, Availability::Pause).await,
+        Command::Promote(args) => change_servers(&client, &args, Action::Promote).await,
+        Command::Demote(args) => change_servers(&client, &args, Action::Demote).await,
+        Command::Rm(args) => remove(&client, &args).await,
+    }
+}
+
+async fn list(global: &Global, client: &Client) -> Outcome {
+    let nodes = client.nodes().await?;
+    let table = table(nodes, System.now());
+    output::list(
+        global.output,
+        &table,
+        "no nodes found; add one with `gantry node add USER@HOST`",
+    )?;
+    Ok(())
+}
+
+fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
+    let mut table = Table::new(vec![
+        Column::new("ID"),
+        Column::new("NAME"),
+        Column::new("STATUS"),
+        Column::new("AVAILABILITY"),
+        Column::new("ADDRESS"),
+        Column::new("CPU"),
+        Column::new("MEMORY"),
+        Column::new("VERSION"),
+        Column::wide("SUBNET"),
+        Column::wide("PLATFORM"),
+        Column::wide("KERNEL"),
+        Column::wide("LABELS"),
+        Column::wide("JOINED"),
+    ]);
+    for node in nodes {
+        let labels: Vec<String> = node
+            .labels
+            .iter()
+            .map(|(key, value)| format!("{key}={value}"))
+            .collect();
+        let conditions = node
+            .facts
+            .conditions
+            .iter()
+            .filter(|condition| condition.blocks_scheduling());
+        let conditions = conditions.fold(String::new(), |text, condition| format!("{text}, {condition}"));
+        let cells = [
+            node.id.to_string(),
+            node.name.clone(),
+            format!(
+                "{} {}{conditions}",
+                node.status,
+                age::short(now.since(node.status_since))
+            ),
+            node.availability.to_string(),
+            node.address.clone(),
+            node.facts.cpu.to_string(),
+            node.facts.memory.to_string(),
+            output::version(&node.facts.version, node.facts.cluster_versions),
+            node.subnet.to_string(),
+            format!("{}/{}", node.facts.os, node.facts.arch),
+            node.facts.kernel.clone(),
+            labels.join(","),
+            age::ago(now, node.joined_at),
+        ];
+        table.push(node.name.as_str(), cells, serde_json::json!(node));
+        table.add_docker(serde_json::json!({ "Hostname": node.name }));
+    }
+    table
+}
+
+async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {
+    let mut found = Vec::new();
+    for name in &args.nodes {
+        let node = client.node(name).await?;
+        found.push(InspectedObject {
+            json: serde_json::json!(node),
+            name: node.name,
+            docker: serde_json::Value::Null,
+        });
+    }
+    output::inspect(global.output, &found)?;
+    Ok(())
+}
+
+fn request(node: &str, availability: Option<Availability>) -> UpdateNodeRequest {
+    UpdateNodeRequest {
+        node: node.to_string(),
+        availability: availability.as_ref().map(Convert::to_proto),
+        ..UpdateNodeRequest::default()
+    }
+}
+
+async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
+    // Retrying a label change could overwrite a concurrent update.
+    let repeat = if request.labels.is_empty() {
+        Idempotency::Idempotent
+    } else {
+        Idempotency::NonIdempotent
+    };
+    let reply = client
+        .call(repeat, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.update_node(request).await }
+        })
+        .await?;
+    let node = Node::from_proto(reply).map_err(ApiError::from)?;
+    let result = match node.availability {
+        _ if request.availability.is_none() => "updated",
+        Availability::Active => "is active",
+        Availability::Pause => "is paused",
+        Availability::Drain => "is draining",
+    };
+    output::emit(&format!("node {} {result}\n", node.name))?;
+    Ok(())
+}
+
+async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {
+    for node in &args.nodes {
+        update(client, request(node, Some(availability))).await?;
+    }
+    Ok(())
+}
+
+/// Promotes or demotes servers. A node's server is found by matching the host of its address.
+async fn change_servers(client: &Client, args: &NodeArgs, action: Action) -> Outcome {
+    for name in &args.nodes {
+        let node = client.node(name).await?;
+        let server = server_on(client, &node).await?;
+        let request = ChangeServerRequest {
+            action: action as i32,
+            server,
+            ..ChangeServerRequest::default()
+        };
+        client
+            .call(Idempotency::NonIdempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.change_server(request).await }
+            })
+            .await?;
+        output::emit(&format!("{}\n", node.name))?;
+    }
+    Ok(())
+}
+
+async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
+    let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_string();
+    let status = client
+        .call(Idempotency::Idempotent, |mut cluster| async move {
+            cluster.cluster_status(gantry_proto::api::Empty {}).await
+        })
+        .await?;
+    let found = status
+        .servers
+        .iter()
+        .find(|server| host(&server.address) == host(&node.address));
+    found.map(|server| server.id.clone()).ok_or_else(|| {
+        let object = format!("node {}", node.name);
+        ApiError::new(
+            gantry_model::ErrorCode::NotFound,
+            object,
+            "no server runs on that machine",
+        )
+        .hint("start one there with `gantry server --join` and a token from `gantry cluster token create server`")
+    })
+}
+
+/// Warns if all other ready nodes are excluded from the ingress. The command itself reports a node that cannot be read.
+async fn warn_of_last_ingress_node(client: &Client, leaving: &[String]) {
+    let mut others = client.nodes().await.unwrap_or_default();
+    let mut runs_ingress = false;
+    for name in leaving {
+        let Ok(node) = client.node(name).await else { return };
+        runs_ingress |= IngressNodes::Auto.includes(&node);
+        others.retain(|other| other.id != node.id && other.status == NodeStatus::Ready);
+    }
+    if runs_ingress && !others.is_empty() && !others.iter().any(|other| IngressNodes::Auto.includes(other)) {
+        output::note(&format!(
+            "warning: no other ready node runs the ingress; include one with `gantry node update NODE --label-add {LABEL_INGRESS}=true`"
+        ));
+    }
+}
+
+async fn remove(client: &Client, args: &RemoveArgs) -> Outcome {
+    warn_of_last_ingress_node(client, &args.nodes.nodes).await;
+    for node in &args.nodes.nodes {
+        let request = RemoveNodeRequest {
+            node: node.clone(),
+            force: args.force,
+            abandon_volumes: args.abandon_volumes,
+        };
+        client
+            .call(Idempotency::NonIdempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.remove_node(request).await }
+            })
+            .await?;
+        output::emit(&format!("{node} removed\n"))?;
+    }
+    output::note(
+        "note: join tokens remain valid; if a removed machine is not trusted, run `gantry cluster token rotate agent`",
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use gantry_model::net::Ipv4Net;
+    use gantry_model::object::NodeFacts;
+    use gantry_model::{ByteSize, MilliCpu, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn node_table_shows_status_and_resources() {
+        let node = Node {
+            id: NodeId(7),
+            name: "alpha".to_string(),
+            address: "10.0.0.7:7601".to_string(),
+            subnet: Ipv4Net::new(Ipv4Addr::new(10, 128, 7, 0), 24),
+            labels: [("disk".to_string(), "ssd".to_string())].into(),
+            availability: Availability::Drain,
+            status: NodeStatus::Ready,
+            status_since: Timestamp(0),
+            facts: NodeFacts {
+                os: "linux".to_string(),
+                arch: "amd64".to_string(),
+                version: "0.1.0".to_string(),
+                cpu: MilliCpu(2500),
+                memory: ByteSize::mib(1536),
+                ..NodeFacts::default()
+            },
+            metadata: Default::default(),
+            joined_at: Timestamp(0),
+            keeps_volumes: false,
+        };
+        let text = table(vec![node], Timestamp(300_000)).render(false);
+        let expected = "\
+ID              NAME    STATUS     AVAILABILITY   ADDRESS         CPU   MEMORY    VERSION
+0000000000007   alpha   ready 5m   drain          10.0.0.7:7601   2.5   1.5 GiB   0.1.0 (5)
+";
+        assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn labels_are_validated_locally() {
+        assert_eq!(label("a=b"), Ok("a=b".to_string()));
+        assert_eq!(label("a"), Ok("a=".to_string()));
+        assert!(label("=b").is_err() && key("a=b").is_err() && key("").is_err());
+    }
+}

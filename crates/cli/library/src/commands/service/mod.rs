@@ -1,0 +1,405 @@
+//! `gantry service`: manages services.
+
+mod create;
+mod options;
+mod rollout;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::{Args, Subcommand};
+use clap_complete::engine::ArgValueCompleter;
+use gantry_client::Client;
+use gantry_env::{Env, System};
+use gantry_model::Timestamp;
+use gantry_model::object::{Service, ServiceStatus};
+use gantry_proto::api::{
+    DeleteServicesRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceRequest, UpdateServiceRequest,
+};
+use gantry_rpc::Idempotency;
+
+use self::rollout::{PromoteArgs, RolloutArgs};
+use crate::args::Global;
+use crate::complete;
+use crate::failure::Outcome;
+use crate::operations::follow::{self, WaitArgs, wait_for};
+use crate::operations::logs::{self, LogsArgs};
+use crate::operations::replicas::{ReplicaArgs, show};
+use crate::operations::services::{
+    self, ListArgs, ServiceArg, mode, replica_counts, report_change, select, with_status,
+};
+use crate::operations::{deploy, names};
+use crate::output::{self, Column, InspectedObject, Table, age};
+use crate::values::scale;
+
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// Create a new service
+    Create(Box<create::CreateArgs>),
+    /// Remove one or more services, keeping their volumes
+    #[command(alias = "remove")]
+    Rm(RemoveArgs),
+    /// List services
+    #[command(alias = "list")]
+    Ls(ListArgs),
+    /// Display detailed information on one or more services
+    Inspect(ServicesArg),
+    /// Scale one or more services
+    Scale(ScaleArgs),
+    /// Update the image, environment or placement of a service with a rollout
+    Update(UpdateArgs),
+    /// Roll back a service to a previous revision
+    Rollback(RollbackArgs),
+    /// List the replicas of one or more services
+    Ps(ServicePsArgs),
+    /// Fetch the logs of a service or replica
+    Logs(LogsArgs),
+    /// Show the revision history of a service
+    History(ServiceArg),
+    /// Restart all replicas with a rollout
+    Restart(RestartArgs),
+    /// Pause a rollout
+    Pause(ServiceArg),
+    /// Resume a paused rollout, ignoring its failures so far
+    Resume(RolloutArgs),
+    /// Promote a canary or blue-green rollout to its next stage
+    Promote(PromoteArgs),
+    /// Abort a rollout and roll back to the previous revision
+    Abort(RolloutArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    services: ServicesArg,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ServicesArg {
+    /// NAME or NAMESPACE/NAME
+    #[arg(required = true, value_name = "SERVICE", add = ArgValueCompleter::new(complete::services))]
+    services: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct ScaleArgs {
+    /// Service and its desired number of replicas
+    #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = scale)]
+    scales: Vec<(String, u32)>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+#[group(id = "edits", required = true, multiple = true, args = ["image", "env", "env_rm", "constraint_add", "constraint_rm"])]
+pub struct UpdateArgs {
+    #[command(flatten)]
+    service: ServiceArg,
+    /// Service image
+    #[arg(long)]
+    image: Option<String>,
+    /// Add or update an environment variable
+    #[arg(long, value_name = "KEY=VALUE", value_parser = variable)]
+    env: Vec<String>,
+    /// Remove an environment variable
+    #[arg(long, value_name = "KEY")]
+    env_rm: Vec<String>,
+    /// Add a placement constraint
+    #[arg(long, value_name = "ATTRIBUTE==VALUE")]
+    constraint_add: Vec<String>,
+    /// Remove a placement constraint
+    #[arg(long, value_name = "ATTRIBUTE==VALUE")]
+    constraint_rm: Vec<String>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RollbackArgs {
+    #[command(flatten)]
+    service: ServiceArg,
+    /// Revision to roll back to [default: the previous revision]
+    #[arg(long, value_name = "REVISION")]
+    to: Option<u32>,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    #[command(flatten)]
+    services: ServicesArg,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+/// Rejects a bare key, which the API would treat as a removal.
+fn variable(text: &str) -> Result<String, String> {
+    match text.split_once('=') {
+        Some((key, _)) if !key.is_empty() => Ok(text.to_string()),
+        _ => Err("expected KEY=VALUE; use --env-rm KEY to remove a variable".to_string()),
+    }
+}
+
+/// Runs a `gantry service` subcommand.
+pub async fn run(global: &Global, command: Command) -> Outcome {
+    let client = || Client::open(global);
+    match command {
+        Command::Ps(args) => run_service(global, &args).await,
+        Command::Logs(args) => logs::run(global, &args).await,
+        Command::Create(args) => create::run(global, &client().await?, &args).await,
+        Command::Rm(args) => remove(global, &client().await?, &args).await,
+        Command::Ls(args) => list(global, &client().await?, &args).await,
+        Command::Inspect(args) => inspect(global, &client().await?, &args).await,
+        Command::Scale(args) => scale_all(global, &client().await?, &args).await,
+        Command::Update(args) => update(global, &client().await?, args).await,
+        Command::Rollback(args) => rollback(global, &client().await?, &args).await,
+        Command::History(args) => history(global, &client().await?, &args).await,
+        Command::Restart(args) => restart(global, &client().await?, &args).await,
+        Command::Pause(args) => rollout::pause(global, &client().await?, &args).await,
+        Command::Resume(args) => rollout::resume(global, &client().await?, &args).await,
+        Command::Promote(args) => rollout::promote(global, &client().await?, &args).await,
+        Command::Abort(args) => rollout::abort(global, &client().await?, &args).await,
+    }
+}
+
+async fn list(global: &Global, client: &Client, args: &ListArgs) -> Outcome {
+    let services = select(client, &global.namespace(), args).await?;
+    if args.quiet {
+        let ids: String = services
+            .iter()
+            .map(|(service, _)| format!("{}\n", service.id))
+            .collect();
+        return Ok(output::emit(&ids)?);
+    }
+    let table = table(services, System.now());
+    output::list(
+        global.output,
+        &table,
+        "no services found; create one with `gantry apply`",
+    )?;
+    Ok(())
+}
+
+fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Table {
+    let mut table = Table::new(vec![
+        Column::new("NAME"),
+        Column::new("MODE"),
+        Column::new("REPLICAS"),
+        Column::new("IMAGE"),
+        Column::new("PORTS"),
+        Column::new("ROLLOUT"),
+        Column::wide("ID"),
+        Column::wide("REVISION"),
+        Column::wide("ADDRESS"),
+        Column::wide("UPDATED"),
+    ]);
+    for (service, status) in services {
+        let ports: Vec<String> = service.ports.iter().map(ToString::to_string).collect();
+        let vips: BTreeSet<String> = service
+            .networks
+            .values()
+            .filter_map(|network| network.vip)
+            .map(|vip| vip.to_string())
+            .collect();
+        let name = format!("{}/{}", service.namespace, service.name);
+        let cells = [
+            name.clone(),
+            mode(&service).to_string(),
+            replica_counts(
+                &service,
+                status.as_ref().map(|status| status.replicas).unwrap_or_default(),
+            ),
+            service.spec.template.first().spec.image.clone(),
+            ports.join(","),
+            services::format_state(&service),
+            service.id.to_string(),
+            service.revision.to_string(),
+            Vec::from_iter(vips).join(","),
+            age::ago(now, service.updated_at),
+        ];
+        table.push(name, cells, with_status(&service, status.as_ref()));
+    }
+    table
+}
+
+async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcome {
+    let mut found = Vec::new();
+    for text in &args.services {
+        let (namespace, name) = names::service_of(global, client, text).await?;
+        let (service, status): (Service, Option<ServiceStatus>) = client.get(&namespace, &name).await?;
+        found.push(InspectedObject {
+            name: format!("{}/{}", service.namespace, service.name),
+            json: with_status(&service, status.as_ref()),
+            docker: serde_json::Value::Null,
+        });
+    }
+    output::inspect(global.output, &found)?;
+    Ok(())
+}
+
+/// Removes nothing unless all names are valid.
+async fn remove(global: &Global, client: &Client, args: &RemoveArgs) -> Outcome {
+    let mut by_namespace: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for text in &args.services.services {
+        let (namespace, name) = names::service(global, client, text).await?;
+        let service = client.service(&namespace, &name).await?;
+        let services = by_namespace.entry(service.namespace.to_string()).or_default();
+        services.push(service.name.to_string());
+    }
+    for (namespace, services) in &by_namespace {
+        let request = DeleteServicesRequest {
+            namespace: namespace.clone(),
+            services: services.clone(),
+            ..DeleteServicesRequest::default()
+        };
+        deploy::request_deletion(client, &request).await?;
+    }
+    output::emit(&(args.services.services.join("\n") + "\n"))?;
+    for (namespace, services) in &by_namespace {
+        follow::wait_for_deletion(client, &args.wait, namespace, services).await?;
+    }
+    Ok(())
+}
+
+async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcome {
+    let mut changed = Vec::new();
+    for (text, replicas) in &args.scales {
+        let (namespace, service) = names::service(global, client, text).await?;
+        let request = ScaleServiceRequest {
+            namespace,
+            service,
+            replicas: *replicas,
+            until_apply: false,
+        };
+        let reply = client
+            .call(Idempotency::Idempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.scale_service(request).await }
+            })
+            .await?;
+        changed.push(report_change(&reply, &format!("scaled to {replicas}"))?);
+    }
+    wait_for(client, &args.wait, &changed).await
+}
+
+async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
+    let (namespace, service) = names::service(global, client, &args.service.service).await?;
+    let request = UpdateServiceRequest {
+        namespace,
+        service,
+        image: args.image,
+        environment: [args.env, args.env_rm].concat(),
+        update_config: None,
+        constraints_add: args.constraint_add,
+        constraints_remove: args.constraint_rm,
+    };
+    let reply = client
+        .call(Idempotency::Idempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.update_service(request).await }
+        })
+        .await?;
+    let changed = report_change(&reply, "updated")?;
+    wait_for(client, &args.wait, &[changed]).await
+}
+
+async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outcome {
+    let (namespace, service) = names::service(global, client, &args.service.service).await?;
+    let request = RollbackServiceRequest {
+        namespace,
+        service,
+        to_revision: args.to.unwrap_or_default(),
+    };
+    let reply = client
+        .call(Idempotency::NonIdempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.rollback_service(request).await }
+        })
+        .await?;
+    let changed = report_change(&reply, "rolling back")?;
+    wait_for(client, &args.wait, &[changed]).await
+}
+
+async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcome {
+    let mut changed = Vec::new();
+    for text in &args.services.services {
+        let (namespace, service) = names::service(global, client, text).await?;
+        let request = ServiceRequest {
+            namespace,
+            service,
+            stop_timeout_seconds: None,
+        };
+        let reply = client
+            .call(Idempotency::NonIdempotent, |mut cluster| {
+                let request = request.clone();
+                async move { cluster.restart_service(request).await }
+            })
+            .await?;
+        changed.push(report_change(&reply, "restarting")?);
+    }
+    wait_for(client, &args.wait, &changed).await
+}
+
+async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
+    let (namespace, name) = names::service_of(global, client, &args.service).await?;
+    let service = client.service(&namespace, &name).await?;
+    let revisions = client.revisions(&service).await?;
+    let now = System.now();
+    let mut table = Table::new(vec![
+        Column::new("REVISION"),
+        Column::new("AGE"),
+        Column::new("IMAGE"),
+        Column::new("CAUSE"),
+        Column::wide("DIGEST"),
+    ]);
+    for revision in revisions.iter().rev() {
+        let current = if revision.number == service.revision {
+            " (current)"
+        } else {
+            ""
+        };
+        let container = &revision.spec.template.first().spec;
+        let cells = [
+            format!("{}{current}", revision.number),
+            age::ago(now, revision.created_at),
+            container.image.clone(),
+            revision.cause.clone(),
+            container.image_digest.clone().unwrap_or_default(),
+        ];
+        table.push(revision.number.to_string(), cells, serde_json::json!(revision));
+    }
+    output::list(global.output, &table, "no revisions found")?;
+    Ok(())
+}
+
+// Arguments of `gantry service ps`.
+#[derive(Debug, Args)]
+pub struct ServicePsArgs {
+    #[command(flatten)]
+    selection: ReplicaArgs,
+    /// Only display replica IDs
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// Lists only replicas.
+pub async fn run_service(global: &Global, args: &ServicePsArgs) -> Outcome {
+    show(global, &args.selection, args.quiet).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scale_and_env_arguments_are_validated_locally() {
+        assert_eq!(scale("shop/web=3"), Ok(("shop/web".to_string(), 3)));
+        for text in ["web", "web=", "web=-1", "web=many"] {
+            assert!(scale(text).is_err(), "{text}");
+        }
+        assert!(variable("A=").is_ok() && variable("A").is_err() && variable("=b").is_err());
+    }
+}

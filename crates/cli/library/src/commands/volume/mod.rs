@@ -1,0 +1,202 @@
+//! `gantry volume`: manages volumes.
+
+mod backups;
+mod list;
+mod recover;
+mod relocate;
+
+use clap::{Args, Subcommand};
+use gantry_client::{Engine, stream_problem};
+use gantry_model::ByteSize;
+use gantry_model::container::Volume;
+use gantry_proto::Convert;
+use gantry_proto::api::{CreateVolumeRequest, PruneVolumesRequest, RemoveVolumeRequest};
+
+use crate::args::{Global, NodeArgs, ShortFormat};
+use crate::failure::Outcome;
+use crate::operations::batch::{for_each_container, inspect_each, name_line};
+use crate::operations::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
+use crate::output;
+use crate::prompt::confirm;
+use crate::values::labels;
+
+/// `gantry volume …`.
+#[derive(Debug, Subcommand)]
+#[command(defer = true)]
+pub enum Command {
+    /// List the volumes of all nodes
+    Ls(list::ListArgs),
+    /// Create a volume
+    Create(CreateArgs),
+    /// Display detailed information on one or more volumes
+    Inspect(NamesArgs),
+    /// Move a volume and the replicas that use it to another node
+    Move(relocate::MoveArgs),
+    /// Back up a volume now, as its backup policy specifies
+    Backup(backups::BackupArgs),
+    /// List the backups of a volume
+    Snapshots(backups::VolumeArgs),
+    /// Replace a volume with one of its backups, and restart its replicas
+    Restore(backups::RestoreArgs),
+    /// Replace the volume of a lost node with its standby copy
+    Promote(backups::ReplaceArgs),
+    /// List the copies of a volume, or choose the one that its replicas continue with
+    Adopt(recover::AdoptArgs),
+    /// Delete one or more volumes; they can be recovered for 24 hours
+    Rm(RemoveArgs),
+    /// Recover one or more deleted volumes
+    Undelete(recover::UndeleteArgs),
+    /// Delete unused volumes; they can be recovered for 24 hours
+    Prune(PruneArgs),
+}
+
+impl Command {
+    /// Returns whether the command acts on the volumes of services, and not on those of one node.
+    pub const fn takes_namespace(&self) -> bool {
+        !matches!(self, Self::Create(_) | Self::Inspect(_) | Self::Rm(_) | Self::Prune(_))
+    }
+}
+
+// Arguments of `gantry volume create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Set metadata for the volume
+    #[arg(long, value_name = "KEY[=VALUE]")]
+    label: Vec<String>,
+    /// Set options to mount a filesystem as the volume: type=nfs, device=:/export, o=addr=192.0.2.1
+    #[arg(long = "opt", value_name = "KEY=VALUE")]
+    options: Vec<String>,
+    /// Volume driver (only `local` is supported)
+    #[arg(short, long, hide = true, value_parser = ["local"])]
+    driver: Option<String>,
+    /// Volume name [default: a generated name]
+    #[arg(default_value = "", hide_default_value = true)]
+    name: String,
+}
+
+// Volumes by name.
+#[derive(Debug, Args)]
+pub struct NamesArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    #[command(flatten)]
+    format: ShortFormat,
+    /// Volume names
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
+// Arguments of `gantry volume rm`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Do not fail if the volume does not exist
+    #[arg(short, long)]
+    force: bool,
+    /// Remove the data at once and for good; required for a deleted, old or standby copy
+    #[arg(long)]
+    now: bool,
+    /// Volume names
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
+// Arguments of `gantry volume prune`.
+#[derive(Debug, Args)]
+pub struct PruneArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Remove all unused volumes, not just anonymous ones
+    #[arg(short, long)]
+    all: bool,
+    /// Do not prompt for confirmation
+    #[arg(short, long)]
+    force: bool,
+    /// Remove the data at once and for good
+    #[arg(long)]
+    now: bool,
+    /// Provide filter values: label=KEY[=VALUE]
+    #[arg(long, value_name = "FILTER")]
+    filter: Vec<String>,
+}
+
+/// Runs a `gantry volume` subcommand.
+pub async fn run(global: &Global, command: &Command) -> Outcome {
+    match command {
+        Command::Ls(args) => list::run(global, args).await,
+        Command::Create(args) => create(global, args).await,
+        Command::Inspect(args) => inspect(global, args).await,
+        Command::Move(args) => relocate::run(global, args).await,
+        Command::Backup(args) => backups::back_up(global, args).await,
+        Command::Snapshots(args) => backups::list(global, args).await,
+        Command::Restore(args) => backups::restore(global, args).await,
+        Command::Promote(args) => backups::promote(global, args).await,
+        Command::Adopt(args) => recover::adopt(global, args).await,
+        Command::Undelete(args) => recover::undelete(global, args).await,
+        Command::Rm(args) => remove(global, args).await,
+        Command::Prune(args) => prune(global, args).await,
+    }
+}
+
+async fn create(global: &Global, args: &CreateArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let request = CreateVolumeRequest {
+        name: args.name.clone(),
+        labels: labels(&args.label)?.into_iter().collect(),
+        options: labels(&args.options)?.into_iter().collect(),
+    };
+    let response = engine.client().create_volume(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let created = Volume::from_proto(reply)?;
+    output::emit(&format!("{}\n", created.name))?;
+    Ok(())
+}
+
+async fn inspect(global: &Global, args: &NamesArgs) -> Outcome {
+    let lookup = async |name: &String| fetch_details(global, args.node.name(), name).await;
+    inspect_each(&args.volumes, args.format.or(global), lookup).await
+}
+
+async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
+    let engine = Engine::open(global, args.node.name()).await?;
+    let call = |name| {
+        let request = engine.request(RemoveVolumeRequest {
+            name,
+            force: args.force,
+            now: args.now,
+        });
+        let mut client = engine.client();
+        async move { client.remove_volume(request).await }
+    };
+    for_each_container(&args.volumes, call, name_line).await
+}
+
+async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
+    let prompt = match args.all {
+        true => "remove all unused volumes and their data?",
+        false => "remove all unused anonymous volumes and their data?",
+    };
+    if !confirm(prompt, args.force)? {
+        return Ok(());
+    }
+    let engine = Engine::open(global, args.node.name()).await?;
+    let request = PruneVolumesRequest {
+        filters: args.filter.clone(),
+        all: args.all,
+        now: args.now,
+    };
+    let response = engine.client().prune_volumes(engine.request(request)).await;
+    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    for removed in &reply.removed {
+        output::emit(&format!("{removed}\n"))?;
+    }
+    note_unverified(&reply.unverified);
+    output::note(&match args.now || reply.removed.is_empty() {
+        true => format!("{} freed", ByteSize(reply.freed_bytes)),
+        false => format!("{RECOVERY_NOTE}; then its space is freed"),
+    });
+    Ok(())
+}

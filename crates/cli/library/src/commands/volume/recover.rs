@@ -1,0 +1,267 @@
+//! `gantry volume adopt` and `undelete`: make a copy the volume again.
+
+use clap::Args;
+use clap_complete::engine::ArgValueCompleter;
+use gantry_client::{Client, Engine, stream_problem};
+use gantry_env::{Env, System};
+use gantry_model::container::Volume;
+use gantry_model::spec::is_anonymous_volume;
+use gantry_model::volume_copy::{CopyKind, VolumeCopy};
+use gantry_model::volume_move::VolumeMove;
+use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::api::{AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, VolumeRequest};
+use serde_json::json;
+
+use super::relocate::{follow, has_moved};
+use crate::args::{Global, NodeArgs};
+use crate::complete;
+use crate::failure::Outcome;
+use crate::operations::names;
+use crate::operations::volumes::{self, expiry, original};
+use crate::output::{self, Column, Table, age};
+
+/// Copies on different nodes that were deleted within this time count as deleted together.
+const SIMULTANEOUS_SECONDS_MAX: u64 = 10;
+
+// Arguments of `gantry volume adopt`.
+#[derive(Debug, Args)]
+pub struct AdoptArgs {
+    /// Volume name as in `gantry volume ls`, or as in the manifest
+    volume: String,
+    /// Choose the copy on this node
+    #[arg(long, add = ArgValueCompleter::new(complete::nodes))]
+    node: Option<String>,
+    /// Choose a deleted, old or standby copy, by its name or the ID in that
+    #[arg(long, value_name = "NAME")]
+    copy: Option<String>,
+    /// Choose no copy, and let the replicas start on a new volume
+    #[arg(long, conflicts_with_all = ["node", "copy", "force", "detach"])]
+    empty: bool,
+    /// Assert that the volume's unreachable node is off; if it is not, two replicas write to different copies
+    #[arg(long)]
+    force: bool,
+    /// Return once it has started
+    #[arg(short, long)]
+    detach: bool,
+}
+
+// Arguments of `gantry volume undelete`.
+#[derive(Debug, Args)]
+#[command(mut_arg("node", |node| node.help("Node that has the copy [default: any]")))]
+pub struct UndeleteArgs {
+    #[command(flatten)]
+    node: NodeArgs,
+    /// Volume names, for their latest deleted copies, or names from `gantry volume ls --deleted`
+    #[arg(required = true)]
+    volumes: Vec<String>,
+}
+
+/// Lists the copies of a volume, or adopts one.
+pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
+    let (namespace, volume) = names::volume(global, &args.volume)?;
+    let request = AdoptVolumeRequest {
+        namespace,
+        volume,
+        node: args.node.clone().unwrap_or_default(),
+        copy: args.copy.clone().unwrap_or_default(),
+        empty: args.empty,
+        force: args.force,
+    };
+    let client = Client::open(global).await?;
+    let reply = client.adopt_volume(&request).await?;
+    if args.empty || reply.is_confirmed {
+        let text = || match args.empty {
+            true => format!("volume {}: its replicas start on a new, empty volume\n", args.volume),
+            false => format!("volume {}: its replicas start on node {}\n", args.volume, request.node),
+        };
+        return Ok(output::object(
+            global.output,
+            &args.volume,
+            &json!({ "name": args.volume }),
+            text,
+        )?);
+    }
+    let Some(mut started) = reply.started.clone() else {
+        return list_copies(global, &args.volume, &reply);
+    };
+    if !reply.following_move.is_empty() {
+        output::note(&reply.following_move);
+    }
+    if !args.detach {
+        started = follow(&client, started).await?;
+    }
+    let current = VolumeMove::from_proto(started.volume_move)?;
+    let text = || match has_moved(current.phase) {
+        true => format!(
+            "{}: adopted the copy on node {}\n`gantry volume ls --deleted` lists the copies that it has replaced\n",
+            current.transfer, started.target
+        ),
+        false => format!("{}: adopting the copy on node {}\n", current.transfer, started.target),
+    };
+    Ok(output::object(
+        global.output,
+        &current.id().to_string(),
+        &json!(current),
+        text,
+    )?)
+}
+
+fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outcome {
+    let titles = [
+        "COPY",
+        "NODE",
+        "STATUS",
+        "UID",
+        "GENERATION",
+        "LAST STARTED OR RETIRED",
+        "SIZE",
+    ];
+    let mut table = Table::new(titles.map(Column::new).into());
+    let now = System.now();
+    for summary in &reply.copies {
+        let copy = VolumeCopy::from_proto(summary.copy.clone())?;
+        let status = match (copy.kind, summary.is_bound) {
+            (CopyKind::Current, true) => "bound".to_string(),
+            (CopyKind::Current, false) => "unbound".to_string(),
+            (kind, _) => kind.to_string(),
+        };
+        let json = json!({
+            "name": summary.name, "node": summary.node, "status": status, "lineage": copy.lineage,
+            "used_at": summary.used_at_ms, "size_bytes": summary.size_bytes, "unreachable": summary.is_unreachable,
+        });
+        let cells = [
+            summary.name.clone(),
+            format!(
+                "{}{}",
+                summary.node,
+                if summary.is_unreachable { " (down)" } else { "" }
+            ),
+            status,
+            copy.lineage.uid.to_string(),
+            copy.lineage.generation.to_string(),
+            age::ago(now, Timestamp(summary.used_at_ms)),
+            summary
+                .size_bytes
+                .map(|size| ByteSize(size).to_string())
+                .unwrap_or_default(),
+        ];
+        table.push(&summary.name, cells, json);
+    }
+    output::list(global.output, &table, "no node has reported a copy")?;
+    if let Some(reason) = reply.dispute.split(';').next().filter(|reason| !reason.is_empty()) {
+        output::note(&format!(
+            "no replica starts on the volume: {reason}; first start any node that is missing"
+        ));
+    }
+    let is_current = |name: &str| CopyKind::of(name) == CopyKind::Current;
+    let may_be_empty = !reply.dispute.is_empty() && !reply.copies.iter().any(|summary| is_current(&summary.name));
+    output::note(&format!(
+        "nothing was changed; to continue with a copy, run `gantry volume adopt {volume} --node NODE [--copy COPY]`{}",
+        if may_be_empty {
+            ", or pass --empty to continue without the data"
+        } else {
+            ""
+        }
+    ));
+    Ok(())
+}
+
+/// Recovers deleted volumes. Nothing is changed unless each name selects a copy that can be recovered.
+pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
+    let request = ListVolumesRequest {
+        deleted: true,
+        ..ListVolumesRequest::default()
+    };
+    let client = Client::open(global).await.ok();
+    let listed = match &client {
+        Some(client) => volumes::fetch_all(client, &request).await.ok(),
+        None => None,
+    };
+    let is_cluster = listed.is_some();
+    let all = match listed {
+        Some(all) => all,
+        None => volumes::fetch(&Engine::open(global, args.node.name()).await?, &request).await?,
+    };
+    let node = match args.node.name().filter(|_| is_cluster) {
+        Some(node) => volumes::fetch(&Engine::open(global, Some(node)).await?, &request).await?,
+        None => all.clone(),
+    };
+    let chosen = args.volumes.iter().map(|name| choose(global, name, &node, &all));
+    for copy in chosen.collect::<Result<Vec<_>, _>>()? {
+        let node = if is_cluster {
+            Some(copy.node.as_str())
+        } else {
+            args.node.name()
+        };
+        let engine = Engine::open(global, node).await?;
+        let request = engine.request(VolumeRequest {
+            name: copy.name.clone(),
+        });
+        let response = engine.client().undelete_volume(request).await;
+        let volume = response.map_err(|status| stream_problem(&status))?.into_inner();
+        output::emit(&format!(
+            "volume {}: recovered on node {} from {}\n",
+            volume.name, volume.node, copy.name
+        ))?;
+        for other in deleted_siblings(copy, &all) {
+            output::note(&format!(
+                "node {} has another deleted copy of it, {}; `gantry volume ls --deleted` shows its size and expiry",
+                other.node, other.name
+            ));
+        }
+        if is_anonymous_volume(&volume.name) {
+            output::note(&format!(
+                "a service that is created again has new anonymous volumes; to replace those, run `gantry volume adopt NEW_NAME --copy {}`",
+                volume.name
+            ));
+        }
+    }
+    output::note(
+        "a backup policy that it had is in force again; a standby copy is made once a service with that policy mounts it",
+    );
+    Ok(())
+}
+
+/// Returns the copy among `candidates` that a name selects. A name from the manifest denotes a volume of the current project.
+fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volume]) -> Result<&'a Volume, ApiError> {
+    let (namespace, short) = names::volume(global, name).unwrap_or_default();
+    let latest = |wanted: &str| {
+        let is_deleted =
+            |copy: &&Volume| CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(wanted);
+        candidates.iter().filter(is_deleted).max_by_key(|copy| expiry(copy))
+    };
+    let exact = candidates
+        .iter()
+        .find(|copy| copy.name == name && original(copy).is_some());
+    let found = exact.or_else(|| latest(name)).or_else(|| latest(&short));
+    let copy = found
+        .or_else(|| latest(&format!("{namespace}_{short}")))
+        .ok_or_else(|| {
+            ApiError::new(ErrorCode::NotFound, format!("volume {name}"), "has no deleted copy")
+                .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
+        })?;
+    // Each node may have its own volume of a name, if these were deleted together.
+    let is_simultaneous = |other: &Volume| {
+        let times = expiry(other).zip(expiry(copy));
+        times.is_some_and(|(first, second)| first.as_second().abs_diff(second.as_second()) <= SIMULTANEOUS_SECONDS_MAX)
+    };
+    let is_alone = !deleted_siblings(copy, all).any(|other| other.node != copy.node && is_simultaneous(other));
+    let is_successor =
+        |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
+    all.iter().find(is_successor).map_or(Ok(copy), |current| {
+        let reason = format!("exists again, on node {}", current.node);
+        Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", current.name), reason).hint(format!(
+            "if a service mounts it, `gantry volume adopt {0} --copy {1}` replaces it and restarts the replicas; otherwise run \
+             `gantry volume rm {0} --node {2}`, and then `gantry volume undelete {1}`",
+            current.name, copy.name, current.node
+        )))
+    })
+}
+
+/// Returns the other deleted copies of volumes with the same name.
+fn deleted_siblings<'a>(copy: &'a Volume, all: &'a [Volume]) -> impl Iterator<Item = &'a Volume> {
+    all.iter().filter(move |other| {
+        other.name != copy.name && CopyKind::of(&other.name) == CopyKind::Deleted && original(other) == original(copy)
+    })
+}

@@ -1,0 +1,37 @@
+//! The client commands of `gantry`, which build without a container runtime, a database or Linux-only crates.
+//!
+//! A module of `commands` defines the arguments of one command group and prints its results. What several commands do, such as
+//! resolving a name, building an image or deploying a project, is in `operations`.
+//!
+//! **Invariant:** no command imports another (`cargo xtask tidy`).
+//!
+//! **Invariant:** stdout carries only results. Progress, warnings and errors go to stderr.
+//!
+//! **Invariant:** the CLI makes no decisions that belong to the cluster.
+//!
+//! Out of scope: the daemons, and the commands that open a server's data directory (`gantry-cli`).
+
+pub mod address;
+mod args;
+mod commands;
+mod complete;
+mod extract;
+mod failure;
+mod filter;
+mod input;
+mod operations;
+pub mod output;
+pub mod prompt;
+mod temporary;
+mod terminal;
+mod unsupported_flags;
+mod values;
+
+pub use args::Global;
+pub use commands::cluster::Command as ClusterCommand;
+pub use commands::container::run::EXIT_NOT_RUN;
+pub use commands::{Command, run, run_cluster};
+pub use failure::{Failure, Outcome, file_error};
+pub use operations::provision::init::{SshArgs, init_over_ssh};
+pub use operations::volumes::short_id;
+pub use values::userns;

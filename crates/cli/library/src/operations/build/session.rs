@@ -1,0 +1,445 @@
+//! The build stream to the node: sends the request and the context listings, then serves the node's requests until it
+//! returns a result.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use gantry_client::{Engine, stream_problem};
+use gantry_env::{Env, System};
+use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
+use gantry_model::spec::BuildSecret;
+use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_proto::Convert;
+use gantry_proto::api::build_input::Input;
+use gantry_proto::api::build_output::Output;
+use gantry_proto::api::{BuildInput, BuildOutput, ContextEntries, FileChunk, SecretReply};
+use sha2::{Digest as _, Sha256};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use super::BuildJob;
+use super::cache::{self, CacheWriter};
+use super::context::ContextListing;
+use super::dir::FileIndex;
+use super::progress::{FailedStep, Progress};
+use super::sink::Sink;
+use super::ssh::SshForwarder;
+use crate::failure::{Failure, file_error};
+
+/// Capacity of the outgoing message queue. File reading blocks when it is full.
+const INPUTS_MAX: usize = 16;
+
+/// Maximum file bytes per message.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Maximum context entries per message: a few megabytes of JSON, below the message size limit.
+const ENTRIES_PER_MESSAGE: usize = 10_000;
+
+/// Maximum number of queued content requests.
+const REQUESTS_MAX: usize = 1024;
+
+/// Interval between terminal redraws.
+const REDRAW_INTERVAL: DurationMs = DurationMs(100);
+
+/// The outcome of a build.
+pub enum BuildOutcome {
+    /// The build succeeded. `None` if the node returned no result.
+    Built(Option<BuildResult>),
+    /// A step failed.
+    Failed(FailedStep),
+    /// The node rejected the build or disconnected.
+    Aborted(ApiError),
+}
+
+/// Runs a build. The contexts are listed while the node parses the Dockerfile and pulls base images.
+///
+/// # Errors
+/// Fails on a local error.
+pub async fn run(
+    engine: &Engine,
+    request: BuildRequest,
+    walk: impl FnOnce() -> Result<ContextListing, ApiError> + Send + 'static,
+    job: &BuildJob,
+    progress: Progress,
+) -> Result<BuildOutcome, Failure> {
+    cache::check(&job.spec)?;
+    let sink = job.target.open()?;
+    let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+    let (file_requests, requests) = mpsc::channel(REQUESTS_MAX);
+    let sender = inputs.clone();
+    let (failed, failures) = mpsc::channel(1);
+    let sending = tokio::task::spawn_blocking(move || {
+        if let Err(error) = send_all(&sender, &request, walk, requests) {
+            // A closed channel means that the call has ended with its own error.
+            let _ = failed.blocking_send(error);
+        }
+    });
+    let mut session = Session {
+        agents: SshForwarder::new(&job.spec.ssh, inputs.clone()),
+        secrets: job.spec.secrets.clone(),
+        inputs,
+        file_requests,
+        sink,
+        caches: BTreeMap::new(),
+        progress,
+        result: None,
+        failures,
+    };
+    let response = engine
+        .client()
+        .build(engine.request(ReceiverStream::new(receiver)))
+        .await;
+    let outcome = match response {
+        Ok(outputs) => session.drive(outputs.into_inner()).await,
+        Err(status) => Ok(BuildOutcome::Aborted(stream_problem(&status))),
+    };
+    let Session {
+        inputs,
+        file_requests,
+        agents,
+        progress,
+        sink,
+        caches,
+        ..
+    } = session;
+    progress.finish();
+    // Closing the channels stops the sender, after it finishes any file that it is reading.
+    drop((inputs, file_requests, agents));
+    // After a successful build, do not wait for the contexts, which may be large and still unread.
+    let is_built = matches!(outcome, Ok(BuildOutcome::Built(_)));
+    if !is_built {
+        let _ = sending.await;
+    }
+    let outcome = outcome?;
+    if is_built {
+        sink.map_or(Ok(()), Sink::finish)?;
+        for (dir, cache) in caches {
+            let finished = cache.finish();
+            finished.map_err(|error| file_error("store the cache", Path::new(&dir), &error))?;
+        }
+    }
+    Ok(outcome)
+}
+
+/// An event selected by [`Session::drive`].
+enum Event {
+    Output(Option<Output>),
+    Closed,
+    Broken(ApiError),
+    Redraw,
+    Interrupted,
+}
+
+struct Session {
+    inputs: mpsc::Sender<BuildInput>,
+    file_requests: mpsc::Sender<Vec<String>>,
+    secrets: Vec<BuildSecret>,
+    agents: SshForwarder,
+    sink: Option<Sink>,
+    caches: BTreeMap<String, CacheWriter>,
+    progress: Progress,
+    result: Option<BuildResult>,
+    /// Errors from sending the contexts.
+    failures: mpsc::Receiver<ApiError>,
+}
+
+impl Session {
+    async fn drive(&mut self, mut outputs: Streaming<BuildOutput>) -> Result<BuildOutcome, Failure> {
+        let mut redraw = tokio::time::interval(std::time::Duration::from_millis(REDRAW_INTERVAL.0));
+        loop {
+            let event = tokio::select! {
+                message = outputs.message() => match message {
+                    Ok(Some(message)) => Event::Output(message.output),
+                    Ok(None) => Event::Closed,
+                    Err(status) => Event::Broken(stream_problem(&status)),
+                },
+                Some(error) = self.failures.recv() => Event::Broken(error),
+                _ = redraw.tick(), if self.progress.is_live() => Event::Redraw,
+                _ = tokio::signal::ctrl_c() => Event::Interrupted,
+            };
+            match event {
+                Event::Output(Some(output)) => {
+                    self.apply(output).await?;
+                    // The result is the last message, but the node may keep the stream open until the client closes it.
+                    if self.result.is_some() {
+                        return Ok(self.end(None));
+                    }
+                }
+                Event::Output(None) => {}
+                Event::Redraw => self.progress.redraw(System.monotonic()),
+                Event::Closed => {
+                    let error = ApiError::new(
+                        ErrorCode::Internal,
+                        "build",
+                        "the node closed the stream without a result",
+                    );
+                    return Ok(self.end(Some(error.hint("check the agent's log and retry the build"))));
+                }
+                Event::Broken(error) => return Ok(self.end(Some(error))),
+                // The node cancels the build when the connection closes.
+                Event::Interrupted => {
+                    return Ok(BuildOutcome::Aborted(ApiError::new(
+                        ErrorCode::Unavailable,
+                        "build",
+                        "interrupted",
+                    )));
+                }
+            }
+        }
+    }
+
+    /// Prefers a failed step over the resulting status, but takes the hint from the status.
+    fn end(&mut self, error: Option<ApiError>) -> BuildOutcome {
+        match (self.progress.failed(), error) {
+            (Some(failed), error) => BuildOutcome::Failed(FailedStep {
+                hint: error.map(|error| error.hint).unwrap_or_default(),
+                ..failed
+            }),
+            (None, Some(error)) => BuildOutcome::Aborted(error),
+            (None, None) => BuildOutcome::Built(self.result.take()),
+        }
+    }
+
+    async fn apply(&mut self, output: Output) -> Result<(), Failure> {
+        match output {
+            Output::Event(event) => self.progress.apply(BuildEvent::from_proto(event)?, System.monotonic()),
+            Output::NeedFiles(files) => {
+                // A closed channel means that the call has ended with its own error.
+                let _ = self.file_requests.send(files.digests).await;
+            }
+            Output::NeedSecret(id) => {
+                let reply = secret(&self.secrets, &id)?;
+                self.send(Input::Secret(reply)).await;
+            }
+            Output::Ssh(data) => self.agents.apply(data).await,
+            Output::Data(bytes) => {
+                if let Some(sink) = &mut self.sink {
+                    sink.write(&bytes)?;
+                }
+            }
+            Output::Cache(part) => {
+                let cache = match self.caches.entry(part.dir) {
+                    Entry::Occupied(cache) => cache.into_mut(),
+                    Entry::Vacant(slot) => {
+                        let cache = CacheWriter::open(slot.key())?;
+                        slot.insert(cache)
+                    }
+                };
+                cache.write(&part.data)?;
+            }
+            Output::Result(result) => self.result = Some(BuildResult::from_proto(result)?),
+        }
+        Ok(())
+    }
+
+    async fn send(&self, input: Input) {
+        let _ = self.inputs.send(BuildInput { input: Some(input) }).await;
+    }
+}
+
+/// Reads a secret from its file or environment variable.
+fn secret(secrets: &[BuildSecret], id: &str) -> Result<SecretReply, ApiError> {
+    let mut reply = SecretReply {
+        id: id.to_string(),
+        ..SecretReply::default()
+    };
+    let Some(secret) = secrets.iter().find(|secret| secret.id == id) else {
+        reply.missing = true;
+        return Ok(reply);
+    };
+    if let Some(name) = &secret.environment {
+        match std::env::var_os(name) {
+            Some(value) => reply.data = std::os::unix::ffi::OsStringExt::into_vec(value).into(),
+            None => reply.missing = true,
+        }
+    } else if let Some(path) = &secret.file {
+        let path = Path::new(path);
+        let bytes = std::fs::read(path).map_err(|error| {
+            let error = file_error("be read", path, &error);
+            error.hint(format!("check the --secret option for '{id}'"))
+        })?;
+        reply.data = bytes.into();
+    } else {
+        reply.missing = true;
+    }
+    Ok(reply)
+}
+
+/// Sends the request, the context listings, and then file contents on demand. Runs on its own thread because it reads
+/// files.
+///
+/// # Errors
+/// Fails if an entry cannot be read or is not allowed in a context.
+fn send_all(
+    inputs: &mpsc::Sender<BuildInput>,
+    request: &BuildRequest,
+    walk: impl FnOnce() -> Result<ContextListing, ApiError>,
+    mut requests: mpsc::Receiver<Vec<String>>,
+) -> Result<(), ApiError> {
+    // A closed channel means that the call has ended, and its response has the better error.
+    let send = |input: Input| inputs.blocking_send(BuildInput { input: Some(input) }).is_ok();
+    if !send(Input::Start(request.to_proto())) {
+        return Ok(());
+    }
+    let ContextListing { entries, files } = walk()?;
+    for (context, entries) in &entries {
+        let chunk_count = entries.len().div_ceil(ENTRIES_PER_MESSAGE).max(1);
+        for part in 0..chunk_count {
+            let end = entries.len().min((part + 1) * ENTRIES_PER_MESSAGE);
+            let batch = &entries[part * ENTRIES_PER_MESSAGE..end];
+            let message = ContextEntries {
+                context: context.clone(),
+                entries: batch.iter().map(Convert::to_proto).collect(),
+                last: part + 1 == chunk_count,
+            };
+            if !send(Input::Entries(message)) {
+                return Ok(());
+            }
+        }
+    }
+    while let Some(digests) = requests.blocking_recv() {
+        for digest in digests {
+            let sent = match files.get(&digest) {
+                Some(path) => send_file(&digest, path, &files, &send),
+                None => send(Input::File(error_chunk(
+                    &digest,
+                    "is not part of any context".to_string(),
+                ))),
+            };
+            if !sent {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn error_chunk(digest: &str, error: String) -> FileChunk {
+    FileChunk {
+        digest: digest.to_string(),
+        last: true,
+        error,
+        ..FileChunk::default()
+    }
+}
+
+/// Sends a file in chunks. The last chunk carries an error if the content does not match its digest.
+fn send_file(digest: &str, path: &Path, files: &FileIndex, send: &dyn Fn(Input) -> bool) -> bool {
+    let failed = |error: std::io::Error| error_chunk(digest, format!("{} cannot be read: {error}", path.display()));
+    let mut file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) => return send(Input::File(failed(error))),
+    };
+    let mut hasher = Sha256::new();
+    loop {
+        let mut data = Vec::with_capacity(CHUNK_BYTES);
+        let read = (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut data);
+        if let Err(error) = read {
+            return send(Input::File(failed(error)));
+        }
+        hasher.update(&data);
+        let last = data.len() < CHUNK_BYTES;
+        if last {
+            let content = gantry_model::Digest::from_bytes(hasher.finalize().into());
+            if content.to_string() != digest {
+                files.invalidate_caches();
+                let error = format!(
+                    "{} changed while being read, or is corrupt: retry the build",
+                    path.display()
+                );
+                return send(Input::File(error_chunk(digest, error)));
+            }
+            return send(Input::File(FileChunk {
+                digest: digest.to_string(),
+                data: data.into(),
+                last: true,
+                error: String::new(),
+            }));
+        }
+        let part = FileChunk {
+            digest: digest.to_string(),
+            data: data.into(),
+            ..FileChunk::default()
+        };
+        if !send(Input::File(part)) {
+            return false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+    use crate::operations::build::digests;
+
+    fn chunks(digest: &str, path: &Path) -> Vec<FileChunk> {
+        let sent = RefCell::new(Vec::new());
+        send_file(digest, path, &FileIndex::default(), &|input| {
+            if let Input::File(chunk) = input {
+                sent.borrow_mut().push(chunk);
+            }
+            true
+        });
+        sent.into_inner()
+    }
+
+    #[test]
+    fn files_are_sent_in_chunks_and_changes_are_detected() {
+        let slot = tempfile::tempdir().expect("temporary directory");
+        let path = slot.path().join("big");
+        let content = vec![7; CHUNK_BYTES + 10];
+        std::fs::write(&path, &content).expect("written");
+        let digest = digests::digest(&path).expect("read");
+        let sent = chunks(&digest, &path);
+        let joined: Vec<u8> = sent.iter().flat_map(|chunk| chunk.data.to_vec()).collect();
+        assert_eq!(joined, content);
+        assert!(sent.last().is_some_and(|chunk| chunk.last && chunk.error.is_empty()));
+        std::fs::write(&path, "other").expect("written");
+        assert!(chunks(&digest, &path).pop().expect("a chunk").error.contains("changed"));
+        std::fs::remove_file(&path).expect("removed");
+        assert!(
+            chunks(&digest, &path)
+                .pop()
+                .expect("a chunk")
+                .error
+                .contains("cannot be read")
+        );
+    }
+
+    #[test]
+    fn empty_file_is_one_chunk() {
+        let slot = tempfile::tempdir().expect("temporary directory");
+        let path = slot.path().join("empty");
+        std::fs::write(&path, "").expect("written");
+        let digest = digests::digest(&path).expect("read");
+        let sent = chunks(&digest, &path);
+        assert!(sent.len() == 1 && sent[0].last && sent[0].data.is_empty() && sent[0].error.is_empty());
+    }
+
+    #[test]
+    fn secrets_are_read_from_files_or_reported_missing() {
+        let slot = tempfile::tempdir().expect("temporary directory");
+        let path = slot.path().join("s");
+        std::fs::write(&path, "hush").expect("written");
+        let secrets = [BuildSecret {
+            id: "a".to_string(),
+            file: Some(path.display().to_string()),
+            environment: None,
+        }];
+        assert_eq!(&secret(&secrets, "a").expect("read").data[..], b"hush");
+        assert!(secret(&secrets, "b").expect("a reply").missing);
+        std::fs::remove_file(&path).expect("removed");
+        assert!(
+            secret(&secrets, "a")
+                .expect_err("file was removed")
+                .to_string()
+                .contains("--secret")
+        );
+    }
+}

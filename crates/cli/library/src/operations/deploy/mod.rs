@@ -1,0 +1,105 @@
+//! Deploys an application with its images and project files, and deletes services.
+
+pub mod binds;
+pub mod ensure_images;
+mod linked_directory;
+pub mod plan;
+
+use gantry_apply::shared_data;
+use gantry_auth::{resource, verb};
+use gantry_client::Client;
+use gantry_model::spec::Application;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest};
+use gantry_rpc::Idempotency;
+
+use self::binds::Binds;
+use self::ensure_images::{ImageArgs, Step};
+use super::manifest::Manifest;
+use crate::args::Global;
+use crate::failure::Failure;
+use crate::output;
+use crate::output::progress::Mode;
+
+/// An application with the work that precedes its apply.
+pub struct Prepared {
+    pub client: Client,
+    pub application: Application,
+    pub steps: Vec<Step>,
+    pub binds: Binds,
+    /// A note for each registry login, shared secret and shared config that was added to the application.
+    pub logins: Vec<String>,
+}
+
+/// Plans the work needed for the images and bind mounts of a manifest.
+pub async fn prepare(global: &Global, manifest: Manifest, image_args: ImageArgs) -> Result<Prepared, Failure> {
+    let Manifest {
+        mut application,
+        mut images,
+        project,
+        ..
+    } = manifest;
+    require_services(&application)?;
+    let client = Client::open(global).await?;
+    linked_directory::warn(&client, application.namespace.as_str(), &project.directory).await;
+    let known = ensure_images::localize(&client, &mut application, &mut images, image_args).await?;
+    let steps = ensure_images::plan(&mut application, &images, &known, image_args)?;
+    let mut logins = ensure_images::add_credentials(&client, &mut application, &known, image_args).await?;
+    logins.extend(shared_data::copy(&client, &mut application).await?);
+    let binds = binds::resolve(global, &client, &mut application, &project).await?;
+    Ok(Prepared {
+        client,
+        application,
+        steps,
+        binds,
+        logins,
+    })
+}
+
+/// A manifest without active services is valid, but applying it could only delete services.
+pub fn require_services(application: &Application) -> Result<(), ApiError> {
+    if !application.services.is_empty() {
+        return Ok(());
+    }
+    let object = format!("project {}", application.namespace);
+    let error = ApiError::new(ErrorCode::Invalid, object, "no service is active");
+    Err(error.hint("define a service, or activate a profile with --profile"))
+}
+
+impl Prepared {
+    /// Builds the images and uploads the project's files. The application can then be applied.
+    pub async fn upload(self, global: &Global, progress: Mode) -> Result<(Client, Application), Failure> {
+        ensure_images::run(global, &self.client, self.steps, progress).await?;
+        self.binds.upload(&self.client, &self.application.namespace).await?;
+        for login in &self.logins {
+            output::note(login);
+        }
+        Ok((self.client, self.application))
+    }
+}
+
+/// Starts the deletion of services.
+pub async fn request_deletion(
+    client: &Client,
+    request: &DeleteServicesRequest,
+) -> Result<DeleteServicesReply, ApiError> {
+    // Checked first, so that the services are not deleted without their volumes.
+    if request.volumes {
+        require_node_access(client).await?;
+    }
+    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
+        let request = request.clone();
+        async move { cluster.delete(request).await }
+    });
+    reply.await
+}
+
+/// Fails if the caller may not delete volumes.
+pub async fn require_node_access(client: &Client) -> Result<(), ApiError> {
+    if client.is_allowed(verb::CREATE, resource::NODES_PROXY).await? {
+        return Ok(());
+    }
+    let reason = "requires access to nodes (create nodes/proxy)";
+    let error = ApiError::new(ErrorCode::Denied, "--volumes", reason);
+    Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"))
+}

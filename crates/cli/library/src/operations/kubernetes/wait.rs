@@ -1,0 +1,122 @@
+//! `--wait` for Kubernetes objects: polls their statuses.
+
+use std::time::Duration;
+
+use gantry_apply::kubernetes::{Object, WORKLOADS};
+use gantry_client::{Client, KubernetesRequest};
+use gantry_kube_objects::Json as _;
+use gantry_model::{ApiError, ErrorCode};
+use serde_json::Value;
+
+use crate::operations::follow::WaitArgs;
+
+/// The time between two reads of a status.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The condition to wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// The workloads are rolled out, and the jobs are complete.
+    Ready,
+    /// The objects no longer exist.
+    Deleted,
+}
+
+enum Progress {
+    Done,
+    Pending(String),
+    Failed(String),
+}
+
+/// Waits, if the arguments request it, until the objects reach the goal.
+///
+/// # Errors
+/// Fails if a workload fails, a status cannot be read, or the timeout expires.
+pub async fn until(client: &Client, args: &WaitArgs, objects: &[Object], goal: Goal) -> Result<(), ApiError> {
+    let is_awaited = |object: &&Object| goal == Goal::Deleted || WORKLOADS.contains(&object.built_in_kind());
+    let mut deadline = std::pin::pin!(tokio::time::sleep(args.timeout.to_std()));
+    for object in objects.iter().filter(|_| args.wait).filter(is_awaited) {
+        let (code, reason) = loop {
+            match poll(client, object, goal).await? {
+                Progress::Done => break (None, String::new()),
+                Progress::Failed(reason) => break (Some(ErrorCode::Conflict), reason),
+                Progress::Pending(reason) => tokio::select! {
+                    () = &mut deadline => break (Some(ErrorCode::Timeout), format!("{reason} after {}", args.timeout)),
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
+                },
+            }
+        };
+        if let Some(code) = code {
+            let hint = "`gantry explain` and `kubectl describe` show the cause";
+            return Err(ApiError::new(code, object.title(), reason).hint(hint));
+        }
+    }
+    Ok(())
+}
+
+async fn poll(client: &Client, object: &Object, goal: Goal) -> Result<Progress, ApiError> {
+    let response = match client.kubernetes(KubernetesRequest::Get(&object.path())).await {
+        // Servers may be unavailable for as long as `--timeout` allows.
+        Err(error) if matches!(error.code, ErrorCode::Unavailable | ErrorCode::Timeout) => {
+            return Ok(Progress::Pending(error.reason));
+        }
+        response => response?,
+    };
+    Ok(match (goal, response.code) {
+        (Goal::Deleted, 404) => Progress::Done,
+        (Goal::Deleted, 200) => Progress::Pending("still exists".to_string()),
+        (Goal::Ready, 200) => progress(&response.body),
+        _ => Progress::Failed(response.body.text("message").to_string()),
+    })
+}
+
+fn progress(live: &Value) -> Progress {
+    let condition = |kind: &str, status: &str| {
+        let mut all = live.items("status.conditions").iter();
+        all.find(|condition| condition.text("type") == kind && condition.text("status") == status)
+    };
+    let failure = condition("Failed", "True").or_else(|| condition("Progressing", "False"));
+    let count = |path: &str| live.integer(path).unwrap_or_default();
+    let is_observed = count("status.observedGeneration") >= count("metadata.generation");
+    match (live.text("kind"), live.text("status.phase"), failure) {
+        (kind, _, Some(failure)) if is_observed || kind == "Job" => {
+            Progress::Failed(failure.text("message").to_string())
+        }
+        ("Job", ..) if condition("Complete", "True").is_some() => Progress::Done,
+        ("Job", ..) => Progress::Pending("not complete".to_string()),
+        ("Pod", "Failed", _) => Progress::Failed("the pod failed".to_string()),
+        ("Pod", phase, _) if phase == "Succeeded" || condition("Ready", "True").is_some() => Progress::Done,
+        ("Pod", ..) => Progress::Pending("not ready".to_string()),
+        _ if !is_observed => Progress::Pending("the rollout has not started".to_string()),
+        _ => rollout(live),
+    }
+}
+
+fn rollout(live: &Value) -> Progress {
+    let count = |path: &str| live.integer(path).unwrap_or_default();
+    let (desired, current, available, updated) = match live.text("kind") {
+        "DaemonSet" => (
+            count("status.desiredNumberScheduled"),
+            count("status.currentNumberScheduled"),
+            count("status.numberAvailable"),
+            count("status.updatedNumberScheduled"),
+        ),
+        _ => (
+            count("spec.replicas"),
+            count("status.replicas"),
+            count("status.availableReplicas"),
+            count("status.updatedReplicas"),
+        ),
+    };
+    let replaces_pods = live.has("spec.strategy") || live.text("spec.updateStrategy.type") == "RollingUpdate";
+    let outdated = desired - count("spec.updateStrategy.rollingUpdate.partition") - updated;
+    if replaces_pods && outdated > 0 {
+        Progress::Pending(format!("{updated} of {desired} pods updated"))
+    } else if available < desired {
+        Progress::Pending(format!("{available} of {desired} pods available"))
+    } else if current > desired {
+        Progress::Pending(format!("{current} pods instead of {desired}"))
+    } else {
+        Progress::Done
+    }
+}

@@ -1,0 +1,282 @@
+//! Loads manifests from local files, selecting files and variables like Compose.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use clap::Args;
+use gantry_compose::limits::DOCUMENT_BYTES_MAX;
+use gantry_compose::{
+    Diagnostic, DiscoverError, Discovered, Files, ImageSource, Invocation, Location, Options, STDIN, Severity, Source,
+    load,
+};
+use gantry_model::spec::Application;
+use gantry_model::{ApiError, ErrorCode, Name, plural};
+use serde_json::json;
+
+use crate::args::Global;
+use crate::failure::{Failure, file_error};
+use crate::output::{self, Format};
+
+// Manifest selection options.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ManifestArgs {
+    /// Compose file, or `-` for stdin; later files override earlier ones [default: compose.yaml or another standard
+    /// name]
+    #[arg(short, long = "file", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Project name, which is used as the namespace
+    #[arg(short, long, value_name = "NAME", env = "COMPOSE_PROJECT_NAME")]
+    project_name: Option<String>,
+    /// Base directory for relative paths [default: the directory of the first file]
+    #[arg(long, value_name = "DIR")]
+    project_directory: Option<PathBuf>,
+    /// Specify an alternate environment file (instead of the project's .env)
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Specify a profile to enable (`*` for all)
+    #[arg(long, value_name = "NAME", env = "COMPOSE_PROFILES", value_delimiter = ',')]
+    profile: Vec<String>,
+    /// The services named by the command, whose profiles become active.
+    #[arg(skip)]
+    pub services: Vec<String>,
+    /// A manifest made from options, which overrides the files.
+    #[arg(skip)]
+    pub overrides: Option<String>,
+}
+
+impl ManifestArgs {
+    /// Selects these files, or else the default ones, under a project name.
+    pub fn of_project(name: &str, files: Vec<PathBuf>) -> Self {
+        Self {
+            files,
+            project_name: Some(name.to_string()),
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether any file was given with `--file`.
+    pub const fn has_files(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    /// Returns the files given with `--file`.
+    pub fn files(&self) -> &[PathBuf] {
+        &self.files
+    }
+
+    /// Returns the names of the given options that describe a Compose project.
+    pub fn project_options(&self) -> impl Iterator<Item = &'static str> {
+        let options = [
+            ("--project-name", self.project_name.is_some()),
+            ("--project-directory", self.project_directory.is_some()),
+            ("--env-file", !self.env_file.is_empty()),
+            ("--profile", !self.profile.is_empty()),
+        ];
+        options
+            .into_iter()
+            .filter_map(|(name, is_given)| is_given.then_some(name))
+    }
+
+    /// Returns the project name given with `--project-name` or `COMPOSE_PROJECT_NAME`.
+    pub fn project_name(&self) -> Option<&str> {
+        self.project_name.as_deref()
+    }
+}
+
+/// The content of the pipes that were read. A manifest is read to detect its format, and again to load it.
+static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+
+/// The files of this machine, and standard input.
+pub struct DiskFiles;
+
+impl Files for DiskFiles {
+    fn read(&self, path: &Path) -> Result<Vec<u8>, io::Error> {
+        let pipes = || PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = pipes().get(path).cloned() {
+            return Ok(bytes);
+        }
+        let file: Box<dyn io::Read> = if path.as_os_str() == STDIN {
+            Box::new(io::stdin())
+        } else {
+            Box::new(std::fs::File::open(path)?)
+        };
+        // The limit guards against reading a device or the wrong file.
+        let mut bytes = Vec::new();
+        file.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        if path.as_os_str() == STDIN || !path.is_file() {
+            pipes().insert(path.to_path_buf(), bytes.clone());
+        }
+        Ok(bytes)
+    }
+
+    fn is_file(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|metadata| !metadata.is_dir())
+    }
+}
+
+/// A loaded manifest.
+#[derive(Debug)]
+pub struct Manifest {
+    /// The application to send to the cluster.
+    pub application: Application,
+    /// Whether the application is complete. Only [`inspect`] returns one that is not.
+    pub is_deployable: bool,
+    /// The image source of each service, which is handled by the client.
+    pub images: BTreeMap<Name, ImageSource>,
+    /// The project-relative bind sources.
+    pub project: Project,
+}
+
+/// Loads the manifest and prints its diagnostics.
+///
+/// # Errors
+/// Fails if a file cannot be read or the manifest is invalid. All diagnostics have already been printed.
+pub fn read(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
+    read_with(global, args, false)
+}
+
+/// Like [`read`], for commands that do not deploy the manifest: problems that only prevent deployment are warnings.
+///
+/// # Errors
+/// See [`read`].
+pub fn inspect(global: &Global, args: &ManifestArgs) -> Result<Manifest, Failure> {
+    read_with(global, args, true)
+}
+
+fn read_with(global: &Global, args: &ManifestArgs, lenient: bool) -> Result<Manifest, Failure> {
+    let Discovered {
+        mut sources,
+        mut options,
+        warnings,
+    } = discover(global, args)?;
+    options.lenient = lenient;
+    // Overriding a mistyped service would define it, and hide the mistake behind other errors.
+    let is_defined = |_: &String| {
+        let (_, defined) = gantry_compose::outline(&sources, &options, &DiskFiles).unzip();
+        let is_missing = |name: &String| {
+            defined
+                .as_ref()
+                .is_some_and(|all| all.iter().all(|defined_name| defined_name.as_str() != name))
+        };
+        !args.services.iter().any(is_missing)
+    };
+    let overrides = args.overrides.clone().filter(is_defined);
+    sources.extend(overrides.map(|text| Source {
+        name: "command line".to_string(),
+        text,
+    }));
+    output::diagnostics(&warnings, &[]);
+    load_sources(global, &sources, options)
+}
+
+/// Like [`read`], for documents that are already in memory.
+///
+/// # Errors
+/// See [`read`].
+pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Result<Manifest, Failure> {
+    let loaded = load(sources, &options, &DiskFiles);
+    output::diagnostics(&loaded.diagnostics, &loaded.sources);
+    if let Some(application) = loaded.application {
+        let images = loaded.images;
+        let (sockets, paths): (BTreeMap<_, _>, _) = loaded
+            .project_paths
+            .into_iter()
+            .partition(|(path, _)| gantry_model::spec::is_docker_socket(path));
+        let project = Project {
+            docker_sockets: sockets.into_values().collect(),
+            directory: options.base_dir,
+            paths,
+            sources: loaded.sources,
+        };
+        return Ok(Manifest {
+            application,
+            is_deployable: loaded.is_deployable,
+            images,
+            project,
+        });
+    }
+    emit_diagnostics(global, &loaded.diagnostics)?;
+    let errors = loaded
+        .diagnostics
+        .iter()
+        .filter(|found| found.severity == Severity::Error)
+        .count();
+    output::note(&format!("\n{} in {}", plural(errors, "error"), names(sources)));
+    Err(Failure::REPORTED)
+}
+
+pub fn emit_diagnostics(global: &Global, diagnostics: &[Diagnostic]) -> io::Result<()> {
+    match global.output {
+        Format::Json | Format::Yaml | Format::Template(_) => {
+            let json = json!({ "diagnostics": diagnostics });
+            output::object(global.output, "", &json, String::new)
+        }
+        Format::Table | Format::Wide | Format::Name => Ok(()),
+    }
+}
+
+fn names(sources: &[Source]) -> String {
+    let names: Vec<&str> = sources.iter().map(|source| source.name.as_str()).collect();
+    names.join(", ")
+}
+
+/// Returns the working directory as the shell shows it, so that a project is named after a link, as in Compose.
+fn working_dir() -> io::Result<PathBuf> {
+    let physical = std::env::current_dir()?;
+    let logical = std::env::var_os("PWD").map(PathBuf::from);
+    let is_current = |path: &PathBuf| path.is_absolute() && path.canonicalize().is_ok_and(|real| real == physical);
+    Ok(logical.filter(is_current).unwrap_or(physical))
+}
+
+/// Selects and reads the project's files and variables.
+///
+/// # Errors
+/// Fails with [`ErrorCode::NotFound`] if there is no manifest, and if a file cannot be read.
+pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiError> {
+    let variables = std::env::vars_os();
+    let variables = variables.filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
+    let project_name = args.project_name.clone().filter(|name| !name.is_empty());
+    let profiles = args.profile.iter().map(|profile| profile.trim().to_string());
+    let invocation = Invocation {
+        working_dir: working_dir().map_err(|error| file_error("be used", Path::new("."), &error))?,
+        environment: variables.collect(),
+        files: args.files.clone(),
+        project_name: project_name.or_else(|| global.namespace.clone()),
+        project_directory: args.project_directory.clone(),
+        env_files: args.env_file.clone(),
+        profiles: profiles.collect(),
+        services: args.services.clone(),
+    };
+    gantry_compose::discover(&invocation, &DiskFiles).map_err(|error| match error {
+        DiscoverError::NotFound { directory } => {
+            let object = directory.display().to_string();
+            ApiError::new(
+                ErrorCode::NotFound,
+                object,
+                "no compose.yaml found here or in a parent directory",
+            )
+            .hint("specify the manifest with -f FILE, or change to its directory")
+        }
+        DiscoverError::Read { path, source } => {
+            let shown = path.strip_prefix(&invocation.working_dir).ok();
+            let shown = shown.filter(|relative| !relative.as_os_str().is_empty());
+            file_error("be read", shown.unwrap_or(&path), &source)
+        }
+        DiscoverError::Invalid { object, reason } => ApiError::new(ErrorCode::Invalid, object, reason),
+    })
+}
+
+/// The project-relative bind sources of a manifest.
+#[derive(Debug)]
+pub struct Project {
+    /// The project directory.
+    pub directory: PathBuf,
+    /// The absolute path of each source, with its first position in the manifest.
+    pub paths: BTreeMap<String, Location>,
+    /// The first position of each path by which the Docker socket is mounted.
+    pub docker_sockets: Vec<Location>,
+    /// The manifests that those positions refer to.
+    pub sources: Vec<Source>,
+}

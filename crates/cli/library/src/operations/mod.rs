@@ -1,0 +1,30 @@
+//! The work that several commands share.
+
+pub mod access;
+pub mod attach;
+pub mod batch;
+pub mod build;
+pub mod changes;
+pub mod containers;
+pub mod copy;
+pub mod deploy;
+pub mod disk_usage;
+pub mod docker_config;
+pub mod endpoints;
+pub mod exec;
+pub mod follow;
+pub mod images;
+pub mod kubernetes;
+pub mod logs;
+pub mod manifest;
+pub mod names;
+pub mod networks;
+pub mod project;
+pub mod provision;
+pub mod replicas;
+pub mod resources;
+pub mod services;
+pub mod status;
+pub mod tokens;
+pub mod upload;
+pub mod volumes;

@@ -1,0 +1,122 @@
+//! The progress of a command: one line per service, redrawn on a terminal and otherwise printed when it changes.
+
+use std::collections::BTreeMap;
+
+use gantry_env::{Env, System};
+use gantry_model::{ApiError, DurationMs, Name};
+use serde_json::json;
+
+use crate::output::progress::Mode;
+use crate::output::screen::Screen;
+use crate::output::{self, style};
+use crate::terminal;
+
+/// Interval between redraws on a terminal while nothing changes.
+pub const FRAME: DurationMs = DurationMs(100);
+
+const SPINNER: [&str; 10] = ["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏"];
+
+/// How far a command is with one service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Progress {
+    /// A word such as `Starting`, and what the service waits for.
+    Working(&'static str, String),
+    /// A word such as `Started`.
+    Done(&'static str),
+    /// The service will not reach the goal.
+    Failed(ApiError),
+}
+
+impl Progress {
+    /// Returns the status, the text and the details, as in Compose's JSON output.
+    fn words(&self) -> (&'static str, &'static str, &str) {
+        match self {
+            Self::Working(text, details) => ("Working", *text, details.as_str()),
+            Self::Done(text) => ("Done", *text, ""),
+            Self::Failed(_) => ("Error", "Error", ""),
+        }
+    }
+}
+
+/// Writes progress to stderr.
+pub struct Display {
+    mode: Mode,
+    namespace: String,
+    screen: Screen,
+    began: DurationMs,
+    /// The progress of each service, and the time that had elapsed when it last changed.
+    shown: BTreeMap<Name, (Progress, DurationMs)>,
+}
+
+impl Display {
+    /// Creates an empty display.
+    pub fn new(mode: Mode, namespace: &str) -> Self {
+        let mode = match mode {
+            Mode::Auto if terminal::stderr_is_tty() => Mode::Tty,
+            Mode::Auto => Mode::Plain,
+            Mode::Tty | Mode::Plain | Mode::Rawjson | Mode::Quiet => mode,
+        };
+        Self {
+            mode,
+            namespace: namespace.to_string(),
+            screen: Screen::default(),
+            began: System.monotonic(),
+            shown: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether it must be redrawn after every [`FRAME`].
+    pub fn is_animated(&self) -> bool {
+        self.mode == Mode::Tty
+    }
+
+    /// Shows the current progress. The last call must have `is_final` set.
+    pub fn show(&mut self, all: &BTreeMap<Name, Progress>, is_final: bool) {
+        let elapsed = System.monotonic().saturating_sub(self.began);
+        for (name, progress) in all {
+            if self.shown.get(name).is_none_or(|(shown, _)| shown != progress) {
+                self.print(name, progress);
+                self.shown.insert(name.clone(), (progress.clone(), elapsed));
+            }
+        }
+        if self.is_animated() {
+            let lines = self.lines(elapsed, style::on_stderr());
+            match is_final {
+                true => self.screen.draw(&lines, &[]),
+                false => self.screen.draw(&[], &lines),
+            }
+        }
+    }
+
+    fn print(&self, name: &Name, progress: &Progress) {
+        let id = format!("Service {}-{name}", self.namespace);
+        let (status, text, details) = progress.words();
+        match self.mode {
+            Mode::Plain => output::note(format!(" {id} {text} {details}").trim_end()),
+            Mode::Rawjson => {
+                output::note(&json!({ "id": id, "status": status, "text": text, "details": details }).to_string());
+            }
+            Mode::Auto | Mode::Tty | Mode::Quiet => {}
+        }
+    }
+
+    fn lines(&self, elapsed: DurationMs, colored: bool) -> Vec<String> {
+        let width = self.shown.keys().map(|name| name.as_str().len()).max().unwrap_or(0);
+        let frame = usize::try_from(elapsed.0 / FRAME.0).unwrap_or(0) % SPINNER.len();
+        let line = |(name, (progress, changed)): (&Name, &(Progress, DurationMs))| {
+            let (mark, time) = match progress {
+                Progress::Working(..) => (style::warning(SPINNER[frame], colored), elapsed.0),
+                Progress::Done(_) => (style::success("✔", colored), changed.0),
+                Progress::Failed(_) => (style::error("✘", colored), changed.0),
+            };
+            let namespace = &self.namespace;
+            let name = name.as_str();
+            let (_, text, details) = progress.words();
+            let seconds = time / 1000;
+            let tenths = time % 1000 / 100;
+            let line = format!(" {mark} Service {namespace}-{name:width$}  {text:8} {seconds:3}.{tenths}s  {details}");
+            line.trim_end().to_string()
+        };
+        self.shown.iter().map(line).collect()
+    }
+}

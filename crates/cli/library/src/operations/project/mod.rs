@@ -1,0 +1,118 @@
+//! Starts and stops the services of a project, and shows their progress as Compose does.
+
+mod display;
+pub mod selection;
+pub mod tracker;
+pub mod view;
+
+use clap::Args;
+use gantry_client::Client;
+use gantry_model::{ApiError, Name};
+use gantry_proto::api::{ServiceRequest, ServicesRequest};
+use gantry_rpc::Idempotency;
+
+use self::selection::{Names, Services, strings};
+use self::tracker::Tracker;
+use self::view::Goal;
+use crate::failure::Outcome;
+use crate::output::progress::Mode;
+use crate::output::{self, style};
+
+// The option of the commands that stop replicas.
+#[derive(Debug, Clone, Copy, Default, Args)]
+pub struct StopTimeout {
+    /// Time that containers get to stop before they are killed, instead of their `stop_grace_period`
+    #[arg(short = 't', long = "timeout", value_name = "SECONDS")]
+    pub seconds: Option<u32>,
+}
+
+/// Starts one service with its dependencies, and prints no progress.
+pub async fn start_quietly(client: &Client, namespace: &str, name: &Name) -> Outcome {
+    let mut deployed = selection::deployed(client, namespace).await?;
+    deployed.retain(|service| !service.deleting);
+    let mut names = Services::of(None, &deployed).with_dependencies(&Names::from([name.clone()]));
+    names.retain(|listed| listed == name || deployed.iter().any(|service| service.name == *listed));
+    let version = request_start(client, namespace, strings(&names)).await?;
+    let mut tracker = Tracker::new(client, namespace, version, Mode::Quiet);
+    tracker.wait(&names.into_iter().collect(), Goal::Started).await
+}
+
+/// Stops one service, and prints no progress. `seconds` replaces its grace period.
+pub async fn stop_quietly(client: &Client, namespace: &str, name: &Name, seconds: Option<u32>) -> Outcome {
+    let names = Names::from([name.clone()]);
+    stop_services(client, namespace, &names, StopTimeout { seconds }, Mode::Quiet).await
+}
+
+/// Replaces the replicas of services, which must be in the order of their dependencies, and waits for the new ones. Stopped services
+/// are started.
+pub async fn restart_services(
+    client: &Client,
+    namespace: &str,
+    names: &[Name],
+    timeout: StopTimeout,
+    progress: Mode,
+) -> Outcome {
+    for name in names {
+        let request = ServiceRequest {
+            namespace: namespace.to_string(),
+            service: name.to_string(),
+            stop_timeout_seconds: timeout.seconds,
+        };
+        let restarted = client.call(Idempotency::NonIdempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.restart_service(request).await }
+        });
+        restarted.await?;
+    }
+    let version = request_start(client, namespace, strings(names)).await?;
+    let mut tracker = Tracker::new(client, namespace, version, progress);
+    tracker.wait(&names.iter().cloned().collect(), Goal::Started).await
+}
+
+/// Starts services, and returns the version of that write.
+pub async fn request_start(client: &Client, namespace: &str, services: Vec<String>) -> Result<u64, ApiError> {
+    let namespace = namespace.to_string();
+    let request = ServicesRequest {
+        namespace,
+        services,
+        stop_timeout_seconds: None,
+    };
+    let reply = client.call(Idempotency::Idempotent, |mut cluster| {
+        let request = request.clone();
+        async move { cluster.start_services(request).await }
+    });
+    Ok(reply.await?.revision)
+}
+
+/// Stops services and waits until their containers have exited.
+pub async fn stop_services(
+    client: &Client,
+    namespace: &str,
+    names: &Names,
+    timeout: StopTimeout,
+    progress: Mode,
+) -> Outcome {
+    let request = ServicesRequest {
+        namespace: namespace.to_string(),
+        services: strings(names),
+        stop_timeout_seconds: timeout.seconds,
+    };
+    let reply = client.call(Idempotency::Idempotent, |mut cluster| {
+        let request = request.clone();
+        async move { cluster.stop_services(request).await }
+    });
+    let mut tracker = Tracker::new(client, namespace, reply.await?.revision, progress);
+    tracker.wait(names, Goal::Stopped).await?;
+    let replicas = client.replicas(namespace, "").await?;
+    let unconfirmed = replicas
+        .iter()
+        .filter(|replica| names.contains(&replica.service_name) && replica.holds_resources());
+    for replica in unconfirmed {
+        let label = style::warning("warning:", style::on_stderr());
+        let object = replica.object();
+        output::note(&format!(
+            "{label} {object}: its node is down, and stops it when it reconnects"
+        ));
+    }
+    Ok(())
+}

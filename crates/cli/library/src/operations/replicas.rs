@@ -1,0 +1,386 @@
+//! Lists the cluster's replicas.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use clap_complete::engine::ArgValueCompleter;
+use gantry_client::Client;
+use gantry_env::{Env, System};
+use gantry_model::object::{NodeStatus, Replica, Slot};
+use gantry_model::phase::{Desired, Health, Phase};
+use gantry_model::{ApiError, NodeId, Timestamp};
+
+use super::names;
+use crate::args::Global;
+use crate::complete;
+use crate::failure::Outcome;
+use crate::output::{self, Column, Table, age};
+
+// Replica selection.
+#[derive(Debug, Args)]
+pub struct ReplicaArgs {
+    /// Only show these services or replicas
+    #[arg(value_name = "SERVICE", add = ArgValueCompleter::new(complete::replicas))]
+    pub services: Vec<String>,
+    /// Show all, including exited ones
+    #[arg(short, long)]
+    pub all: bool,
+}
+
+pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -> Outcome {
+    let client = Client::open(global).await?;
+    let replicas = replicas(global, &client, desired_name).await?;
+    if is_quiet {
+        output::emit(&replicas.first_column())?;
+        return Ok(());
+    }
+    let namespace = global.namespace();
+    let may_be_unknown = replicas.rows.is_empty() && desired_name.services.is_empty() && !namespace.is_empty();
+    let if_empty = if may_be_unknown && client.services(&namespace).await?.is_empty() {
+        format!("no services found in namespace {namespace}; list namespaces with `gantry namespace ls`")
+    } else if desired_name.all {
+        "no replicas found".to_string()
+    } else {
+        "no running replicas; use -a to show exited ones".to_string()
+    };
+    output::list(global.output, &replicas, &if_empty)?;
+    Ok(())
+}
+
+pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> Result<Table, ApiError> {
+    let mut replicas = Vec::new();
+    if args.services.is_empty() {
+        replicas = client.replicas(&global.namespace(), "").await?;
+    }
+    for text in &args.services {
+        let (namespace, name) = names::resolve(global, client, text).await?;
+        replicas.extend(client.replicas(&namespace, &name).await?);
+    }
+    replicas.sort_by_cached_key(order);
+    replicas.dedup_by_key(|replica| replica.id);
+    if !args.all {
+        let mut last = None;
+        replicas.retain(|replica| {
+            let slot_key = Some((replica.service, replica.slot));
+            let is_newest = std::mem::replace(&mut last, slot_key) != slot_key;
+            is_shown(replica, is_newest)
+        });
+    }
+    let nodes = client.nodes().await?;
+    let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
+    let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
+    let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
+    Ok(table(replicas, &names, &down_since, System.now()))
+}
+
+/// Non-terminal replicas are shown even if no longer desired, because they are still running. For a desired slot, the
+/// last failed attempt is shown until it is replaced.
+const fn is_shown(replica: &Replica, is_newest: bool) -> bool {
+    let has_failed = matches!(replica.observed.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
+    !replica.observed.phase.is_terminal() || is_newest && has_failed && matches!(replica.desired, Desired::Run)
+}
+
+/// Returns the sort key: service, then slot, then newest first.
+pub fn order(
+    replica: &Replica,
+) -> (
+    String,
+    String,
+    Slot,
+    std::cmp::Reverse<Timestamp>,
+    gantry_model::ReplicaId,
+) {
+    (
+        replica.namespace.to_string(),
+        replica.service_name.to_string(),
+        replica.slot,
+        std::cmp::Reverse(replica.created_at),
+        replica.id,
+    )
+}
+
+fn table(
+    replicas: Vec<Replica>,
+    nodes: &BTreeMap<NodeId, String>,
+    down_since: &BTreeMap<NodeId, Timestamp>,
+    now: Timestamp,
+) -> Table {
+    let mut table = Table::new(vec![
+        Column::new("ID"),
+        Column::new("NAME"),
+        Column::new("NODE"),
+        Column::new("STATUS"),
+        Column::new("RESTARTS"),
+        Column::new("MESSAGE"),
+        Column::wide("ADDRESS"),
+        Column::wide("REVISION"),
+        Column::wide("DESIRED"),
+        Column::wide("CREATED"),
+    ]);
+    for replica in replicas {
+        let node = replica
+            .node
+            .map(|id| nodes.get(&id).cloned().unwrap_or_else(|| id.to_string()));
+        let name = name(&replica, nodes);
+        let node = node.unwrap_or_default();
+        // The last report of a node that is down is stale.
+        let unreachable = replica.node.filter(|_| !replica.observed.phase.is_terminal());
+        let (state, status, message) = match unreachable.and_then(|id| down_since.get(&id)) {
+            Some(since) => (
+                "unknown".to_string(),
+                format!("unknown {}", age::short(now.since(*since))),
+                format!("node {node} is down; last reported as {}", replica.observed.phase),
+            ),
+            None => (
+                replica.observed.phase.to_string(),
+                status(&replica, now),
+                message(&replica),
+            ),
+        };
+        // Field names as in `docker service ps`.
+        let docker = serde_json::json!({
+            "Node": node, "CurrentState": status, "DesiredState": desired_name(replica.desired), "Error": message,
+            "Names": name, "State": state,
+        });
+        let mut json = serde_json::json!(replica);
+        json["state"] = state.into();
+        let cells = [
+            replica.id.to_string(),
+            name.clone(),
+            node,
+            status,
+            replica.observed.total_restarts().to_string(),
+            message,
+            replica.address.map(|address| address.to_string()).unwrap_or_default(),
+            replica.revision.to_string(),
+            desired_name(replica.desired).to_string(),
+            age::ago(now, replica.created_at),
+        ];
+        table.push(name, cells, json);
+        table.add_docker(docker);
+    }
+    table
+}
+
+/// `shop/web.3`.
+fn name(replica: &Replica, nodes: &BTreeMap<NodeId, String>) -> String {
+    format!("{}/{}", replica.namespace, short_name(replica, nodes))
+}
+
+/// `web.3`; a global service's replicas are named after their nodes.
+pub fn short_name(replica: &Replica, nodes: &BTreeMap<NodeId, String>) -> String {
+    let slot = match replica.slot {
+        Slot::Index(index) => index.to_string(),
+        Slot::Node(node) => nodes.get(&node).cloned().unwrap_or_else(|| node.to_string()),
+    };
+    format!("{}.{slot}", replica.service_name)
+}
+
+/// `running 3m (healthy)`, `failed 2h ago (exit 1)`.
+fn status(replica: &Replica, now: Timestamp) -> String {
+    let observed = &replica.observed;
+    if let Some(exit) = exit_before_restart(replica) {
+        return format!("restarting {}{}", age::short(now.since(exit.at)), exit_suffix(&exit));
+    }
+    let since = match observed.phase {
+        Phase::Pending => age::short(now.since(replica.created_at)),
+        Phase::Assigned | Phase::Preparing | Phase::Starting => {
+            age::short(now.since(replica.assigned_at.get().unwrap_or(replica.created_at)))
+        }
+        Phase::Running => age::short(now.since(observed.started_at.get().unwrap_or(observed.at))),
+        Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => age::ago(now, observed.at),
+    };
+    let phase = match replica.desired {
+        Desired::Run => observed.phase.to_string(),
+        Desired::Drain if !observed.phase.is_terminal() => "draining".to_string(),
+        Desired::Stop | Desired::Remove if !observed.phase.is_terminal() => "stopping".to_string(),
+        Desired::Drain | Desired::Stop | Desired::Remove => observed.phase.to_string(),
+    };
+    let awaited = observed
+        .containers
+        .iter()
+        .filter(|container| replica.is_active() && container.is_awaited());
+    let awaited: Vec<&str> = awaited.map(|container| container.name.as_str()).collect();
+    let detail = match (observed.phase, observed.health) {
+        (Phase::Running, Health::None | Health::Healthy) if !awaited.is_empty() => {
+            format!(" (not ready: {})", awaited.join(", "))
+        }
+        (Phase::Running, Health::Healthy) if replica.held => " (healthy, held: no traffic yet)".to_string(),
+        (Phase::Running, Health::Healthy) => " (healthy)".to_string(),
+        (Phase::Running, Health::Unhealthy) => " (unhealthy)".to_string(),
+        (Phase::Running, Health::Starting) => " (health: starting)".to_string(),
+        (Phase::Running, Health::None) if !observed.ready => " (not ready)".to_string(),
+        // The rollout has not switched traffic to this replica yet.
+        (Phase::Running, Health::None) if replica.held => " (held: no traffic yet)".to_string(),
+        (Phase::Failed, _) => observed.last_exit.map(|exit| exit_suffix(&exit)).unwrap_or_default(),
+        _ => String::new(),
+    };
+    format!("{phase} {since}{detail}")
+}
+
+/// Returns the last exit of a replica whose container is waiting to be restarted.
+pub fn exit_before_restart(replica: &Replica) -> Option<gantry_model::phase::Exit> {
+    let observed = &replica.observed;
+    let awaits_restart = observed.phase == Phase::Running && !observed.ready && replica.desired == Desired::Run;
+    let exit = observed.last_exit.filter(|_| awaits_restart)?;
+    (Some(exit.at) > observed.started_at.get()).then_some(exit)
+}
+
+fn exit_suffix(exit: &gantry_model::phase::Exit) -> String {
+    if exit.oom_killed {
+        return " (out of memory)".to_string();
+    }
+    format!(" (exit {})", exit.code)
+}
+
+/// Returns the agent's message, or else the reason why the replica is pending, or else the reason for its desired
+/// state.
+pub fn message(replica: &Replica) -> String {
+    let pending = replica
+        .explanation
+        .as_ref()
+        .filter(|_| replica.observed.phase == Phase::Pending);
+    if !replica.observed.message.is_empty() {
+        return replica.observed.message.to_string();
+    }
+    pending.map_or_else(
+        || replica.desired_reason.to_string(),
+        |explanation| explanation.summary.clone(),
+    )
+}
+
+const fn desired_name(desired: Desired) -> &'static str {
+    match desired {
+        Desired::Run => "run",
+        Desired::Drain => "drain",
+        Desired::Stop => "stop",
+        Desired::Remove => "remove",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gantry_model::explain::Explanation;
+    use gantry_model::phase::{Exit, Observed};
+    use gantry_model::{Name, ReplicaId, ServiceId};
+
+    use super::*;
+
+    fn replica(slot: u32, observed: Observed) -> Replica {
+        let name = |text: &str| Name::new(text).expect("a valid name");
+        let placed = observed.phase != Phase::Pending;
+        Replica {
+            id: ReplicaId(slot.into()),
+            service: ServiceId(1),
+            namespace: name("shop"),
+            service_name: name("web"),
+            slot: Slot::Index(slot),
+            revision: 1,
+            node: placed.then_some(NodeId(1)),
+            address: None,
+            desired: Desired::Run,
+            desired_reason: Default::default(),
+            observed,
+            explanation: Some(std::sync::Arc::new(Explanation {
+                summary: "no suitable node: 1 node is drained".to_string(),
+                ..Explanation::default()
+            })),
+            created_at: Timestamp(0),
+            assigned_at: Default::default(),
+            desired_since: Default::default(),
+            held: false,
+            is_watched: false,
+            extra: Default::default(),
+        }
+    }
+
+    #[test]
+    fn replica_table_shows_status_and_message() {
+        let running = Observed {
+            phase: Phase::Running,
+            ready: true,
+            health: Health::Healthy,
+            started_at: Timestamp(0).into(),
+            ..Observed::default()
+        };
+        let failed = Observed {
+            phase: Phase::Failed,
+            restarts: 3,
+            message: "gave up".into(),
+            last_exit: Some(Exit {
+                code: 1,
+                oom_killed: false,
+                at: Timestamp(0),
+            })
+            .into(),
+            ..Observed::default()
+        };
+        let replicas = vec![replica(1, running), replica(2, Observed::default()), replica(3, failed)];
+        let nodes = [(NodeId(1), "alpha".to_string())].into();
+        let expected = "\
+ID              NAME         NODE    STATUS                   RESTARTS   MESSAGE
+0000000000001   shop/web.1   alpha   running 3m (healthy)     0          -
+0000000000002   shop/web.2   -       pending 3m               0          no suitable node: 1 node is drained
+0000000000003   shop/web.3   alpha   failed 3m ago (exit 1)   3          gave up
+";
+        let text = table(replicas, &nodes, &BTreeMap::new(), Timestamp(180_000)).render(false);
+        assert_eq!(text, expected);
+    }
+
+    #[test]
+    fn exited_container_shows_as_restarting_and_failed_attempt_is_listed() {
+        let exit = Exit {
+            code: 3,
+            oom_killed: false,
+            at: Timestamp(2_000),
+        };
+        let mut read = replica(
+            1,
+            Observed {
+                phase: Phase::Running,
+                started_at: Timestamp(1_000).into(),
+                last_exit: Some(exit).into(),
+                ..Observed::default()
+            },
+        );
+        assert_eq!(status(&read, Timestamp(5_000)), "restarting 3s (exit 3)");
+        read.observed.started_at = Timestamp(4_000).into();
+        assert_eq!(status(&read, Timestamp(5_000)), "running 1s (not ready)");
+        read.observed.phase = Phase::Rejected;
+        assert!(is_shown(&read, true) && !is_shown(&read, false));
+        read.desired = Desired::Stop;
+        assert!(!is_shown(&read, true), "the replica is no longer desired");
+    }
+
+    #[test]
+    fn undesired_replica_is_stopping_until_it_exits() {
+        let mut read = replica(
+            1,
+            Observed {
+                phase: Phase::Running,
+                ready: true,
+                ..Observed::default()
+            },
+        );
+        read.desired = Desired::Stop;
+        assert_eq!(status(&read, Timestamp(1000)), "stopping 1s");
+        read.observed.phase = Phase::Stopped;
+        assert_eq!(status(&read, Timestamp(1000)), "stopped 1s ago");
+    }
+
+    #[test]
+    fn replica_on_a_down_node_is_unknown_unless_it_has_exited() {
+        let at = |phase| Observed {
+            phase,
+            ..Observed::default()
+        };
+        let replicas = vec![replica(1, at(Phase::Running)), replica(2, at(Phase::Failed))];
+        let nodes = [(NodeId(1), "alpha".to_string())].into();
+        let down_since = [(NodeId(1), Timestamp(60_000))].into();
+        let table = table(replicas, &nodes, &down_since, Timestamp(240_000));
+        let [running, failed] = [0, 1].map(|row| &table.rows[row].cells);
+        assert_eq!(running[3], "unknown 3m");
+        assert_eq!(running[5], "node alpha is down; last reported as running");
+        assert_eq!(failed[3], "failed 4m ago");
+    }
+}

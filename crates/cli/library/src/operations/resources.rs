@@ -1,0 +1,36 @@
+//! Names, prints and deletes the stored resources, such as roles, secrets and routes.
+
+use gantry_client::Client;
+use gantry_model::resource::{Kind, Resource};
+use gantry_model::{ApiError, ErrorCode, Name};
+use serde_json::Value;
+
+use crate::args::Global;
+use crate::failure::Outcome;
+use crate::output;
+
+/// Prints the result of writing a resource.
+pub fn show(global: &Global, resource: &Resource, json: &Value, action: &str) -> Outcome {
+    let human = || format!("{} {action}\n", resource.key());
+    output::object(global.output, resource.metadata.name.as_str(), json, human)?;
+    Ok(())
+}
+
+/// Deletes resources and prints their names.
+pub async fn remove(client: &Client, kind: Kind, namespace: &str, names: &[String]) -> Outcome {
+    for name in names {
+        client.delete_resource(kind, namespace, name).await?;
+        output::emit(&format!("{name}\n"))?;
+    }
+    Ok(())
+}
+
+/// Returns the namespace of a resource, which is empty if it is cluster-scoped.
+pub fn namespace_of(resource: &Resource) -> &str {
+    resource.metadata.namespace.as_ref().map_or("", Name::as_str)
+}
+
+/// Parses the name of `object`.
+pub fn parse_name(object: &str, text: &str) -> Result<Name, ApiError> {
+    Name::new(text).map_err(|error| ApiError::new(ErrorCode::Invalid, object, error.to_string()))
+}

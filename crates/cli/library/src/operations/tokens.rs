@@ -1,0 +1,36 @@
+//! Creates, prints and revokes tokens.
+
+use gantry_client::Client;
+use gantry_model::object::Role;
+use gantry_model::{ApiError, DurationMs};
+use gantry_proto::Convert;
+use gantry_proto::api::{CreateJoinTokenRequest, RevokeTokensRequest};
+use gantry_rpc::Idempotency;
+
+/// Creates the join token of one machine, and returns it. Others may get to read it there.
+pub async fn create_single_use(client: &Client, role: Role, ttl: DurationMs) -> Result<String, ApiError> {
+    let request = CreateJoinTokenRequest {
+        role: role.to_proto(),
+        ttl_ms: ttl.0,
+        single_use: true,
+    };
+    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| async move {
+        cluster.create_token(request).await
+    });
+    Ok(reply.await?.token)
+}
+
+/// Revokes the tokens of a role or with an ID, and returns their number.
+pub async fn revoke(client: &Client, role: Option<Role>, id: &str) -> Result<u32, ApiError> {
+    let request = RevokeTokensRequest {
+        role: role.as_ref().map(Convert::to_proto),
+        id: id.to_string(),
+    };
+    let reply = client
+        .call(Idempotency::Idempotent, |mut cluster| {
+            let request = request.clone();
+            async move { cluster.revoke_tokens(request).await }
+        })
+        .await?;
+    Ok(reply.revoked)
+}

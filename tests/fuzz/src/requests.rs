@@ -1,7 +1,7 @@
 //! Requests to the registry, paths of ingress requests, and DNS packets.
 
 use std::net::Ipv4Addr;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use gantry_netplan::{Client, Zone};
 
@@ -42,13 +42,11 @@ static ZONE: LazyLock<Zone> = LazyLock::new(|| {
         confined: false,
         own_servers: None,
     };
-    let mut zone = Zone {
+    Zone {
         clients: [(CLIENT, client)].into(),
         pools: vec!["10.128.0.0/10".parse().expect("a valid network")],
         ..Zone::default()
-    };
-    zone.networks.insert("shop_default".to_string(), Arc::default());
-    zone
+    }
 });
 
 /// The first byte is the length of a query; the rest is an upstream response. A response has the query's id and fits a datagram.

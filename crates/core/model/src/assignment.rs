@@ -286,6 +286,18 @@ pub struct TargetOverride {
     pub port: Option<u16>,
 }
 
+impl PortMapping {
+    /// Returns a function from an endpoint to its container port for this mapping, if it has one.
+    pub fn targets(&self, overrides: &[TargetOverride]) -> impl Fn(ReplicaId) -> Option<u16> + use<> {
+        let own = overrides
+            .iter()
+            .filter(|entry| entry.protocol == self.protocol && Some(&entry.name) == self.target_name.as_ref());
+        let ports: BTreeMap<ReplicaId, Option<u16>> = own.map(|entry| (entry.replica, entry.port)).collect();
+        let target = self.target;
+        move |replica| ports.get(&replica).copied().unwrap_or(Some(target))
+    }
+}
+
 /// The result of the network policies that select some pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -487,17 +499,9 @@ impl FrontendAssignment {
 
     /// The endpoints that serve a port of the virtual IPs, each with its container port.
     pub fn mapped_backends<'a>(&'a self, mapping: &'a PortMapping) -> impl Iterator<Item = (&'a Endpoint, u16)> {
-        let is_for_mapping = |target_override: &&TargetOverride| {
-            target_override.protocol == mapping.protocol && Some(&target_override.name) == mapping.target_name.as_ref()
-        };
-        let overrides = self.target_overrides.iter().filter(is_for_mapping);
-        let ports: BTreeMap<ReplicaId, Option<u16>> = overrides
-            .map(|target_override| (target_override.replica, target_override.port))
-            .collect();
-        let port = move |endpoint: &Endpoint| ports.get(&endpoint.replica).copied().unwrap_or(Some(mapping.target));
-        self.endpoints
-            .iter()
-            .filter_map(move |endpoint| Some((endpoint, port(endpoint)?)))
+        let port_of = mapping.targets(&self.target_overrides);
+        let endpoints = self.endpoints.iter();
+        endpoints.filter_map(move |endpoint| Some((endpoint, port_of(endpoint.replica)?)))
     }
 
     /// The endpoints that serve a published port, each with its container port.

@@ -272,35 +272,23 @@ fn apply_zone_diff(whole: &mut Zone, old: &Zone, new: &Zone) -> Option<()> {
             None => whole.clients.remove(&address),
         };
     }
-    for item in old.networks.diff(&new.networks) {
+    for item in old.names.diff(&new.names) {
         // Names are added or removed only together with services.
         let DiffItem::Update {
-            old: (network, before),
+            old: (key, before),
             new: (_, after),
         } = item
         else {
             return None;
         };
-        if !before.keys().eq(after.keys()) {
+        if before.len() != after.len() {
             return None;
         }
-        let table = Arc::make_mut(whole.networks.get_mut(network)?);
-        for ((name, before), after) in before.iter().zip(after.values()) {
-            if before == after {
-                continue;
-            }
-            let entries = table.get_mut(name)?;
-            if before.len() != after.len() {
-                return None;
-            }
-            for (before, after) in before.iter().zip(after) {
-                let index = entries.iter().position(|entry| entry == before)?;
-                entries[index] = after.clone();
-            }
+        let entries = whole.names.get_mut(key)?;
+        for (before, after) in before.iter().zip(after) {
+            let index = entries.iter().position(|entry| entry == before)?;
+            entries[index] = after.clone();
         }
-    }
-    for (key, frontend) in &new.cluster_frontends {
-        whole.cluster_frontends.insert(key.clone(), Arc::clone(frontend));
     }
     // A key belongs to one service, so no other part has it.
     for item in old.hostnames.diff(&new.hostnames) {

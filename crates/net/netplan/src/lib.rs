@@ -15,7 +15,6 @@ mod address_counts;
 mod addresses;
 mod anchor;
 mod balance;
-mod cluster_names;
 mod diff;
 mod flows;
 mod host;
@@ -41,7 +40,6 @@ mod zone;
 
 pub use anchor::AnchorRules;
 pub use balance::{LbAlgorithm, LbChain, LbEntry, LbTable, MatchKey, Target};
-pub use cluster_names::ClusterRecord;
 pub use diff::{Change, Transaction, diff};
 pub use flows::{UDP_ENDPOINTS_SET, flows_marker, render_flows};
 pub use host::{HAS_SOCKET, Host, HostListener};
@@ -58,6 +56,6 @@ pub use transport::{PeerPath, PeerTransport};
 pub use tunnel::{TunnelEnd, TunnelLinks, VXLAN_PORT, VXLAN_VNI, render_tunnels, render_tunnels_ipv6};
 pub use warning::Warning;
 pub use zone::{
-    AddressOwner, AddressOwners, Client, HostEntry, NameTable, OwnServers, SrvTarget, Zone, ZoneDelta, ZoneEntry,
+    AddressOwner, AddressOwners, Client, HostEntry, OwnServers, SrvTarget, Zone, ZoneDelta, ZoneEntry, ZoneRecord,
     ZoneReplica, ZoneService,
 };

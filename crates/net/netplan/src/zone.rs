@@ -5,10 +5,11 @@
 //! `<namespace>-<service>-<slot>`, its id and its hostname as soon as it is placed; of several with one name, the ready ones are
 //! preferred. `_<port>._tcp.<service>` is the SRV name of a published port, by port name or number. Service and replica addresses have
 //! reverse records. A client sees the names on its own service's networks; clients that are not local replicas see none. An attached
-//! standalone container resolves by its name. The pod network has other names; see `cluster_names.rs`.
+//! standalone container resolves by its name. The pod network has other names; see `cluster_domain.rs`.
 //!
 //! **Invariant:** names are stored in lower case and without a trailing dot.
 
+mod cluster_domain;
 mod delta;
 
 use std::collections::btree_map::Entry;
@@ -16,12 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use gantry_model::assignment::FrontendAssignment;
+use gantry_model::assignment::{FrontendAssignment, TargetOverride};
 use gantry_model::cluster_network::{POD_NETWORK, is_label};
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
-use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{EndpointMode, PortMapping, Protocol};
 use gantry_model::{Name, ReplicaId, ServiceId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -36,12 +37,10 @@ pub use delta::ZoneDelta;
 pub struct Zone {
     /// Replicas of this node by address.
     pub clients: BTreeMap<Ipv4Addr, Client>,
-    /// Names by network.
-    pub networks: OrdMap<String, Arc<NameTable>>,
+    /// The entries of each name, by network and name.
+    pub names: OrdMap<(String, String), Vec<ZoneEntry>>,
     /// The hostnames of replicas, by name, network and service.
     pub hostnames: OrdMap<(String, String, ServiceId), HostEntry>,
-    /// The frontends of the pod network, by `NAME.NAMESPACE`.
-    pub cluster_frontends: OrdMap<String, Arc<FrontendAssignment>>,
     /// The address from which pods on the host network send their queries, if the node has pods.
     pub pod_gateway: Option<Ipv4Addr>,
     /// The owners of cluster addresses, for reverse lookups.
@@ -50,8 +49,18 @@ pub struct Zone {
     pub pools: Vec<Ipv4Net>,
 }
 
-/// The names of a network and their entries.
-pub type NameTable = BTreeMap<String, Vec<ZoneEntry>>;
+/// What a name stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ZoneRecord {
+    /// Addresses.
+    Addresses(Vec<Ipv4Addr>),
+    /// Another name.
+    Alias(String),
+    /// The targets of a port.
+    Srv(Vec<SrvTarget>),
+    /// The name is in the cluster domain and does not exist.
+    Missing,
+}
 
 /// A map from address to owner. Similar maps share most of their data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -128,8 +137,16 @@ pub struct ZoneService {
     pub unready: Vec<ZoneReplica>,
     /// Its ready replicas on that network.
     pub replicas: Vec<ZoneReplica>,
-    /// Its published ports, and those of its virtual IP.
-    pub ports: Vec<PortSpec>,
+    /// The hostnames of its replicas on that network.
+    pub hostnames: BTreeMap<Ipv4Addr, String>,
+    /// The ports of its virtual IP, followed by its published ports.
+    pub ports: Vec<PortMapping>,
+    /// The replicas whose number for a named port is not the `target` of its mapping.
+    pub target_overrides: Vec<TargetOverride>,
+    /// The virtual IP that its name resolves to, if any.
+    pub vip: Option<Ipv4Addr>,
+    /// The name that its name is an alias of.
+    pub external_name: Option<String>,
     /// Whether it has IPv6 on that network.
     pub ipv6: bool,
     /// Its virtual IPv6 address, if that is not mapped from the IPv4 one.
@@ -157,6 +174,38 @@ pub struct SrvTarget {
 }
 
 impl ZoneService {
+    fn of(service: &FrontendAssignment, network: &str, attached: &ServiceNetwork) -> Self {
+        let addresses: BTreeSet<Ipv4Addr> = members(service, network).collect();
+        let (replicas, unready) = replicas_among(service, &addresses);
+        let hosts = service.hosts.iter().filter(|host| addresses.contains(&host.address));
+        let hostnames = hosts.filter_map(|host| {
+            let hostname = host.hostname.as_ref()?.trim_end_matches('.');
+            Some((host.address, hostname.to_ascii_lowercase()))
+        });
+        let published = service.ports.iter().map(|port| PortMapping {
+            name: port.name.clone(),
+            protocol: port.protocol,
+            port: port.target,
+            target: port.target,
+            target_name: None,
+        });
+        Self {
+            namespace: service.namespace.clone(),
+            name: service.name.clone(),
+            network: network.to_string(),
+            is_standalone: false,
+            unready,
+            replicas,
+            hostnames: hostnames.collect(),
+            ports: service.vip_ports.iter().cloned().chain(published).collect(),
+            target_overrides: service.target_overrides.clone(),
+            vip: attached.vip.filter(|_| service.endpoint_mode == EndpointMode::Vip),
+            external_name: service.external_name.clone(),
+            ipv6: attached.ipv6,
+            vip_ipv6: attached.vip_ipv6,
+        }
+    }
+
     fn all_replicas(&self) -> impl Iterator<Item = &ZoneReplica> {
         self.replicas.iter().chain(&self.unready)
     }
@@ -280,9 +329,8 @@ impl Zone {
 
     /// Adds the names of a standalone container, except those that a service already has on the network.
     fn add_attached(&mut self, attached: &AttachedContainer, namespace: &Name, ipv6: bool) {
-        let table = Arc::make_mut(self.networks.entry(attached.network.clone()).or_default());
         let own = std::iter::once(&attached.name).chain(&attached.aliases);
-        let is_free = |name: &String| !table.contains_key(name);
+        let is_free = |name: &String| self.entries_on(&attached.network, name).is_none();
         let names: Vec<String> = own.map(|name| lowercase(name.to_string())).filter(is_free).collect();
         if names.is_empty() {
             return;
@@ -294,58 +342,26 @@ impl Zone {
             is_standalone: true,
             unready: Vec::new(),
             replicas: Vec::new(),
+            hostnames: BTreeMap::new(),
             ports: Vec::new(),
+            target_overrides: Vec::new(),
+            vip: None,
+            external_name: None,
             ipv6,
             vip_ipv6: None,
         });
-        let zone_entry = ZoneEntry {
-            service: Arc::clone(&named),
-            // The IPv6 address is derived from the answer, and a static address has none.
-            addresses: Arc::from([attached.static_address.filter(|_| !ipv6).unwrap_or(attached.address)]),
-        };
+        // The IPv6 address is derived from the answer, and a static address has none.
+        let addresses: Arc<[Ipv4Addr]> =
+            Arc::from([attached.static_address.filter(|_| !ipv6).unwrap_or(attached.address)]);
         for name in names {
-            let qualified = lowercase(format!("{name}.{namespace}"));
-            for name in [name, qualified] {
-                table.entry(name).or_default().push(zone_entry.clone());
-            }
+            self.add_name(&named, format!("{name}.{namespace}"), &addresses);
+            self.add_name(&named, name, &addresses);
         }
         self.add_owner(&named, Some(attached.address), None);
     }
 
-    fn add_service(&mut self, network: &str, service: &Arc<FrontendAssignment>, attached: &ServiceNetwork) {
-        let members: BTreeSet<Ipv4Addr> = members(service, network).collect();
-        let (replicas, unready) = replicas_among(service, &members);
-        let endpoints: Arc<[Ipv4Addr]> = replicas.iter().map(|replica| replica.address).collect();
-        let resolved = match (service.endpoint_mode, attached.vip) {
-            (EndpointMode::Vip, Some(vip)) => Arc::from([vip]),
-            // As for virtual IPs: a rollout is adding the network, and the client may share another one.
-            (EndpointMode::Vip, None) | (EndpointMode::Dnsrr, _) if endpoints.is_empty() => {
-                let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
-                all.into_iter().collect()
-            }
-            (EndpointMode::Vip, None) | (EndpointMode::Dnsrr | EndpointMode::None, _) => Arc::clone(&endpoints),
-        };
-        let mapped = service.vip_ports.iter().map(|mapping| PortSpec {
-            target: mapping.target,
-            published: None,
-            published_last: None,
-            protocol: mapping.protocol,
-            mode: PortMode::default(),
-            host_ip: None,
-            interface: None,
-            name: mapping.name.clone(),
-        });
-        let named = Arc::new(ZoneService {
-            namespace: service.namespace.clone(),
-            name: service.name.clone(),
-            network: network.to_string(),
-            is_standalone: false,
-            unready,
-            replicas,
-            ports: service.ports.iter().cloned().chain(mapped).collect(),
-            ipv6: attached.ipv6,
-            vip_ipv6: attached.vip_ipv6,
-        });
+    fn add_service(&mut self, network: &str, service: &FrontendAssignment, attached: &ServiceNetwork) {
+        let named = Arc::new(ZoneService::of(service, network, attached));
         self.add_owner(&named, attached.vip, None);
         if !service.has_selector {
             for replica in named.all_replicas() {
@@ -355,49 +371,65 @@ impl Zone {
         if service.endpoint_mode == EndpointMode::None {
             return;
         }
+        let endpoints: Arc<[Ipv4Addr]> = named.replicas.iter().map(|replica| replica.address).collect();
+        let resolved = match named.vip {
+            Some(vip) => Arc::from([vip]),
+            // As for virtual IPs: a rollout is adding the network, and the client may share another one.
+            None if endpoints.is_empty() => {
+                let all: BTreeSet<Ipv4Addr> = service.endpoints.iter().map(|endpoint| endpoint.address).collect();
+                all.into_iter().collect()
+            }
+            None => Arc::clone(&endpoints),
+        };
         if network == POD_NETWORK {
             if is_label(service.name.as_str()) && is_label(service.namespace.as_str()) {
-                let key = format!("{}.{}", service.name, service.namespace);
-                self.cluster_frontends.insert(key, Arc::clone(service));
+                self.add_name(&named, named.cluster_name(), &resolved);
             }
             return;
         }
-        self.add_hostnames(service, &named);
-        let qualified = format!("{}.{}", service.name, service.namespace);
-        let own = [service.name.to_string(), qualified.clone()];
-        let names: BTreeSet<String> = attached.names.iter().cloned().chain(own).map(lowercase).collect();
-        let tasks = [format!("tasks.{}", service.name), format!("tasks.{qualified}")];
-        let entries = names.into_iter().map(|name| (name, Arc::clone(&resolved)));
-        let entries = entries.chain(tasks.map(|name| (lowercase(name), Arc::clone(&endpoints))));
-        let table = Arc::make_mut(self.networks.entry(network.to_string()).or_default());
-        for (name, addresses) in entries {
-            let service = Arc::clone(&named);
-            table.entry(name).or_default().push(ZoneEntry { service, addresses });
+        self.add_hostnames(service.id, &named);
+        let own = [
+            service.name.to_string(),
+            format!("{}.{}", service.name, service.namespace),
+        ];
+        let names: BTreeSet<String> = attached.names.iter().chain(&own).cloned().map(lowercase).collect();
+        for name in names {
+            self.add_name(&named, name, &resolved);
+        }
+        for name in own {
+            self.add_name(&named, format!("tasks.{name}"), &endpoints);
         }
     }
 
-    fn add_hostnames(&mut self, service: &FrontendAssignment, named: &ZoneService) {
-        let mut by_name: BTreeMap<String, (Vec<Ipv4Addr>, Vec<Ipv4Addr>)> = BTreeMap::new();
-        for host in &service.hosts {
-            let Some(hostname) = &host.hostname else { continue };
-            let has_it = |all: &[ZoneReplica]| {
-                all.binary_search_by_key(&host.address, |replica| replica.address)
-                    .is_ok()
-            };
-            let is_ready = has_it(&named.replicas);
-            if is_ready || has_it(&named.unready) {
-                let name = lowercase(hostname.trim_end_matches('.').to_string());
-                let (ready, unready) = by_name.entry(name).or_default();
-                let addresses = if is_ready { ready } else { unready };
-                addresses.push(host.address);
-            }
+    fn add_name(&mut self, service: &Arc<ZoneService>, name: String, addresses: &Arc<[Ipv4Addr]>) {
+        let entries = self
+            .names
+            .entry((service.network.clone(), lowercase(name)))
+            .or_default();
+        entries.push(ZoneEntry {
+            service: Arc::clone(service),
+            addresses: Arc::clone(addresses),
+        });
+    }
+
+    fn add_hostnames(&mut self, id: ServiceId, named: &ZoneService) {
+        let mut by_name: BTreeMap<&str, (Vec<Ipv4Addr>, Vec<Ipv4Addr>)> = BTreeMap::new();
+        for (address, hostname) in &named.hostnames {
+            let is_ready = named
+                .replicas
+                .binary_search_by_key(address, |replica| replica.address)
+                .is_ok();
+            let (ready, unready) = by_name.entry(hostname).or_default();
+            let addresses = if is_ready { ready } else { unready };
+            addresses.push(*address);
         }
         for (name, (ready, unready)) in by_name {
             let entry = HostEntry {
                 namespace: named.namespace.clone(),
                 addresses: if ready.is_empty() { unready } else { ready },
             };
-            self.hostnames.insert((name, named.network.clone(), service.id), entry);
+            self.hostnames
+                .insert((name.to_string(), named.network.clone(), id), entry);
         }
     }
 
@@ -408,7 +440,15 @@ impl Zone {
         owner.services.push(Arc::clone(named));
     }
 
-    /// Resolves a name for the client at `source`. Returns `None` if the name is not visible to the client.
+    /// Resolves any name for the client at `source`. Returns `None` if it is not one of the cluster's that the client sees.
+    #[must_use]
+    pub fn resolve(&self, source: Ipv4Addr, name: &str) -> Option<ZoneRecord> {
+        self.cluster_record(source, name)
+            .or_else(|| self.lookup(source, name).map(ZoneRecord::Addresses))
+            .or_else(|| self.srv_targets(source, name).map(ZoneRecord::Srv))
+    }
+
+    /// Resolves the addresses of a name for the client at `source`. Returns `None` if the name is not visible to the client.
     ///
     /// A link alias stands for its target. The client's own services come first, on any network, then its own hostnames, the names of
     /// slots, and last what other namespaces have chosen. The first network that has the name is used, and the addresses of its owners
@@ -461,11 +501,25 @@ impl Zone {
         addresses.iter().filter_map(of_ipv6).collect()
     }
 
+    fn entries_on(&self, network: &str, name: &str) -> Option<&Vec<ZoneEntry>> {
+        self.names.get(&(network.to_string(), name.to_string()))
+    }
+
+    /// Iterates over the entries of a network's names that start with `prefix`.
+    fn entries_from<'a>(&'a self, network: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a ZoneEntry> {
+        let from = self.names.range((network.to_string(), prefix.to_string())..);
+        from.take_while(move |((on, name), _)| on == network && name.starts_with(prefix))
+            .flat_map(|(_, entries)| entries)
+    }
+
     /// Returns the entries of the client's own namespace on the first network that has any, or else all on the first that has the name.
     fn zone_entries(&self, client: &Client, name: &str) -> Option<Vec<&ZoneEntry>> {
-        let tables = client.networks.iter().filter_map(|network| self.networks.get(network));
         let mut first = None;
-        for entries in tables.filter_map(|table| table.get(name)) {
+        for entries in client
+            .networks
+            .iter()
+            .filter_map(|network| self.entries_on(network, name))
+        {
             let own: Vec<&ZoneEntry> = entries.iter().filter(|entry| client.owns(entry)).collect();
             if !own.is_empty() {
                 return Some(own);
@@ -526,11 +580,10 @@ impl Zone {
     /// Resolves the id of a replica. Ids are rarely queried and change often, so they are searched for instead of indexed.
     fn replica_id(&self, client: &Client, name: &str) -> Option<BTreeSet<Ipv4Addr>> {
         let id: ReplicaId = name.parse().ok()?;
-        let tables = client.networks.iter().filter_map(|network| self.networks.get(network));
-        let names = tables.flat_map(|table| table.iter());
-        let entries = names
-            .filter(|(name, _)| name.starts_with("tasks."))
-            .flat_map(|(_, entries)| entries);
+        let entries = client
+            .networks
+            .iter()
+            .flat_map(|network| self.entries_from(network, "tasks."));
         let mut replicas = entries.flat_map(|entry| entry.service.all_replicas());
         replicas
             .find(|replica| replica.id == id)
@@ -550,7 +603,7 @@ impl Zone {
             "_udp" => Protocol::Udp,
             _ => return None,
         };
-        let is_match = |spec: &&PortSpec| {
+        let is_match = |spec: &&PortMapping| {
             let named = spec.name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(port));
             spec.protocol == protocol && (named || spec.target.to_string() == port)
         };
@@ -575,7 +628,7 @@ impl Zone {
     pub fn reverse_lookup(&self, source: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
         let client = self.clients.get(&source)?;
         if client.networks.contains(POD_NETWORK)
-            && let Some(name) = self.cluster_name(address)
+            && let Some(name) = self.cluster_name_of(address)
         {
             return Some(name);
         }

@@ -90,7 +90,7 @@ fn zone(size: (u32, u32)) -> Zone {
     zone.pools.push("127.0.0.0/8".parse().expect("valid CIDR"));
     let client = Client {
         namespace: gantry_model::Name::new("n0").expect("valid name"),
-        networks: zone.networks.keys().take(1).cloned().collect(),
+        networks: zone.names.keys().take(1).map(|(network, _)| network.clone()).collect(),
         links: Default::default(),
         confined: false,
         own_servers: None,

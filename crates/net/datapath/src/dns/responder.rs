@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use gantry_model::ReplicaId;
-use gantry_netplan::{ClusterRecord, OwnServers, SrvTarget, Zone, unmapped_ipv4};
+use gantry_netplan::{OwnServers, SrvTarget, Zone, ZoneRecord, unmapped_ipv4};
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query as Question, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -163,18 +163,11 @@ impl Responder {
         if question.query_class() != DNSClass::IN {
             return Decision::Reply(query.error_reply(ResponseCode::NotImp));
         }
-        if let Some(record) = query.name().and_then(|name| zone.cluster_record(source, &name)) {
+        if let Some(record) = query.name().and_then(|name| zone.resolve(source, &name)) {
             return match record {
-                ClusterRecord::Alias(target) => self.follow(zone, source, query, target),
-                record => Decision::Reply(self.cluster_reply(&query, record)),
+                ZoneRecord::Alias(target) => self.follow(zone, source, query, target),
+                record => Decision::Reply(self.reply(zone, source, &query, record)),
             };
-        }
-        if let Some(addresses) = query.name().and_then(|name| zone.lookup(source, &name)) {
-            let ipv6_addresses = |addresses: &[Ipv4Addr]| zone.lookup_ipv6(source, addresses);
-            return Decision::Reply(self.address_reply(&query, addresses, ipv6_addresses));
-        }
-        if let Some(places) = query.name().and_then(|name| zone.srv_targets(source, &name)) {
-            return Decision::Reply(self.srv_reply(&query, places));
         }
         let requested = question.name().parse_arpa_name().ok().map(|network| network.addr());
         let address = requested.and_then(|address| match address {
@@ -196,16 +189,18 @@ impl Responder {
         Decision::Forward(query)
     }
 
-    fn cluster_reply(&self, query: &Query, record: ClusterRecord) -> Vec<u8> {
+    fn reply(&self, zone: &Zone, source: Ipv4Addr, query: &Query, record: ZoneRecord) -> Vec<u8> {
         match record {
-            ClusterRecord::Addresses(addresses) => self.address_reply(query, addresses, |_| Vec::new()),
-            ClusterRecord::Srv(targets) => self.srv_reply(query, targets),
-            ClusterRecord::Alias(_) => query.servfail(),
-            ClusterRecord::Missing => query.error_reply(ResponseCode::NXDomain),
+            ZoneRecord::Addresses(addresses) => {
+                self.address_reply(query, addresses, |ipv4| zone.lookup_ipv6(source, ipv4))
+            }
+            ZoneRecord::Srv(targets) => self.srv_reply(query, targets),
+            ZoneRecord::Alias(_) => query.servfail(),
+            ZoneRecord::Missing => query.error_reply(ResponseCode::NXDomain),
         }
     }
 
-    /// Follows an alias until a name is no alias or is outside the cluster domain.
+    /// Follows an alias until a name is no alias or is outside the cluster.
     fn follow(&self, zone: &Zone, source: Ipv4Addr, original: Query, mut target: String) -> Decision {
         let mut query = original.clone();
         let mut records = Vec::new();
@@ -216,11 +211,11 @@ impl Responder {
             let data = RData::CNAME(CNAME(name.clone()));
             records.push(Record::from_rdata(question.name().clone(), TTL_SECONDS, data));
             if question.query_type() == RecordType::CNAME {
-                break Some(ClusterRecord::Addresses(Vec::new()));
+                break Some(ZoneRecord::Addresses(Vec::new()));
             }
             *question = Question::query(name, question.query_type());
-            match zone.cluster_record(source, &target) {
-                Some(ClusterRecord::Alias(next)) if records.len() < ALIASES_MAX => target = next,
+            match zone.resolve(source, &target) {
+                Some(ZoneRecord::Alias(next)) if records.len() < ALIASES_MAX => target = next,
                 record => break record,
             }
         };
@@ -232,7 +227,7 @@ impl Responder {
             query,
         };
         match record {
-            Some(record) => Decision::Reply(alias.reply(&self.cluster_reply(&alias.query, record))),
+            Some(record) => Decision::Reply(alias.reply(&self.reply(zone, source, &alias.query, record))),
             None => Decision::Follow(Box::new(alias)),
         }
     }
@@ -399,12 +394,16 @@ mod tests {
         };
         zone.clients.insert(CLIENT, client);
         for (name, target) in [("pay", "example.org"), ("loop", "loop.shop.svc.cluster.local")] {
-            let frontend = serde_json::json!({
-                "id": gantry_model::ServiceId(1), "namespace": "shop", "name": name, "endpoint_mode": "dnsrr", "external_name": target,
+            let service = serde_json::json!({
+                "namespace": "shop", "name": name, "network": "cluster.local", "external_name": target, "is_standalone": false,
+                "unready": [], "replicas": [], "hostnames": {}, "ports": [], "target_overrides": [], "ipv6": false,
             });
-            let frontend = serde_json::from_value(frontend).expect("valid frontend");
-            zone.cluster_frontends
-                .insert(format!("{name}.shop"), std::sync::Arc::new(frontend));
+            let entry = gantry_netplan::ZoneEntry {
+                service: std::sync::Arc::new(serde_json::from_value(service).expect("valid service")),
+                addresses: Vec::new().into(),
+            };
+            let key = ("cluster.local".to_string(), format!("{name}.shop.svc.cluster.local"));
+            zone.names.insert(key, vec![entry]);
         }
         let responder = Responder::default();
         let decide = |name: &str| {

@@ -8,14 +8,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_model::ServiceId;
-use gantry_model::assignment::FrontendAssignment;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Slot;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
-use super::{AddressOwner, AddressOwners, Client, HostEntry, NameTable, Zone, ZoneEntry, ZoneService};
+use super::{AddressOwner, AddressOwners, Client, HostEntry, Zone, ZoneEntry, ZoneService};
 
 /// Keys of a map with their new values. `None` removes a key.
 type Changes<K, V> = Vec<(K, Option<V>)>;
@@ -26,9 +25,8 @@ pub struct ZoneDelta {
     /// The services that entries and owners refer to by index.
     services: Vec<Arc<ZoneService>>,
     clients: Changes<Ipv4Addr, Client>,
-    networks: Changes<String, Changes<String, Vec<EncodedEntry>>>,
+    names: Changes<(String, String), Vec<EncodedEntry>>,
     hostnames: Changes<(String, String, ServiceId), HostEntry>,
-    cluster_frontends: Changes<String, Arc<FrontendAssignment>>,
     owners: Changes<Ipv4Addr, EncodedOwner>,
     /// The pod gateway and the pools, if either has changed.
     node: Option<(Option<Ipv4Addr>, Vec<Ipv4Net>)>,
@@ -39,9 +37,8 @@ impl ZoneDelta {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
-            && self.networks.is_empty()
+            && self.names.is_empty()
             && self.hostnames.is_empty()
-            && self.cluster_frontends.is_empty()
             && self.owners.is_empty()
             && self.node.is_none()
     }
@@ -65,29 +62,24 @@ impl Zone {
     pub fn delta_to(&self, next: &Self) -> ZoneDelta {
         let Self {
             clients,
-            networks,
+            names,
             hostnames,
-            cluster_frontends,
             pod_gateway,
             owners,
             pools,
         } = next;
         let mut encoder = Encoder::default();
-        let tables = ord_changes(&self.networks, networks)
-            .into_iter()
-            .map(|(network, table)| {
-                let before = self.networks.get(&network).cloned().unwrap_or_default();
-                (network, table.map(|table| encoder.names(&before, &table)))
-            });
-        let networks = tables.collect();
+        let changed = ord_changes(&self.names, names).into_iter();
+        let names = changed
+            .map(|(key, entries)| (key, entries.map(|entries| encoder.entries(&entries))))
+            .collect();
         let owners = encoder.owners(&self.owners, owners);
         let clients = changes(&self.clients, clients, PartialEq::eq).into_iter();
         ZoneDelta {
             services: encoder.services,
             clients: clients.map(|(address, client)| (address, client.cloned())).collect(),
-            networks,
+            names,
             hostnames: ord_changes(&self.hostnames, hostnames),
-            cluster_frontends: ord_changes(&self.cluster_frontends, cluster_frontends),
             owners,
             node: (self.pod_gateway != *pod_gateway || self.pools != *pools).then(|| (*pod_gateway, pools.clone())),
         }
@@ -108,18 +100,13 @@ impl Zone {
                 addresses: entry.addresses.into(),
             })
         };
-        for (network, names) in delta.networks {
-            let Some(names) = names else {
-                self.networks.remove(&network);
-                continue;
+        for (key, entries) in delta.names {
+            match entries {
+                Some(entries) => self
+                    .names
+                    .insert(key, entries.into_iter().filter_map(&decode).collect()),
+                None => self.names.remove(&key),
             };
-            let table = Arc::make_mut(self.networks.entry(network).or_default());
-            for (name, entries) in names {
-                match entries {
-                    Some(entries) => table.insert(name, entries.into_iter().filter_map(&decode).collect()),
-                    None => table.remove(&name),
-                };
-            }
         }
         for (address, owner) in delta.owners {
             self.owners.remove(address);
@@ -128,8 +115,12 @@ impl Zone {
                 self.owners.entry(address).or_insert(AddressOwner { services, slot });
             }
         }
-        apply_ord_changes(&mut self.hostnames, delta.hostnames);
-        apply_ord_changes(&mut self.cluster_frontends, delta.cluster_frontends);
+        for (key, entry) in delta.hostnames {
+            match entry {
+                Some(entry) => self.hostnames.insert(key, entry),
+                None => self.hostnames.remove(&key),
+            };
+        }
         if let Some((pod_gateway, pools)) = delta.node {
             self.pod_gateway = pod_gateway;
             self.pools = pools;
@@ -147,16 +138,12 @@ struct Encoder {
 }
 
 impl Encoder {
-    fn names(&mut self, before: &NameTable, after: &NameTable) -> Changes<String, Vec<EncodedEntry>> {
-        let mut encode = |entry: &ZoneEntry| EncodedEntry {
+    fn entries(&mut self, entries: &[ZoneEntry]) -> Vec<EncodedEntry> {
+        let encode = |entry: &ZoneEntry| EncodedEntry {
             service: self.index_of(&entry.service),
             addresses: entry.addresses.to_vec(),
         };
-        let mut encoded = Vec::new();
-        for (name, entries) in changes(before, after, PartialEq::eq) {
-            encoded.push((name, entries.map(|entries| entries.iter().map(&mut encode).collect())));
-        }
-        encoded
+        entries.iter().map(encode).collect()
     }
 
     fn owners(&mut self, before: &AddressOwners, after: &AddressOwners) -> Changes<Ipv4Addr, EncodedOwner> {
@@ -220,13 +207,4 @@ fn ord_changes<K: Ord + Clone, V: Clone + PartialEq>(before: &OrdMap<K, V>, afte
         DiffItem::Remove(key, _) => (key.clone(), None),
     });
     items.collect()
-}
-
-fn apply_ord_changes<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, changes: Changes<K, V>) {
-    for (key, value) in changes {
-        match value {
-            Some(value) => map.insert(key, value),
-            None => map.remove(&key),
-        };
-    }
 }

@@ -140,7 +140,7 @@ fn selector_maps_ports_and_adds_no_members() {
     );
     assert_eq!(plan.ruleset.lb_table.iter().count(), 1, "other ports are rejected");
     assert_eq!(
-        plan.zone.networks["back"]["web"].len(),
+        plan.zone.names[&("back".to_string(), "web".to_string())].len(),
         1,
         "only the frontend has the name"
     );

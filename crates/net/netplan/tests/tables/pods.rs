@@ -3,7 +3,7 @@
 use gantry_model::assignment::{PodPolicy, ReplicaHost, TargetOverride};
 use gantry_model::cluster_network::{API_ADDRESS, POD_NETWORK};
 use gantry_model::spec::PortMapping;
-use gantry_netplan::{ClusterRecord, SrvTarget};
+use gantry_netplan::{SrvTarget, ZoneRecord};
 
 use super::*;
 
@@ -57,25 +57,22 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
         target("10-128-2-3.db", remote.address, 9090),
     ];
     for (name, expected) in [
-        ("WEB.shop.svc", ClusterRecord::Addresses(vec![vip])),
+        ("WEB.shop.svc", ZoneRecord::Addresses(vec![vip])),
         (
             "db.shop.svc",
-            ClusterRecord::Addresses(vec![local.address, remote.address]),
+            ZoneRecord::Addresses(vec![local.address, remote.address]),
         ),
-        ("db-0.db.shop.svc", ClusterRecord::Addresses(vec![local.address])),
-        ("10-128-2-3.db.shop.svc", ClusterRecord::Addresses(vec![remote.address])),
-        (
-            "_web._tcp.web.shop.svc",
-            ClusterRecord::Srv(vec![target("web", vip, 80)]),
-        ),
-        ("_web._tcp.db.shop.svc", ClusterRecord::Srv(headless)),
-        ("pay.shop.svc", ClusterRecord::Alias("example.com".to_string())),
-        ("kubernetes.default.svc", ClusterRecord::Addresses(vec![API_ADDRESS])),
-        ("db-1.db.shop.svc", ClusterRecord::Missing),
-        ("web.bank.svc", ClusterRecord::Missing),
+        ("db-0.db.shop.svc", ZoneRecord::Addresses(vec![local.address])),
+        ("10-128-2-3.db.shop.svc", ZoneRecord::Addresses(vec![remote.address])),
+        ("_web._tcp.web.shop.svc", ZoneRecord::Srv(vec![target("web", vip, 80)])),
+        ("_web._tcp.db.shop.svc", ZoneRecord::Srv(headless)),
+        ("pay.shop.svc", ZoneRecord::Alias("example.com".to_string())),
+        ("kubernetes.default.svc", ZoneRecord::Addresses(vec![API_ADDRESS])),
+        ("db-1.db.shop.svc", ZoneRecord::Missing),
+        ("web.bank.svc", ZoneRecord::Missing),
     ] {
         assert_eq!(
-            zone.cluster_record(client, &format!("{name}.cluster.local.")),
+            zone.resolve(client, &format!("{name}.cluster.local.")),
             Some(expected),
             "{name}"
         );
@@ -99,28 +96,14 @@ fn a_namespace_takes_no_name_outside_its_own_domain() {
     }
     let zone = pods.plan().zone;
     for name in ["example", "example.com", "alias"] {
-        assert_eq!(
-            (zone.lookup(client, name), zone.cluster_record(client, name)),
-            (None, None),
-            "{name}"
-        );
+        assert_eq!(zone.resolve(client, name), None, "{name}");
     }
     for name in ["db-0.db.shop.svc.cluster.local", "db.shop.svc.cluster.local"] {
-        assert_eq!(
-            zone.cluster_record(client, name),
-            Some(ClusterRecord::Missing),
-            "{name}"
-        );
+        assert_eq!(zone.resolve(client, name), Some(ZoneRecord::Missing), "{name}");
     }
     let (mut other, client) = with_client(network(), "com", &["com_default"]);
     other.add_service(frontend(7, "com", "example"));
-    assert_eq!(
-        other
-            .plan()
-            .zone
-            .cluster_record(client, "example.com.svc.cluster.local"),
-        None
-    );
+    assert_eq!(other.plan().zone.resolve(client, "example.com.svc.cluster.local"), None);
 }
 
 #[test]

@@ -39,6 +39,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::FutureExt;
 use gantry_cgroup::Layout;
 use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
@@ -52,7 +53,7 @@ use gantry_rpc::task::{self, JoinSetExt};
 use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -86,7 +87,7 @@ use crate::node::scans;
 use crate::replica::supervisor::{self, Ack, Core};
 use crate::session::identity::{self, Member};
 use crate::session::membership::{self, Rejected};
-use crate::session::{NodeInfo, RecoveryService, Session};
+use crate::session::{NodeInfo, Session};
 
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
@@ -133,29 +134,46 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {
 
 /// A fully assembled agent, ready to run.
 struct Agent {
-    id: NodeId,
+    service: NodeService,
     token_id: Option<String>,
     /// The join token; empty if there is none.
     token: String,
-    shared: Arc<Shared>,
-    credentials: Credentials,
-    servers: ServerPool,
     node_info: NodeInfo,
-    containers: Containers,
-    engine: Engine,
-    moves: Moves,
-    standalone: Containers,
-    images: NodeImages,
-    registries: Registries,
-    builder: Arc<gantry_build::Builder>,
     socket: LocalSocket,
     pressure: pressure::Monitor,
-    probes: Arc<NetworkProbes>,
-    usage: Arc<usage::Recorder>,
     upgrader: Upgrader,
-    data_dir: PathBuf,
-    local_run_dir: PathBuf,
-    shutdown: CancellationToken,
+}
+
+/// The tasks of an agent, which end together.
+struct Tasks {
+    running: JoinSet<Result<(), ApiError>>,
+    scope: CancellationToken,
+}
+
+impl Tasks {
+    /// Runs a task that watches the scope itself.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.running.spawn_boxed(task.map(Ok));
+    }
+
+    /// Runs a task until the scope is cancelled.
+    fn spawn_until_cancelled(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(self.scope.clone().run_until_cancelled_owned(task).map(drop));
+    }
+
+    /// Waits for all tasks. The first one that ends cancels the others.
+    async fn join(mut self) -> Result<(), ApiError> {
+        let mut outcome = Ok(());
+        while let Some(ended) = self.running.join_next().await {
+            let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
+            if let Err(error) = ended.unwrap_or_else(crashed) {
+                tracing::error!(%error, "agent is exiting; replicas keep running");
+                outcome = outcome.and(Err(error));
+            }
+            self.scope.cancel();
+        }
+        outcome
+    }
 }
 
 impl Agent {
@@ -239,9 +257,9 @@ impl Agent {
         containers.adopt_user_ids();
         let standalone = containers.with_dir(config.data_dir.join("containers"));
         standalone.adopt_user_ids();
-        let engine = engine(&config, &shared, &standalone, &volumes, &node_info.name, &shutdown).await?;
+        let engine = engine(&config, &shared, &standalone, &node_info.name, &shutdown).await?;
         let node = (Arc::clone(&shared), engine.clone());
-        let drivers = (volumes, containers.clone(), standalone.clone());
+        let drivers = (volumes.clone(), containers.clone(), standalone.clone());
         let dialer = network::dialer::restricted(Arc::clone(&shared), servers.clone(), local_run_dir(&config));
         let moves = Moves::new(
             member.id,
@@ -269,90 +287,73 @@ impl Agent {
             config.remote_upgrade.clone(),
             shutdown.clone(),
         );
-        Ok(Self {
-            id: member.id,
-            token_id: membership::token_id(&config),
-            token: config.join.as_ref().map(|join| join.token.clone()).unwrap_or_default(),
+        let service = NodeService {
             usage: Arc::new(usage::Recorder::new(Arc::clone(&shared), containers.clone())),
             shared,
-            credentials,
-            servers,
-            node_info,
             containers,
             engine,
             moves,
+            volumes,
             standalone,
             images,
             registries,
+            readers: grpc::TransferLimiter::default(),
+            forwarded: Default::default(),
+            copies: Default::default(),
             builder,
+            diagnostics: grpc::Diagnostics {
+                node: member.id,
+                credentials,
+                servers,
+                data_dir: config.data_dir.clone(),
+                local_run_dir: local_run_dir(&config),
+                probes: Arc::new(probes),
+            },
+            node: node_info.name.clone(),
+            shutdown,
+        };
+        Ok(Self {
+            service,
+            token_id: membership::token_id(&config),
+            token: config.join.map(|join| join.token).unwrap_or_default(),
+            node_info,
             socket,
             pressure,
-            probes: Arc::new(probes),
             upgrader,
-            local_run_dir: local_run_dir(&config),
-            data_dir: config.data_dir,
-            shutdown,
         })
     }
 
     /// Runs all tasks. The first failure cancels the others.
     async fn run(self, listener: TcpListener) -> Result<(), ApiError> {
-        let scope = self.shutdown.clone();
-        let mut tasks: JoinSet<Result<(), ApiError>> = JoinSet::new();
-        let id = self.id;
-        let state = Arc::clone(&self.shared);
-        let Some((core, session, datapath)) = self.connect(&scope).await? else {
+        let shared = Arc::clone(&self.service.shared);
+        let member = &self.service.diagnostics;
+        let id = member.node;
+        let mut tasks = Tasks {
+            running: JoinSet::new(),
+            scope: self.service.shutdown.clone(),
+        };
+        let Some((core, session, datapath)) = self.connect(&tasks.scope).await? else {
             return Ok(());
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
-        let datapath = datapath.with_host_ports(HostPorts::new(self.servers.clone(), port, self.local_run_dir.clone()));
-        let sessions = session.opened();
-        let recovery = session.recovery_service();
-        let tunnel_requests = session.tunnel_requests();
-        self.spawn_persistence(&mut tasks, session.opened(), &scope);
+        let host_ports = HostPorts::new(member.servers.clone(), port, member.local_run_dir.clone());
+        tasks.running.spawn_boxed(core.run());
+        tasks.running.spawn_boxed(self.service.moves.clone().run());
+        tasks.spawn(datapath.with_host_ports(host_ports).run());
+        self.spawn_membership(&mut tasks, &session);
+        self.spawn_monitors(&mut tasks);
+        self.spawn_services(&mut tasks, listener, &session);
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
-        tasks.spawn_boxed(core.run());
-        tasks.spawn_boxed(self.moves.clone().run());
-        tasks.spawn_boxed(async move {
-            datapath.run().await;
-            Ok(())
-        });
-        tasks.spawn_boxed(async move {
+        tasks.spawn(async move {
             if let Some(rejection) = session.run().await {
                 tracing::error!(error = %rejection.problem, "node rejected by the cluster; stopping its replicas");
                 drop(rejected.send(rejection));
             }
-            Ok(())
         });
-        self.spawn_renewal(&mut tasks, &scope);
-        let recorder = Arc::clone(&self.usage);
-        let stop = scope.clone();
-        tasks.spawn_boxed(async move {
-            stop.run_until_cancelled(recorder.run()).await;
-            Ok(())
-        });
-        let shared = Arc::clone(&self.shared);
-        let stop = scope.clone();
-        tasks.spawn_boxed(async move {
-            let devices = scans::monitor_devices(&shared.dynamic_info);
-            let monitors = futures::future::join(devices, scans::monitor_routes(&shared));
-            stop.run_until_cancelled(monitors).await;
-            Ok(())
-        });
-        self.spawn_monitors(&mut tasks, &scope);
-        self.spawn_services(&mut tasks, listener, tunnel_requests, sessions, recovery, &scope);
-        let mut outcome = Ok(());
-        while let Some(ended) = tasks.join_next().await {
-            let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
-            if let Err(error) = ended.unwrap_or_else(crashed) {
-                tracing::error!(%error, "agent is exiting; replicas keep running");
-                outcome = outcome.and(Err(error));
-            }
-            scope.cancel();
-        }
+        let outcome = tasks.join().await;
         if let Ok(rejection) = rejection.try_recv() {
-            membership::stop_replicas(&state).await;
-            return Err(membership::reject(&state.disk, id, rejection));
+            membership::stop_replicas(&shared).await;
+            return Err(membership::reject(&shared.disk, id, rejection));
         }
         outcome
     }
@@ -364,7 +365,7 @@ impl Agent {
         let (acks, to_session) = watch::channel(Ack::default());
         let (desired, to_datapath) = watch::channel(DesiredNetwork::default());
         let (applied, from_datapath) = watch::channel(SetNumber::default());
-        let shared = Arc::clone(&self.shared);
+        let shared = Arc::clone(&self.service.shared);
         let (saved, records) = blocking(move || (shared.disk.load_set(), shared.disk.records())).await;
         let records = records?;
         let core_ports = supervisor::Channels {
@@ -376,110 +377,93 @@ impl Agent {
         let ports = session::SessionChannels {
             incoming,
             acks: to_session,
-            inventory: self.images.inventory(),
+            inventory: self.service.images.inventory(),
         };
         let mut session = Session::new(
-            Arc::clone(&self.shared),
-            self.servers.clone(),
+            Arc::clone(&self.service.shared),
+            self.service.diagnostics.servers.clone(),
             self.node_info.clone(),
             ports,
             scope.clone(),
         )
         .await;
-        let disk = &self.shared.disk;
+        let disk = &self.service.shared.disk;
         let instance = &self.node_info.facts.instance;
         if !membership::is_known_instance(disk, instance) {
             if !records.is_empty()
                 && let Some(rejected) = session.verify().await
             {
-                return Err(membership::reject(disk, self.id, rejected));
+                return Err(membership::reject(disk, self.service.diagnostics.node, rejected));
             }
             if scope.is_cancelled() {
                 return Ok(None);
             }
             membership::save_instance(disk, instance);
         }
-        let core = Core::new(Arc::clone(&self.shared), core_ports, saved, records, scope.clone());
-        let datapath = Datapath::new(Arc::clone(&self.shared), to_datapath, applied);
+        let core = Core::new(
+            Arc::clone(&self.service.shared),
+            core_ports,
+            saved,
+            records,
+            scope.clone(),
+        );
+        let datapath = Datapath::new(Arc::clone(&self.service.shared), to_datapath, applied);
         Ok(Some((core, session, datapath)))
     }
 
-    fn spawn_persistence(
-        &self,
-        tasks: &mut JoinSet<Result<(), ApiError>>,
-        sessions: watch::Receiver<u64>,
-        scope: &CancellationToken,
-    ) {
-        let revocations = self.credentials.revocations().subscribe();
-        let persist = membership::persist(Arc::clone(&self.shared), self.token_id.clone(), sessions, revocations);
-        let scope = scope.clone();
-        tasks.spawn_boxed(async move {
-            scope.run_until_cancelled(persist).await;
-            Ok(())
+    /// Saves what the agent must remember as a member, and renews its certificate.
+    fn spawn_membership(&self, tasks: &mut Tasks, session: &Session) {
+        let shared = Arc::clone(&self.service.shared);
+        let credentials = self.service.diagnostics.credentials.clone();
+        let revocations = credentials.revocations().subscribe();
+        let persist = membership::persist(
+            Arc::clone(&shared),
+            self.token_id.clone(),
+            session.opened(),
+            revocations,
+        );
+        tasks.spawn_until_cancelled(persist);
+        let servers = self.service.diagnostics.servers.clone();
+        let token = self.token.clone();
+        let scope = tasks.scope.clone();
+        tasks.spawn(async move {
+            let env: &dyn Env = &System;
+            identity::renew_certificate(credentials, &shared.disk, (servers, token), env, scope.clone()).await;
+            // If renewal stops, the agent keeps working until its certificate expires.
+            scope.cancelled().await;
         });
     }
 
-    fn spawn_services(
-        self,
-        tasks: &mut JoinSet<Result<(), ApiError>>,
-        listener: TcpListener,
-        tunnel_requests: broadcast::Receiver<String>,
-        sessions: watch::Receiver<u64>,
-        recovery: RecoveryService,
-        scope: &CancellationToken,
-    ) {
-        let versions = self.shared.versions;
+    fn spawn_services(self, tasks: &mut Tasks, listener: TcpListener, session: &Session) {
+        let service = self.service;
+        let shared = &service.shared;
+        let credentials = service.diagnostics.credentials.clone();
         let sources = metrics::Sources {
-            shared: Arc::clone(&self.shared),
-            containers: self.containers.clone(),
-            credentials: self.credentials.clone(),
-            data_dir: self.data_dir.clone(),
+            shared: Arc::clone(shared),
+            containers: service.containers.clone(),
+            credentials: credentials.clone(),
+            data_dir: service.diagnostics.data_dir.clone(),
         };
         let options = ServeOptions {
-            paths: metrics::health::paths(&self.shared).merge(metrics::paths(sources, self.servers.clone())),
-            accounts: Some(Box::new(metrics::health::Peers(Arc::clone(&self.shared)))),
-            tunnel_requests: Some(tunnel_requests),
+            paths: metrics::health::paths(shared).merge(metrics::paths(sources, service.diagnostics.servers.clone())),
+            accounts: Some(Box::new(metrics::health::Peers(Arc::clone(shared)))),
+            tunnel_requests: Some(session.tunnel_requests()),
             ..ServeOptions::default()
         };
-        let upgrade = UpgradeService {
-            shared: Arc::clone(&self.shared),
+        let upgrade = UpgradeServer::new(UpgradeService {
+            shared: Arc::clone(shared),
             upgrader: self.upgrader,
-        };
-        let trial = grpc::upgrade::pass_trial(Arc::clone(&self.shared));
-        task::spawn(scope.clone().run_until_cancelled_owned(trial));
-        let service = NodeService {
-            shared: self.shared,
-            containers: self.containers,
-            engine: self.engine.clone(),
-            moves: self.moves,
-            standalone: self.standalone,
-            images: self.images,
-            registries: self.registries,
-            readers: grpc::TransferLimiter::default(),
-            forwarded: Default::default(),
-            copies: Default::default(),
-            builder: self.builder,
-            usage: self.usage,
-            diagnostics: grpc::Diagnostics {
-                node: self.id,
-                credentials: self.credentials.clone(),
-                servers: self.servers.clone(),
-                data_dir: self.data_dir.clone(),
-                local_run_dir: self.local_run_dir.clone(),
-                probes: self.probes,
-            },
-            node: self.node_info.name,
-            shutdown: scope.clone(),
-        };
-        let upgrade = UpgradeServer::new(upgrade);
-        let recovery = RecoveryServer::new(recovery);
+        });
+        let trial = grpc::upgrade::pass_trial(Arc::clone(shared));
+        task::spawn(tasks.scope.clone().run_until_cancelled_owned(trial));
+        let recovery = RecoveryServer::new(session.recovery_service());
         let routes_of = |service: NodeService| {
             let mut routes = tonic::service::Routes::builder();
             routes.add_service(NodeAgentServer::new(service.clone()).with_limits());
             routes.add_service(upgrade.clone());
             routes.add_service(recovery.clone());
             routes.add_service(EngineServer::new(service).with_limits());
-            gantry_rpc::check_compatibility(routes.routes(), versions)
+            gantry_rpc::check_compatibility(routes.routes(), shared.versions)
         };
         let routes = routes_of(service.clone());
         // Only root is served on the socket.
@@ -487,67 +471,42 @@ impl Agent {
             registries: service.registries.for_root(),
             ..service.clone()
         });
-        let credentials = self.credentials;
-        let own = scope.clone();
-        let remote = scope.clone();
-        let socket = self.socket;
-        tasks.spawn_boxed(async move {
-            socket.serve(local_routes, own).await;
-            Ok(())
-        });
-        tasks.spawn_boxed(async move {
-            gantry_rpc::serve_with_options(listener, credentials, routes, options, remote).await;
-            Ok(())
-        });
+        let scope = tasks.scope.clone();
+        tasks.spawn(self.socket.serve(local_routes, scope.clone()));
+        tasks.spawn(gantry_rpc::serve_with_options(
+            listener,
+            credentials,
+            routes,
+            options,
+            scope,
+        ));
         let naming = service.clone();
-        let ends = scope.clone();
-        tasks.spawn_boxed(async move {
-            grpc::names::sync(&naming, sessions, &ends).await;
-            Ok(())
-        });
-        let engine = self.engine;
-        let scope = scope.clone();
-        tasks.spawn_boxed(async move {
-            grpc::run_maintenance(&service, &scope).await;
-            engine.finished().await;
-            Ok(())
+        let sessions = session.opened();
+        tasks.spawn(async move { grpc::names::sync(&naming, sessions, &naming.shutdown).await });
+        tasks.spawn(async move {
+            grpc::run_maintenance(&service, &service.shutdown).await;
+            service.engine.finished().await;
         });
     }
 
-    /// Monitors shipped files, node pressure, the data path, and the network of standalone containers.
-    fn spawn_monitors(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
-        let shared = Arc::clone(&self.shared);
-        let data_dir = self.data_dir.clone();
-        let scope = scope.clone();
+    /// Monitors usage, devices, routes, shipped files, node pressure, the data path, and the network of standalone containers.
+    fn spawn_monitors(&self, tasks: &mut Tasks) {
+        let service = self.service.clone();
         let pressure = self.pressure.clone();
-        let probes = Arc::clone(&self.probes);
-        let bridge = Arc::clone(&self.engine.context().bridge);
-        tasks.spawn_boxed(async move {
-            let files = scans::monitor_shipped_files(data_dir, &shared.dynamic_info);
-            let all = futures::future::join5(
-                files,
+        let recorder = Arc::clone(&service.usage);
+        tasks.spawn_until_cancelled(async move { recorder.run().await });
+        tasks.spawn_until_cancelled(async move {
+            let shared = &service.shared;
+            let bridge = &service.engine.context().bridge;
+            tokio::join!(
+                scans::monitor_devices(&shared.dynamic_info),
+                scans::monitor_routes(shared),
+                scans::monitor_shipped_files(service.diagnostics.data_dir.clone(), &shared.dynamic_info),
                 pressure.run(),
-                probes.monitor(),
+                service.diagnostics.probes.monitor(),
                 bridge.monitor_host_ports(),
                 bridge.repair_drift(),
             );
-            scope.run_until_cancelled(all).await;
-            Ok(())
-        });
-    }
-
-    fn spawn_renewal(&self, tasks: &mut JoinSet<Result<(), ApiError>>, scope: &CancellationToken) {
-        let shared = Arc::clone(&self.shared);
-        let credentials = self.credentials.clone();
-        let servers = self.servers.clone();
-        let token = self.token.clone();
-        let scope = scope.clone();
-        tasks.spawn_boxed(async move {
-            let env: &dyn Env = &System;
-            identity::renew_certificate(credentials, &shared.disk, (servers, token), env, scope.clone()).await;
-            // If renewal stops, the agent keeps working until its certificate expires.
-            scope.cancelled().await;
-            Ok(())
         });
     }
 }
@@ -570,7 +529,6 @@ async fn engine(
     config: &AgentConfig,
     shared: &Arc<Shared>,
     standalone: &Containers,
-    volumes: &LocalVolumes,
     node: &str,
     shutdown: &CancellationToken,
 ) -> Result<Engine, ApiError> {
@@ -580,7 +538,7 @@ async fn engine(
         run_dir: local_run_dir(config),
         pool: config.local_pool,
     };
-    let network = LocalNetwork::new(network).map_err(|error| drivers::service_network::to_api_error(&error))?;
+    let network = LocalNetwork::new(network)?;
     let forwarder = DnsProcess::new(
         config.run_dir.join("dns-local.sock"),
         local_run_dir(config),
@@ -588,7 +546,6 @@ async fn engine(
     );
     let machine = engine::EngineDrivers {
         runtime: Arc::new(standalone.clone()),
-        volumes: Arc::new(volumes.clone()),
         bridge: Arc::new(LocalBridge::new(network, forwarder)),
         store: RecordStore::open(&config.data_dir)?,
     };
@@ -616,7 +573,7 @@ fn datapath(config: &AgentConfig, node: NodeId) -> Result<NodeDatapath, ApiError
         key_dir: Some(config.data_dir.join("tunnel-keys").join(node.to_string())),
         anchor_dir: Some(config.run_dir.join("anchor")),
     };
-    NodeDatapath::new(config).map_err(|error| drivers::service_network::to_api_error(&error))
+    Ok(NodeDatapath::new(config)?)
 }
 
 /// Returns the directory of the network namespaces on the cluster network.

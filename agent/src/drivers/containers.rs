@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 use std::fs;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_cgroup::Layout;
 use gantry_lifecycle::{Attempt, RecoveredContainer};
 use gantry_model::phase::Exit;
@@ -34,8 +34,8 @@ use super::freezer::{Claim, Freezer, Scope};
 use super::handle_error::{object, to_api_error};
 use super::user_ids::UserRanges;
 use super::{
-    AttachedStreams, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource,
-    Runtime, StartedContainer, cdi, exec, log_driver, volumes,
+    AttachedStreams, EXIT_NOT_RUN, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
+    ReadySource, Runtime, StartedContainer, cdi, exec, log_driver, volumes,
 };
 use crate::config::AgentConfig;
 use crate::host::blocking;
@@ -123,8 +123,7 @@ impl Containers {
 
     /// Returns the handle of a container that is being supervised. Opens none, so it cannot race with a restart or removal.
     pub(crate) fn supervised(&self, container: ReplicaId) -> Option<Arc<Handle>> {
-        let handles = self.inner.handles.lock().unwrap_or_else(PoisonError::into_inner);
-        handles.get(&container).cloned()
+        self.inner.handles().get(&container).cloned()
     }
 
     /// Creates the rootfs of a container that has never started, so that files can be copied.
@@ -182,9 +181,17 @@ impl Containers {
     pub(crate) fn log(&self, replica: ReplicaId) -> PathBuf {
         self.inner.log(replica)
     }
-}
 
-impl Containers {
+    /// Closes the container's stdin once all other writers have closed it.
+    pub(crate) async fn close_stdin(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.call(replica, Handle::close_stdin).await
+    }
+
+    /// Resizes the container's terminal.
+    pub(crate) async fn resize(&self, replica: ReplicaId, rows: u16, columns: u16) -> Result<(), ApiError> {
+        self.call(replica, move |handle| handle.resize(rows, columns)).await
+    }
+
     async fn thawed_handle(&self, replica: ReplicaId) -> Result<Arc<Handle>, ApiError> {
         let inner = Arc::clone(&self.inner);
         inner.freezer.thawed(replica).await;
@@ -225,17 +232,13 @@ impl Containers {
         blocking(move || act(&*inner.open(replica)?)).await
     }
 
-    fn call<T: Send + 'static>(
+    async fn call<T: Send + 'static>(
         &self,
         replica: ReplicaId,
         act: impl FnOnce(&Handle) -> Result<T, HandleError> + Send + 'static,
-    ) -> BoxFuture<'_, Result<T, ApiError>> {
-        async move {
-            self.with_handle(replica, act)
-                .await
-                .map_err(|error| to_api_error(replica, &error))
-        }
-        .boxed()
+    ) -> Result<T, ApiError> {
+        let result = self.with_handle(replica, act).await;
+        result.map_err(|error| to_api_error(replica, &error))
     }
 }
 
@@ -261,7 +264,7 @@ impl Inner {
     }
 
     fn open(&self, replica: ReplicaId) -> Result<Arc<Handle>, HandleError> {
-        let mut handles = self.handles.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handles = self.handles();
         if let Some(handle) = handles.get(&replica) {
             return Ok(Arc::clone(handle));
         }
@@ -270,11 +273,8 @@ impl Inner {
         Ok(handle)
     }
 
-    fn drop_handle(&self, replica: ReplicaId) -> Option<Arc<Handle>> {
-        self.handles
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&replica)
+    fn handles(&self) -> MutexGuard<'_, HashMap<ReplicaId, Arc<Handle>>> {
+        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn create_rootfs(&self, launch: &LaunchSpec) -> Result<(), LaunchError> {
@@ -319,7 +319,7 @@ impl Inner {
     fn launch(&self, launch: &LaunchSpec, attempt: Attempt) -> Result<StartedContainer, LaunchFailure> {
         let replica = launch.id;
         let to_failure = |error: LaunchError| failure(&launch.name, error);
-        self.drop_handle(replica);
+        self.handles().remove(&replica);
         let forward = log_driver::plan(launch)?;
         let shim = self.take_shim().map_err(to_failure)?;
         let has_node_ids = !matches!(self.user_namespace(&launch.container), UserNamespace::Auto { .. });
@@ -435,7 +435,7 @@ impl Inner {
 
     /// Looks up a container, ignoring state that belongs to a different attempt.
     fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError> {
-        self.drop_handle(replica);
+        self.handles().remove(&replica);
         let handle = match Handle::open(&self.bundle(replica), &self.layout) {
             Err(HandleError::NotFound { .. }) => return Ok(RecoveredContainer::Missing),
             handle => Arc::new(handle.map_err(|error| to_api_error(replica, &error))?),
@@ -447,10 +447,7 @@ impl Inner {
         let marked = fs::read_to_string(self.attempt_file(replica)).unwrap_or_default();
         match state {
             State::Running { pid, started_at } => {
-                self.handles
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(replica, handle);
+                self.handles().insert(replica, handle);
                 Ok(RecoveredContainer::Running { pid, started_at })
             }
             // The previous agent exited between creating and starting the container.
@@ -465,7 +462,7 @@ impl Inner {
     }
 
     fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
-        self.drop_handle(replica);
+        self.handles().remove(&replica);
         self.freezer.forget(replica);
         self.user_ids.release(&self.dir(replica));
         match Handle::open(&self.bundle(replica), &self.layout) {
@@ -510,7 +507,7 @@ fn failure(name: &str, error: LaunchError) -> LaunchFailure {
 fn start_failure(error: &HandleError) -> LaunchFailure {
     let exit_code = match error {
         HandleError::Failed(failure) => failure.exit_code(),
-        _ => 125,
+        _ => EXIT_NOT_RUN,
     };
     LaunchFailure {
         reason: error.to_string(),
@@ -584,62 +581,45 @@ fn data_file(file: &InjectedFile) -> DataFile {
     }
 }
 
+#[async_trait]
 impl Runtime for Containers {
-    fn launch(
-        &self,
-        launch: Arc<LaunchSpec>,
-        attempt: Attempt,
-    ) -> BoxFuture<'_, Result<StartedContainer, LaunchFailure>> {
+    async fn launch(&self, launch: Arc<LaunchSpec>, attempt: Attempt) -> Result<StartedContainer, LaunchFailure> {
+        let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
+        let claim = self.exclude_freezes(launch.id, names).await;
         let inner = Arc::clone(&self.inner);
-        async move {
-            let launching = Arc::clone(&inner);
-            let again = inner;
-            let names = launch.mounts.iter().filter_map(volumes::name_of).collect();
-            let claim = self.exclude_freezes(launch.id, names).await;
-            let start = move || {
-                let _claim = claim;
-                launching.launch(&launch, attempt)
-            };
-            let launched = blocking(start).await;
-            // Prewarm in the background.
-            drop(task::spawn_blocking(move || again.prewarm_shim()));
-            launched
-        }
-        .boxed()
+        let start = move || {
+            let _claim = claim;
+            inner.launch(&launch, attempt)
+        };
+        let launched = blocking(start).await;
+        // Prewarm in the background.
+        let inner = Arc::clone(&self.inner);
+        drop(task::spawn_blocking(move || inner.prewarm_shim()));
+        launched
     }
 
-    fn start_created(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Timestamp, LaunchFailure>> {
-        self.between_freezes(replica, |handle| handle.start())
-            .map(move |started| started.map_err(|error| start_failure(&error)))
-            .boxed()
+    async fn start_created(&self, replica: ReplicaId) -> Result<Timestamp, LaunchFailure> {
+        let started = self.between_freezes(replica, Handle::start).await;
+        started.map_err(|error| start_failure(&error))
     }
 
-    fn attach(&self, replica: ReplicaId, stdin: bool) -> BoxFuture<'_, Result<AttachedStreams, ApiError>> {
+    async fn attach(&self, replica: ReplicaId, stdin: bool) -> Result<AttachedStreams, ApiError> {
         let attach = move |handle: &Handle| -> Result<AttachedStreams, HandleError> {
             let output = handle.attach()?;
             let stdin = if stdin { Some(handle.stdin()?) } else { None };
             Ok(AttachedStreams { stdin, output })
         };
-        self.call(replica, attach)
+        self.call(replica, attach).await
     }
 
-    fn close_stdin(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.call(replica, Handle::close_stdin)
+    async fn freeze(&self, replica: ReplicaId, frozen: bool) -> Result<(), ApiError> {
+        let act = if frozen { Handle::pause } else { Handle::resume };
+        let result = self.between_freezes(replica, act).await;
+        result.map_err(|error| to_api_error(replica, &error))
     }
 
-    fn resize(&self, replica: ReplicaId, rows: u16, columns: u16) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.call(replica, move |handle| handle.resize(rows, columns))
-    }
-
-    fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>> {
-        let act = move |handle: &Handle| if frozen { handle.pause() } else { handle.resume() };
-        self.between_freezes(replica, act)
-            .map(move |outcome| outcome.map_err(|error| to_api_error(replica, &error)))
-            .boxed()
-    }
-
-    fn thawed(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {
-        self.inner.freezer.thawed(replica).boxed()
+    async fn thawed(&self, replica: ReplicaId) {
+        self.inner.freezer.thawed(replica).await
     }
 
     fn interrupt_freeze(&self, replica: ReplicaId) {
@@ -650,97 +630,76 @@ impl Runtime for Containers {
         self.inner.freezer.count(replica)
     }
 
-    fn update_resources(&self, replica: ReplicaId, resources: Resources) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.call(replica, move |handle| handle.update(&resources))
+    async fn update_resources(&self, replica: ReplicaId, resources: Resources) -> Result<(), ApiError> {
+        self.call(replica, move |handle| handle.update(&resources)).await
     }
 
-    fn find(&self, replica: ReplicaId, attempt: Attempt) -> BoxFuture<'_, Result<RecoveredContainer, ApiError>> {
+    async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError> {
         let inner = Arc::clone(&self.inner);
-        blocking(move || inner.find(replica, attempt)).boxed()
+        blocking(move || inner.find(replica, attempt)).await
     }
 
-    fn wait_process(&self, pid: u32) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let object = || format!("process {pid}");
-            let failed =
-                |error: io::Error| ApiError::new(ErrorCode::Internal, object(), format!("failed to wait: {error}"));
-            let process = match pidfd_open(Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX))) {
-                Err(Errno::ESRCH) => return Ok(()),
-                process => process.map_err(|errno| failed(errno.into()))?,
-            };
-            let process = register_fd(process, Interest::READABLE).map_err(failed)?;
-            process.readable().await.map(drop).map_err(failed)
+    async fn wait_process(&self, pid: u32) -> Result<(), ApiError> {
+        let failed = |error: io::Error| wait_error(format!("process {pid}"), &error);
+        match pidfd_open(Pid::from_raw(i32::try_from(pid).unwrap_or(i32::MAX))) {
+            Err(Errno::ESRCH) => Ok(()),
+            Err(errno) => Err(failed(io::Error::from(errno))),
+            Ok(process) => readable(process).await.map_err(failed),
         }
-        .boxed()
     }
 
-    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>> {
-        let inner = Arc::clone(&self.inner);
-        async move {
-            loop {
-                let opened = Arc::clone(&inner);
-                let handle = blocking(move || opened.handle(replica)).await?;
-                wait_readable(replica, &handle).await?;
-                let state = blocking(move || handle.state())
+    async fn wait(&self, replica: ReplicaId) -> Result<Exit, ApiError> {
+        let failed = |error: io::Error| wait_error(object(replica), &error);
+        loop {
+            let inner = Arc::clone(&self.inner);
+            let handle = blocking(move || inner.handle(replica)).await?;
+            if let Some(fd) = handle.exit_fd() {
+                readable(fd.try_clone_to_owned().map_err(failed)?)
                     .await
-                    .map_err(|error| to_api_error(replica, &error))?;
-                if let State::Exited(exit) = state {
-                    return Ok(exit);
-                }
+                    .map_err(failed)?;
+            }
+            let state = blocking(move || handle.state()).await;
+            if let State::Exited(exit) = state.map_err(|error| to_api_error(replica, &error))? {
+                return Ok(exit);
             }
         }
-        .boxed()
     }
 
-    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
+    async fn signal(&self, replica: ReplicaId, signal: i32) -> Result<(), ApiError> {
+        let freezer = self.inner.freezer.clone();
+        let signal = move |handle: &Handle| {
+            freezer.interrupt(replica);
+            handle.signal(signal)
+        };
+        self.call(replica, signal).await
+    }
+
+    async fn kill(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.call(replica, Handle::kill_all).await
+    }
+
+    async fn exec(&self, replica: ReplicaId, spec: ExecSpec, timeout: DurationMs) -> Result<(i32, String), ApiError> {
+        exec::run(replica, self.thawed_handle(replica).await?, spec, timeout, Kept::Start)
+            .await?
+            .ok_or_else(|| ApiError::new(ErrorCode::Timeout, "health check", format!("timed out after {timeout}")))
+    }
+
+    async fn socket(&self, replica: ReplicaId) -> Result<TcpSocket, ApiError> {
+        self.socket_in(replica, TcpSocket::new_v4).await
+    }
+
+    async fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
         let inner = Arc::clone(&self.inner);
-        blocking(move || {
-            let handle = inner.handle(replica)?;
-            inner.freezer.interrupt(replica);
-            handle.signal(signal).map_err(|error| to_api_error(replica, &error))
-        })
-        .boxed()
-    }
-
-    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let inner = Arc::clone(&self.inner);
-        blocking(move || {
-            let handle = inner.handle(replica)?;
-            handle.kill_all().map_err(|error| to_api_error(replica, &error))
-        })
-        .boxed()
-    }
-
-    fn exec(
-        &self,
-        replica: ReplicaId,
-        spec: ExecSpec,
-        timeout: DurationMs,
-    ) -> BoxFuture<'_, Result<(i32, String), ApiError>> {
-        async move {
-            exec::run(replica, self.thawed_handle(replica).await?, spec, timeout, Kept::Start)
-                .await?
-                .ok_or_else(|| ApiError::new(ErrorCode::Timeout, "health check", format!("timed out after {timeout}")))
-        }
-        .boxed()
-    }
-
-    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<TcpSocket, ApiError>> {
-        self.socket_in(replica, TcpSocket::new_v4).boxed()
-    }
-
-    fn release(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let inner = Arc::clone(&self.inner);
-        blocking(move || inner.release(replica)).boxed()
+        blocking(move || inner.release(replica)).await
     }
 }
 
-/// Waits for the container to exit without blocking a thread.
-async fn wait_readable(replica: ReplicaId, handle: &Handle) -> Result<(), ApiError> {
-    let failed =
-        |error: io::Error| ApiError::new(ErrorCode::Internal, object(replica), format!("failed to wait: {error}"));
-    let Some(fd) = handle.exit_fd() else { return Ok(()) };
-    let fd = fd.try_clone_to_owned().map_err(failed)?;
-    let fd = register_fd(fd, Interest::READABLE).map_err(failed)?;
-    fd.readable().await.map(drop).map_err(failed)
+/// Waits for the descriptor of an exit without blocking a thread.
+async fn readable(fd: OwnedFd) -> io::Result<()> {
+    let fd = register_fd(fd, Interest::READABLE)?;
+    fd.readable().await.map(drop)
+}
+
+fn wait_error(object: String, error: &io::Error) -> ApiError {
+    ApiError::new(ErrorCode::Internal, object, format!("failed to wait: {error}"))
 }

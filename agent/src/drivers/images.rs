@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_image_store::{ImageError, ImageInfo, ManifestInfo, Store};
 use gantry_lifecycle::Failure;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
@@ -299,32 +298,6 @@ impl NodeImages {
         self.facts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn ready(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
-        let reference = &container.image;
-        let digest = match &container.image_digest {
-            Some(digest) => digest.parse::<Digest>().map_err(|error| Failure {
-                reason: format!("image {reference}: {error}"),
-                retryable: false,
-            })?,
-            None => self.resolve(reference)?,
-        };
-        if self.with_store(move |store| store.info(digest)).await.is_err() {
-            self.fetch(digest, reference).await?;
-        }
-        if let Ok(parsed) = reference.parse::<ImageReference>() {
-            let checked = self.check_pinned(&parsed, digest).await;
-            checked.map_err(|error| failure(reference, error))?;
-        }
-        let ready = self.with_store(move |store| -> Result<ReadyImage, ImageError> {
-            Ok(ReadyImage {
-                digest,
-                layers: store.unpack(digest)?,
-                config: store.config(digest)?,
-            })
-        });
-        ready.await.map_err(|error| failure(reference, error.into()))
-    }
-
     fn resolve(&self, reference: &str) -> Result<Digest, Failure> {
         let parsed: ImageReference = reference.parse().map_err(|error| Failure {
             reason: format!("{error}"),
@@ -512,8 +485,31 @@ fn without_references(info: &ImageInfo) -> api::ImageInfo {
     }
 }
 
+#[async_trait]
 impl Images for NodeImages {
-    fn ensure<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Result<ReadyImage, Failure>> {
-        self.ready(container).boxed()
+    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
+        let reference = &container.image;
+        let digest = match &container.image_digest {
+            Some(digest) => digest.parse::<Digest>().map_err(|error| Failure {
+                reason: format!("image {reference}: {error}"),
+                retryable: false,
+            })?,
+            None => self.resolve(reference)?,
+        };
+        if self.with_store(move |store| store.info(digest)).await.is_err() {
+            self.fetch(digest, reference).await?;
+        }
+        if let Ok(parsed) = reference.parse::<ImageReference>() {
+            let checked = self.check_pinned(&parsed, digest).await;
+            checked.map_err(|error| failure(reference, error))?;
+        }
+        let ready = self.with_store(move |store| -> Result<ReadyImage, ImageError> {
+            Ok(ReadyImage {
+                digest,
+                layers: store.unpack(digest)?,
+                config: store.config(digest)?,
+            })
+        });
+        ready.await.map_err(|error| failure(reference, error.into()))
     }
 }

@@ -15,20 +15,19 @@ pub(crate) mod service_network;
 mod user_ids;
 pub(crate) mod volumes;
 
-use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort, NetworkProblems, TunnelStatus};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume, VolumeDevice};
+use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use gantry_runtime::{ExecSpec, LaunchOptions};
@@ -236,33 +235,22 @@ pub struct AttachedStreams {
 }
 
 /// Runs containers, one at a time per replica.
+#[async_trait]
 pub trait Runtime: Send + Sync + 'static {
     /// Starts the container and resolves once its program is running.
-    fn launch(
-        &self,
-        launch: Arc<LaunchSpec>,
-        attempt: Attempt,
-    ) -> BoxFuture<'_, Result<StartedContainer, LaunchFailure>>;
+    async fn launch(&self, launch: Arc<LaunchSpec>, attempt: Attempt) -> Result<StartedContainer, LaunchFailure>;
 
     /// Lets a container that was launched in the created state execute its program.
-    fn start_created(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Timestamp, LaunchFailure>>;
+    async fn start_created(&self, replica: ReplicaId) -> Result<Timestamp, LaunchFailure>;
 
     /// Attaches to the container's future output and, if open, its stdin.
-    fn attach(&self, replica: ReplicaId, stdin: bool) -> BoxFuture<'_, Result<AttachedStreams, ApiError>>;
-
-    /// Closes the container's stdin once all other writers have closed it.
-    fn close_stdin(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
-
-    /// Resizes the container's terminal.
-    fn resize(&self, replica: ReplicaId, rows: u16, columns: u16) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn attach(&self, replica: ReplicaId, stdin: bool) -> Result<AttachedStreams, ApiError>;
 
     /// Freezes or thaws the container.
-    fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn freeze(&self, replica: ReplicaId, frozen: bool) -> Result<(), ApiError>;
 
     /// Waits while the container is frozen for a copy of its volumes.
-    fn thawed(&self, _replica: ReplicaId) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
+    async fn thawed(&self, _replica: ReplicaId) {}
 
     /// Ends such a freeze, because the container is stopping.
     fn interrupt_freeze(&self, _replica: ReplicaId) {}
@@ -273,43 +261,39 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Updates the resource limits of a running container.
-    fn update_resources(&self, replica: ReplicaId, resources: Resources) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn update_resources(&self, replica: ReplicaId, resources: Resources) -> Result<(), ApiError>;
 
     /// Looks up the container of the given attempt.
-    fn find(&self, replica: ReplicaId, attempt: Attempt) -> BoxFuture<'_, Result<RecoveredContainer, ApiError>>;
+    async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError>;
 
     /// Waits for a container's init process to exit, which happens before its exit status is persisted.
-    fn wait_process(&self, pid: u32) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn wait_process(&self, pid: u32) -> Result<(), ApiError>;
 
     /// Waits until the container has exited and its exit status is persisted.
-    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>>;
+    async fn wait(&self, replica: ReplicaId) -> Result<Exit, ApiError>;
 
     /// Sends a signal to the container's init process.
-    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn signal(&self, replica: ReplicaId, signal: i32) -> Result<(), ApiError>;
 
     /// Kills all processes in the container.
-    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn kill(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
     /// Runs a command in the container and returns its exit status and output. On timeout, kills the command and
     /// returns an error.
-    fn exec(
-        &self,
-        replica: ReplicaId,
-        spec: ExecSpec,
-        timeout: DurationMs,
-    ) -> BoxFuture<'_, Result<(i32, String), ApiError>>;
+    async fn exec(&self, replica: ReplicaId, spec: ExecSpec, timeout: DurationMs) -> Result<(i32, String), ApiError>;
 
     /// Creates an IPv4 socket in the network namespace of a running container.
-    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<TcpSocket, ApiError>>;
+    async fn socket(&self, replica: ReplicaId) -> Result<TcpSocket, ApiError>;
 
     /// Kills the replica's remaining processes and releases everything except its logs.
-    fn release(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn release(&self, replica: ReplicaId) -> Result<(), ApiError>;
 }
 
 /// Makes images available on the node.
+#[async_trait]
 pub trait Images: Send + Sync + 'static {
     /// Ensures that a container's image is ready, fetching it from another node if necessary.
-    fn ensure<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Result<ReadyImage, Failure>>;
+    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure>;
 }
 
 /// The network of a running container, as another container needs it.
@@ -324,13 +308,10 @@ pub struct JoinedNetwork {
 }
 
 /// The standalone containers of the node, whose volumes and namespaces replicas can use.
+#[async_trait]
 pub trait StandaloneContainers: Send + Sync + 'static {
     /// Returns the mounts of a container other than tmpfs and those at `except`. Its anonymous volumes get names and then outlive it.
-    fn shared_mounts<'a>(
-        &'a self,
-        container: &'a str,
-        except: &'a [Mount],
-    ) -> BoxFuture<'a, Result<Vec<Mount>, ApiError>>;
+    async fn shared_mounts(&self, container: &str, except: &[Mount]) -> Result<Vec<Mount>, ApiError>;
 
     /// Returns the PID of the init process of a running container.
     ///
@@ -346,19 +327,20 @@ pub trait StandaloneContainers: Send + Sync + 'static {
 }
 
 /// The service network.
+#[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Applies the plan to the node's network.
-    fn apply(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn apply(&self, plan: Arc<Plan>) -> Result<(), ApiError>;
 
     /// Waits until the kernel state may have been changed externally.
-    fn wait_for_drift(&self) -> BoxFuture<'_, Drift>;
+    async fn wait_for_drift(&self) -> Drift;
 
     /// Applies the plan, and restores whatever differs from it in the given kinds of state.
-    fn repair(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn repair(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError>;
 
     /// Adopts the previous agent's state using a plan that may be older than that state. Packet forwarding is left
     /// unchanged.
-    fn resume(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn resume(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError>;
 
     /// Returns the state of the encrypted tunnels to other nodes as of the last apply.
     fn tunnels(&self) -> TunnelStatus {
@@ -366,8 +348,8 @@ pub trait Network: Send + Sync + 'static {
     }
 
     /// Returns the destinations of the machine's own routes.
-    fn routed_networks(&self) -> BoxFuture<'_, Result<Vec<Ipv4Net>, ApiError>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
+    async fn routed_networks(&self) -> Result<Vec<Ipv4Net>, ApiError> {
+        Ok(Vec::new())
     }
 
     /// Returns the known problems of the host firewall and of the paths to other nodes.
@@ -386,56 +368,56 @@ pub trait Network: Send + Sync + 'static {
     }
 
     /// Returns a replica's client connections, or `None` if it has no network namespace of its own.
-    fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>>;
+    async fn connections(&self, replica: ReplicaId) -> Result<Option<Connections>, ApiError>;
 
     /// Returns the TCP ports that a replica listens on, or `None` if it has no network namespace of its own.
-    fn listening(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<ListeningPorts>, ApiError>>;
+    async fn listening(&self, replica: ReplicaId) -> Result<Option<ListeningPorts>, ApiError>;
 
     /// Creates a replica's network namespace.
-    fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> BoxFuture<'_, Result<PathBuf, ApiError>>;
+    async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError>;
 
     /// Deletes a replica's network namespace. Succeeds if it does not exist.
-    fn detach(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn detach(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
     /// Reuses the namespace that the replica has on another network. Call before attaching.
-    fn share(&self, replica: ReplicaId, namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn share(&self, replica: ReplicaId, namespace: PathBuf) -> Result<(), ApiError>;
 
     /// Disconnects a replica from this network but keeps its namespace. Succeeds if it is not connected.
-    fn leave(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn leave(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
     /// Lists the replicas that have a network namespace.
-    fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>>;
+    async fn attached(&self) -> Result<Vec<ReplicaId>, ApiError>;
 }
 
 /// Manages volumes.
+#[async_trait]
 pub trait Volumes: Send + Sync + 'static {
     /// Prepares the mount sources, and creates an anonymous volume for each image volume that no mount covers.
-    fn ensure<'a>(
-        &'a self,
-        owner: &'a VolumeOwner,
-        mounts: &'a [Mount],
-        image: &'a ImageConfig,
-    ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>>;
+    async fn ensure(
+        &self,
+        owner: &VolumeOwner,
+        mounts: &[Mount],
+        image: &ImageConfig,
+    ) -> Result<Vec<ReadyMount>, Failure>;
 
     /// Creates a volume that the containers of a replica share unless it exists, and returns its directory.
-    fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>>;
+    async fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> Result<PathBuf, Failure>;
 
     /// Makes the files of an image available, read-only, as a [`ReadySource::Volume`].
-    fn mount_image(&self, layers: Vec<PathBuf>, subpath: Option<String>)
-    -> BoxFuture<'_, Result<ReadySource, Failure>>;
+    async fn mount_image(&self, layers: Vec<PathBuf>, subpath: Option<String>) -> Result<ReadySource, Failure>;
 
     /// Frees the shared volumes in memory of a replica that has ended.
-    fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()>;
+    async fn release_shared(&self, replica: ReplicaId);
 
     /// Removes the replica's anonymous and shared volumes.
-    fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
     /// Converts the replica's anonymous volumes to named volumes, which outlive it.
-    fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn retain_anonymous(&self, replica: ReplicaId) -> Result<(), ApiError>;
 
     /// Names the anonymous volume that a container mounts at `target`, so that other containers can mount it. The
     /// volume then outlives the container.
-    fn share(&self, owner: ReplicaId, target: String) -> BoxFuture<'_, Result<String, ApiError>>;
+    async fn share(&self, owner: ReplicaId, target: String) -> Result<String, ApiError>;
 
     /// Returns the owner's anonymous volumes, sorted by target.
     fn anonymous(&self, owner: ReplicaId) -> Vec<AnonymousVolume>;
@@ -443,91 +425,53 @@ pub trait Volumes: Send + Sync + 'static {
     /// Returns the names of the owner's anonymous volumes that were shared.
     fn shared(&self, owner: ReplicaId) -> Vec<String>;
 
-    /// Lists this node's named volumes, sorted by name. With `sizes`, includes the total size of their readable files.
-    fn named(&self, sizes: bool) -> BoxFuture<'_, Vec<NamedVolume>>;
-
-    /// Creates a named volume unless it exists.
-    fn create(
-        &self,
-        name: String,
-        labels: BTreeMap<String, String>,
-        device: Option<VolumeDevice>,
-    ) -> BoxFuture<'_, Result<(), ApiError>>;
-
     /// Turns a named volume into a deleted copy, and returns the name of that; `None` if the volume does not exist.
-    fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>>;
+    async fn delete(&self, name: String) -> Result<Option<String>, ApiError>;
 
     /// Turns the owner's anonymous volumes into deleted copies, and removes the empty ones.
-    fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
-
-    /// Renames a named volume. Succeeds if it does not exist, and otherwise fails if a volume has the new name.
-    fn rename(&self, name: String, new_name: String) -> BoxFuture<'_, Result<(), ApiError>>;
-
-    /// Makes a deleted, old or standby copy a volume again, and returns its name. Fails if a volume has that name.
-    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>>;
-
-    /// Removes a deleted, old or standby copy and its files. Succeeds if it does not exist.
-    fn purge(&self, copy: String) -> BoxFuture<'_, Result<(), ApiError>>;
-}
-
-/// A volume that outlives the containers that use it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedVolume {
-    /// The volume name.
-    pub name: String,
-    /// The directory that contains its files.
-    pub path: PathBuf,
-    /// Creation time.
-    pub created_at: Timestamp,
-    /// Total file size in bytes, if requested.
-    pub size: Option<u64>,
-    /// Labels.
-    pub labels: BTreeMap<String, String>,
-    /// The backing file system, unless the volume is a plain directory on the node.
-    pub device: Option<VolumeDevice>,
-    /// Whether it was an anonymous volume of a deleted container.
-    pub anonymous: bool,
+    async fn delete_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError>;
 }
 
 /// The network of standalone containers. `avoid` lists address pools that its own pool must not overlap.
+#[async_trait]
 pub trait Bridge: Send + Sync + 'static {
     /// Adopts a container from the previous agent. Must be called before any other method.
     fn adopt(&self, container: ReplicaId, address: Ipv4Addr, ports: Vec<LocalPort>);
 
     /// Creates the shared network infrastructure if it is missing, and returns the gateway address.
-    fn ready(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>>;
+    async fn ready(&self, avoid: Vec<Ipv4Net>) -> Result<Ipv4Addr, ApiError>;
 
     /// Undoes external changes to the network. Runs until cancelled.
-    fn repair_drift(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
+    async fn repair_drift(&self) {
+        std::future::pending::<()>().await;
     }
 
     /// Creates a container's network namespace and allocates its address.
-    fn attach(&self, container: ReplicaId, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>>;
+    async fn attach(&self, container: ReplicaId, avoid: Vec<Ipv4Net>) -> Result<LocalAttachment, ApiError>;
 
     /// Runs a DNS forwarder on the gateway, for nodes whose DNS servers are reachable only from the host.
-    fn serve_dns(&self, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn serve_dns(&self, avoid: Vec<Ipv4Net>) -> Result<(), ApiError>;
 
     /// Releases a container's namespace and address. Succeeds if it has none.
-    fn detach(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn detach(&self, container: ReplicaId) -> Result<(), ApiError>;
 
     /// Reuses the namespace that the container has on another network. Call before attaching.
-    fn share(&self, container: ReplicaId, namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn share(&self, container: ReplicaId, namespace: PathBuf) -> Result<(), ApiError>;
 
     /// Disconnects a container from this network but keeps its namespace. Succeeds if it is not connected.
-    fn leave(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn leave(&self, container: ReplicaId) -> Result<(), ApiError>;
 
     /// Publishes container ports on the host.
-    fn publish(&self, ports: Vec<LocalPort>, avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn publish(&self, ports: Vec<LocalPort>, avoid: Vec<Ipv4Net>) -> Result<(), ApiError>;
 
     /// Unpublishes a container's ports, including those of a failed start. Succeeds if it has none.
-    fn withdraw(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>>;
+    async fn withdraw(&self, container: ReplicaId) -> Result<(), ApiError>;
 
     /// Leaves published ports to host programs for as long as they listen on them. Runs until cancelled.
-    fn monitor_host_ports(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
+    async fn monitor_host_ports(&self) {
+        std::future::pending::<()>().await;
     }
 
     /// Lists the containers that have a network namespace.
-    fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>>;
+    async fn attached(&self) -> Result<Vec<ReplicaId>, ApiError>;
 }

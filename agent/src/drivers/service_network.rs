@@ -6,11 +6,8 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use gantry_datapath::{
-    Connections, Drift, ListeningPorts, NetworkError, NetworkProblems, NodeDatapath, Report, TunnelStatus,
-};
+use async_trait::async_trait;
+use gantry_datapath::{Connections, Drift, ListeningPorts, NetworkProblems, NodeDatapath, Report, TunnelStatus};
 use gantry_model::net::Ipv4Net;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use gantry_netplan::Plan;
@@ -82,7 +79,7 @@ impl ServiceNetwork {
             let plan = served.plan.as_ref();
             plan.is_some_and(|plan| plan.replicas.get(&replica) == Some(&address))
         };
-        let wait = receiver.wait_for(has_replica).map(drop);
+        let wait = async { receiver.wait_for(has_replica).await.is_ok() };
         if tokio::time::timeout(NAMES_SERVED_TIMEOUT.to_std(), wait).await.is_ok() {
             return Ok(());
         }
@@ -100,16 +97,6 @@ impl ServiceNetwork {
     }
 }
 
-pub(crate) fn to_api_error(error: &NetworkError) -> ApiError {
-    let mut reason = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(inner) = source {
-        reason.push_str(&format!(": {inner}"));
-        source = inner.source();
-    }
-    ApiError::new(ErrorCode::Unavailable, "node network", reason)
-}
-
 fn log(report: &Report) {
     if !report.changed {
         return;
@@ -122,51 +109,33 @@ fn log(report: &Report) {
     }
 }
 
+#[async_trait]
 impl Network for ServiceNetwork {
-    fn apply(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let report = self.datapath.apply(&plan).await.map_err(|error| to_api_error(&error))?;
-            log(&report);
-            self.serve_dns(&plan).await
-        }
-        .boxed()
+    async fn apply(&self, plan: Arc<Plan>) -> Result<(), ApiError> {
+        log(&self.datapath.apply(&plan).await?);
+        self.serve_dns(&plan).await
     }
 
-    fn wait_for_drift(&self) -> BoxFuture<'_, Drift> {
-        self.datapath.wait_for_drift().boxed()
+    async fn wait_for_drift(&self) -> Drift {
+        self.datapath.wait_for_drift().await
     }
 
-    fn repair(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let repaired = self.datapath.repair(&plan, drift).await;
-            log(&repaired.map_err(|error| to_api_error(&error))?);
-            self.serve_dns(&plan).await
-        }
-        .boxed()
+    async fn repair(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError> {
+        log(&self.datapath.repair(&plan, drift).await?);
+        self.serve_dns(&plan).await
     }
 
-    fn resume(&self, plan: Arc<Plan>, drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let report = self
-                .datapath
-                .resume(&plan, drift)
-                .await
-                .map_err(|error| to_api_error(&error))?;
-            log(&report);
-            self.resume_dns(&plan).await
-        }
-        .boxed()
+    async fn resume(&self, plan: Arc<Plan>, drift: Drift) -> Result<(), ApiError> {
+        log(&self.datapath.resume(&plan, drift).await?);
+        self.resume_dns(&plan).await
     }
 
     fn tunnels(&self) -> TunnelStatus {
         self.datapath.tunnels()
     }
 
-    fn routed_networks(&self) -> BoxFuture<'_, Result<Vec<Ipv4Net>, ApiError>> {
-        let networks = self.datapath.routed_networks();
-        networks
-            .map(|networks| networks.map_err(|error| to_api_error(&error)))
-            .boxed()
+    async fn routed_networks(&self) -> Result<Vec<Ipv4Net>, ApiError> {
+        Ok(self.datapath.routed_networks().await?)
     }
 
     fn problems(&self) -> NetworkProblems {
@@ -181,56 +150,33 @@ impl Network for ServiceNetwork {
         self.served.borrow().error.clone()
     }
 
-    fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {
-        let counted = self.datapath.connections(replica);
-        counted
-            .map(|counted| counted.map_err(|error| to_api_error(&error)))
-            .boxed()
+    async fn connections(&self, replica: ReplicaId) -> Result<Option<Connections>, ApiError> {
+        Ok(self.datapath.connections(replica).await?)
     }
 
-    fn listening(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<ListeningPorts>, ApiError>> {
-        let ports = self.datapath.listening(replica);
-        ports.map(|ports| ports.map_err(|error| to_api_error(&error))).boxed()
+    async fn listening(&self, replica: ReplicaId) -> Result<Option<ListeningPorts>, ApiError> {
+        Ok(self.datapath.listening(replica).await?)
     }
 
-    fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> BoxFuture<'_, Result<PathBuf, ApiError>> {
-        async move {
-            self.wait_for_names(replica, address).await?;
-            self.datapath
-                .attach(replica, address)
-                .await
-                .map_err(|error| to_api_error(&error))
-        }
-        .boxed()
+    async fn attach(&self, replica: ReplicaId, address: Ipv4Addr) -> Result<PathBuf, ApiError> {
+        self.wait_for_names(replica, address).await?;
+        Ok(self.datapath.attach(replica, address).await?)
     }
 
-    fn detach(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let detached = self.datapath.detach(replica);
-        detached
-            .map(|detached| detached.map_err(|error| to_api_error(&error)))
-            .boxed()
+    async fn detach(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        Ok(self.datapath.detach(replica).await?)
     }
 
-    fn share(&self, replica: ReplicaId, namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let shared = self.datapath.share_namespace(replica, &namespace).await;
-            shared.map_err(|error| to_api_error(&error))
-        }
-        .boxed()
+    async fn share(&self, replica: ReplicaId, namespace: PathBuf) -> Result<(), ApiError> {
+        Ok(self.datapath.share_namespace(replica, &namespace).await?)
     }
 
-    fn leave(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.datapath
-                .disconnect(replica)
-                .await
-                .map_err(|error| to_api_error(&error))
-        }
-        .boxed()
+    async fn leave(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        Ok(self.datapath.disconnect(replica).await?)
     }
 
-    fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>> {
+    async fn attached(&self) -> Result<Vec<ReplicaId>, ApiError> {
         let datapath = Arc::clone(&self.datapath);
-        blocking(move || datapath.list().map_err(|error| to_api_error(&error))).boxed()
+        Ok(blocking(move || datapath.list()).await?)
     }
 }

@@ -24,8 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_env::{Env, System, sync_dir};
 use gantry_image_store::ImageConfig;
 use gantry_lifecycle::Failure;
@@ -39,7 +38,7 @@ use gantry_model::{ApiError, ErrorCode, MoveId, Name, ReplicaId, Timestamp, Uid}
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::sync::Notify;
 
-use super::{NamedVolume, ReadyMount, ReadySource, VolumeOwner, Volumes};
+use super::{ReadyMount, ReadySource, VolumeOwner, Volumes};
 use crate::host::blocking;
 
 pub(crate) use device::MountGuard;
@@ -74,6 +73,25 @@ pub(crate) struct LocalVolumes {
     changed: Arc<Notify>,
 }
 
+/// A volume that outlives the containers that use it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedVolume {
+    /// The volume name.
+    pub name: String,
+    /// The directory that contains its files.
+    pub path: PathBuf,
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// Total file size in bytes, if requested.
+    pub size: Option<u64>,
+    /// Labels.
+    pub labels: BTreeMap<String, String>,
+    /// The backing file system, unless the volume is a plain directory on the node.
+    pub device: Option<VolumeDevice>,
+    /// Whether it was an anonymous volume of a deleted container.
+    pub anonymous: bool,
+}
+
 impl LocalVolumes {
     /// Creates a driver for the volumes under the agent's data directory.
     pub(crate) fn new(data_dir: PathBuf) -> Self {
@@ -101,12 +119,59 @@ impl LocalVolumes {
         self.changed.notified().await;
     }
 
+    /// Runs a blocking operation.
+    async fn run<T: Send + 'static>(&self, operation: impl FnOnce(&Self) -> T + Send + 'static) -> T {
+        let own = self.clone();
+        blocking(move || operation(&own)).await
+    }
+
     /// Runs a blocking operation that may change the copies.
     async fn change<T: Send + 'static>(&self, operation: impl FnOnce(&Self) -> T + Send + 'static) -> T {
-        let own = self.clone();
-        let outcome = blocking(move || operation(&own)).await;
+        let outcome = self.run(operation).await;
         self.changed.notify_one();
         outcome
+    }
+
+    /// Like `change`, for what a user requests of the volume or copy `name`.
+    async fn manage<T: Send + 'static>(
+        &self,
+        name: String,
+        operation: impl FnOnce(&Self, &str) -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.change(move |own| operation(own, &name).map_err(|failure| to_api_error(&name, failure)))
+            .await
+    }
+
+    /// Lists this node's named volumes, sorted by name. With `sizes`, includes the total size of their readable files.
+    pub(crate) async fn named(&self, sizes: bool) -> Vec<NamedVolume> {
+        self.run(move |own| own.list(sizes)).await
+    }
+
+    /// Creates a named volume unless it exists.
+    pub(crate) async fn create(
+        &self,
+        name: String,
+        labels: BTreeMap<String, String>,
+        device: Option<VolumeDevice>,
+    ) -> Result<(), ApiError> {
+        self.manage(name, move |own, name| own.create_named(name, &labels, device.as_ref()))
+            .await
+    }
+
+    /// Renames a named volume. Succeeds if it does not exist, and otherwise fails if a volume has the new name.
+    pub(crate) async fn rename(&self, name: String, new_name: String) -> Result<(), ApiError> {
+        self.manage(name, move |own, name| own.rename_named(name, &new_name))
+            .await
+    }
+
+    /// Makes a deleted, old or standby copy a volume again, and returns its name. Fails if a volume has that name.
+    pub(crate) async fn undelete(&self, copy: String) -> Result<String, ApiError> {
+        self.manage(copy, Self::undelete_copy).await
+    }
+
+    /// Removes a deleted, old or standby copy and its files. Succeeds if it does not exist.
+    pub(crate) async fn purge(&self, copy: String) -> Result<(), ApiError> {
+        self.manage(copy, Self::purge_copy).await
     }
 
     /// Returns each named volume with the time a replica last started using it (or its creation time), plus the volumes
@@ -591,13 +656,14 @@ fn bind(source: &Path, create: bool) -> Result<PathBuf, Failure> {
     }
 }
 
+#[async_trait]
 impl Volumes for LocalVolumes {
-    fn ensure<'a>(
-        &'a self,
-        owner: &'a VolumeOwner,
-        mounts: &'a [Mount],
-        image: &'a ImageConfig,
-    ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>> {
+    async fn ensure(
+        &self,
+        owner: &VolumeOwner,
+        mounts: &[Mount],
+        image: &ImageConfig,
+    ) -> Result<Vec<ReadyMount>, Failure> {
         let owner = owner.clone();
         let mounts = mounts.to_vec();
         let volumes = image.volumes.clone();
@@ -607,34 +673,30 @@ impl Volumes for LocalVolumes {
                 .any(|mount| matches!(mount.kind, MountKind::Volume { .. }));
         let ready = move |own: &Self| own.ready(&owner, &mounts, &volumes);
         if has_volumes {
-            return self.change(ready).boxed();
+            self.change(ready).await
+        } else {
+            self.run(ready).await
         }
-        let own = self.clone();
-        blocking(move || ready(&own)).boxed()
     }
 
-    fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> BoxFuture<'_, Result<PathBuf, Failure>> {
+    async fn ensure_shared(&self, replica: ReplicaId, volume: SharedVolume) -> Result<PathBuf, Failure> {
         let dir = self.shared_dir(replica);
         let mounts = Arc::clone(&self.mounts);
-        blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).boxed()
+        blocking(move || ephemeral::ensure(&dir, &mounts, replica, &volume)).await
     }
 
-    fn mount_image(
-        &self,
-        layers: Vec<PathBuf>,
-        subpath: Option<String>,
-    ) -> BoxFuture<'_, Result<ReadySource, Failure>> {
+    async fn mount_image(&self, layers: Vec<PathBuf>, subpath: Option<String>) -> Result<ReadySource, Failure> {
         let mounts = Arc::clone(&self.mounts);
-        blocking(move || image::source(&mounts, &layers, subpath.as_deref())).boxed()
+        blocking(move || image::source(&mounts, &layers, subpath.as_deref())).await
     }
 
-    fn release_shared(&self, replica: ReplicaId) -> BoxFuture<'_, ()> {
+    async fn release_shared(&self, replica: ReplicaId) {
         let dir = self.shared_dir(replica);
         let mounts = Arc::clone(&self.mounts);
-        blocking(move || ephemeral::unmount_all(&dir, &mounts, replica)).boxed()
+        blocking(move || ephemeral::unmount_all(&dir, &mounts, replica)).await
     }
 
-    fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
+    async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError> {
         let anonymous = self.owned(replica);
         let shared = self.shared_dir(replica);
         let mounts = Arc::clone(&self.mounts);
@@ -650,15 +712,14 @@ impl Volumes for LocalVolumes {
                     Ok(()) | Err(_) => Ok(()),
                 })
         })
-        .boxed()
+        .await
     }
 
-    fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        let own = self.clone();
-        blocking(move || own.promote_anonymous(replica).map(drop)).boxed()
+    async fn retain_anonymous(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.run(move |own| own.promote_anonymous(replica).map(drop)).await
     }
 
-    fn delete_anonymous(&self, owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
+    async fn delete_anonymous(&self, owner: ReplicaId) -> Result<(), ApiError> {
         let delete = move |own: &Self| {
             // A cron job would leave an empty copy every minute.
             for volume in fs::read_dir(own.owned(owner)).into_iter().flatten().flatten() {
@@ -673,16 +734,15 @@ impl Volumes for LocalVolumes {
             }
             Ok(())
         };
-        self.change(delete).boxed()
+        self.change(delete).await
     }
 
-    fn share(&self, owner: ReplicaId, target: String) -> BoxFuture<'_, Result<String, ApiError>> {
-        let own = self.clone();
-        let share = move || {
+    async fn share(&self, owner: ReplicaId, target: String) -> Result<String, ApiError> {
+        self.run(move |own| {
             own.share_anonymous(owner, &target)
                 .map_err(|failure| to_api_error(&target, failure))
-        };
-        blocking(share).boxed()
+        })
+        .await
     }
 
     fn anonymous(&self, owner: ReplicaId) -> Vec<AnonymousVolume> {
@@ -710,44 +770,7 @@ impl Volumes for LocalVolumes {
         own.filter_map(|volume| volume.name).collect()
     }
 
-    fn named(&self, sizes: bool) -> BoxFuture<'_, Vec<NamedVolume>> {
-        let own = self.clone();
-        blocking(move || own.list(sizes)).boxed()
-    }
-
-    fn create(
-        &self,
-        name: String,
-        labels: BTreeMap<String, String>,
-        device: Option<VolumeDevice>,
-    ) -> BoxFuture<'_, Result<(), ApiError>> {
-        let create = move |own: &Self| {
-            own.create_named(&name, &labels, device.as_ref())
-                .map_err(|failure| to_api_error(&name, failure))
-        };
-        self.change(create).boxed()
-    }
-
-    fn delete(&self, name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
-        self.change(move |own| own.delete_named(&name).map_err(|failure| to_api_error(&name, failure)))
-            .boxed()
-    }
-
-    fn rename(&self, name: String, new_name: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.change(move |own| {
-            own.rename_named(&name, &new_name)
-                .map_err(|failure| to_api_error(&name, failure))
-        })
-        .boxed()
-    }
-
-    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
-        self.change(move |own| own.undelete_copy(&copy).map_err(|failure| to_api_error(&copy, failure)))
-            .boxed()
-    }
-
-    fn purge(&self, copy: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.change(move |own| own.purge_copy(&copy).map_err(|failure| to_api_error(&copy, failure)))
-            .boxed()
+    async fn delete(&self, name: String) -> Result<Option<String>, ApiError> {
+        self.manage(name, Self::delete_named).await
     }
 }

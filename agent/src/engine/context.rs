@@ -23,14 +23,13 @@ use super::relay::Relays;
 use super::store::RecordStore;
 use crate::data_dir::Record as ReplicaRecord;
 use crate::drivers::dns::DNS_PORT;
-use crate::drivers::{Bridge, Runtime, Volumes};
+use crate::drivers::{Bridge, Runtime};
 use crate::node::context::Shared;
 
 /// Dependencies shared by the engine and its actors.
 pub(crate) struct EngineContext {
     pub(crate) shared: Arc<Shared>,
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) volumes: Arc<dyn Volumes>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
     pub(crate) env: Arc<dyn Env>,
@@ -76,7 +75,6 @@ pub(crate) struct ContainerView {
 /// The drivers for standalone containers.
 pub(crate) struct EngineDrivers {
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) volumes: Arc<dyn Volumes>,
     pub(crate) bridge: Arc<dyn Bridge>,
     pub(crate) store: RecordStore,
 }
@@ -92,7 +90,6 @@ impl EngineContext {
         Self {
             shared,
             runtime: drivers.runtime,
-            volumes: drivers.volumes,
             bridge: drivers.bridge,
             store: drivers.store,
             journal: Journal::new(node.clone(), Arc::clone(&env)),

@@ -153,7 +153,12 @@ async fn content(
         slot: None,
         external: Vec::new(),
     };
-    let mounts = context.volumes.ensure(&owner, &container.mounts, &image.config).await?;
+    let mounts = context
+        .shared
+        .drivers
+        .volumes
+        .ensure(&owner, &container.mounts, &image.config)
+        .await?;
     report_volumes(context, record);
     Ok((image, mounts))
 }

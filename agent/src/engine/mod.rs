@@ -141,7 +141,7 @@ impl Engine {
             let remove = async {
                 self.context.runtime.release(id).await?;
                 self.context.bridge.detach(id).await?;
-                self.context.volumes.retain_anonymous(id).await?;
+                self.context.shared.drivers.volumes.retain_anonymous(id).await?;
                 let store = self.context.store.clone();
                 blocking(move || store.remove(id)).await
             };
@@ -281,7 +281,7 @@ impl Engine {
     pub(crate) fn inspect(&self, text: &str) -> Result<Container, ApiError> {
         let (id, entry) = self.find(text)?;
         Ok(Container {
-            anonymous_volumes: self.context.volumes.anonymous(id),
+            anonymous_volumes: self.context.shared.drivers.volumes.anonymous(id),
             ..self.to_container(&entry)
         })
     }

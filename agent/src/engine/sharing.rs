@@ -1,7 +1,6 @@
 //! The volumes and namespaces of a standalone container, for other containers and for replicas.
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_model::ApiError;
 use gantry_model::spec::{Mount, MountKind};
 
@@ -9,13 +8,43 @@ use super::context::EngineContext;
 use super::launch;
 use crate::drivers::{JoinedNetwork, LaunchNetwork, ReadyMount, StandaloneContainers};
 
+#[async_trait]
 impl StandaloneContainers for EngineContext {
-    fn shared_mounts<'a>(
-        &'a self,
-        container: &'a str,
-        except: &'a [Mount],
-    ) -> BoxFuture<'a, Result<Vec<Mount>, ApiError>> {
-        shared_mounts(self, container, except).boxed()
+    async fn shared_mounts(&self, container: &str, except: &[Mount]) -> Result<Vec<Mount>, ApiError> {
+        let (id, entry) = self
+            .find(container)?
+            .ok_or_else(|| super::not_found(container, &self.node))?;
+        let record = entry.record().as_ref().clone();
+        let declared = record.spec.container.mounts.clone();
+        // The container may never have started, and its image may declare volumes.
+        let launch = launch::rootfs_spec(self, record).await?;
+        let mut mounts = Vec::new();
+        for ReadyMount { target, read_only, .. } in launch.mounts {
+            let own = declared.iter().find(|mount| mount.target == target);
+            let kind = match own.map(|mount| &mount.kind) {
+                Some(MountKind::Tmpfs { .. }) => continue,
+                _ if except.iter().any(|mount| mount.target == target) => continue,
+                Some(MountKind::Volume {
+                    name: None,
+                    node_name: None,
+                    ..
+                })
+                | None => MountKind::Volume {
+                    name: None,
+                    node_name: Some(self.shared.drivers.volumes.share(id, target.clone()).await?),
+                    no_copy: true,
+                    subpath: None,
+                    device: None,
+                },
+                Some(kind) => kind.clone(),
+            };
+            mounts.push(Mount {
+                target,
+                read_only,
+                kind,
+            });
+        }
+        Ok(mounts)
     }
 
     fn init_process(&self, container: &str) -> Result<u32, ApiError> {
@@ -30,41 +59,4 @@ impl StandaloneContainers for EngineContext {
             files: launch::files_of_peer(self, container),
         })
     }
-}
-
-async fn shared_mounts(context: &EngineContext, container: &str, except: &[Mount]) -> Result<Vec<Mount>, ApiError> {
-    let (id, entry) = context
-        .find(container)?
-        .ok_or_else(|| super::not_found(container, &context.node))?;
-    let record = entry.record().as_ref().clone();
-    let declared = record.spec.container.mounts.clone();
-    // The container may never have started, and its image may declare volumes.
-    let launch = launch::rootfs_spec(context, record).await?;
-    let mut mounts = Vec::new();
-    for ReadyMount { target, read_only, .. } in launch.mounts {
-        let own = declared.iter().find(|mount| mount.target == target);
-        let kind = match own.map(|mount| &mount.kind) {
-            Some(MountKind::Tmpfs { .. }) => continue,
-            _ if except.iter().any(|mount| mount.target == target) => continue,
-            Some(MountKind::Volume {
-                name: None,
-                node_name: None,
-                ..
-            })
-            | None => MountKind::Volume {
-                name: None,
-                node_name: Some(context.volumes.share(id, target.clone()).await?),
-                no_copy: true,
-                subpath: None,
-                device: None,
-            },
-            Some(kind) => kind.clone(),
-        };
-        mounts.push(Mount {
-            target,
-            read_only,
-            kind,
-        });
-    }
-    Ok(mounts)
 }

@@ -71,7 +71,6 @@ impl Fixture {
         });
         let machine = EngineDrivers {
             runtime: Arc::new(self.machine.clone()),
-            volumes: Arc::new(self.machine.clone()),
             bridge: Arc::new(self.machine.clone()),
             store: RecordStore::open(self.data.path()).expect("opened"),
         };

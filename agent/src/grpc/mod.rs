@@ -49,6 +49,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::data_dir::Record;
 use crate::drivers::containers::Containers;
 use crate::drivers::images::NodeImages;
+use crate::drivers::volumes::LocalVolumes;
 use crate::engine::{ContainerHandle, Engine};
 use crate::host::blocking;
 use crate::limits::{GC_INTERVAL, LOG_EXPIRY_INTERVAL};
@@ -79,6 +80,7 @@ pub(crate) struct NodeService {
     /// The runtime driver for standalone containers.
     pub(crate) standalone: Containers,
     pub(crate) moves: Moves,
+    pub(crate) volumes: LocalVolumes,
     pub(crate) images: NodeImages,
     pub(crate) registries: Registries,
     /// Limits concurrent blob transfers.

@@ -14,7 +14,6 @@ use gantry_volume_sync::Control;
 
 use super::Moves;
 use super::stream::controlled;
-use crate::drivers::Volumes;
 use crate::drivers::volumes::{copies, metadata};
 use crate::host::blocking;
 use crate::node::context::Shared;

@@ -5,8 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use gantry_datapath::{Connections, Drift, ListeningPorts, LocalAttachment, LocalPort};
 use gantry_env::{Env, System};
 use gantry_image_store::ImageConfig;
@@ -14,14 +13,14 @@ use gantry_lifecycle::{Attempt, Failure, RecoveredContainer};
 use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
-use gantry_model::spec::{ContainerSpec, Mount, Resources, VolumeDevice};
+use gantry_model::spec::{ContainerSpec, Mount, Resources};
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use tokio::sync::{Semaphore, watch};
 
 use crate::drivers::{
-    AttachedOutput, AttachedStreams, Bridge, Drivers, Images, LaunchFailure, LaunchSpec, NamedVolume, Network,
-    ReadyImage, ReadyMount, ReadySource, Runtime, StartedContainer, VolumeOwner, Volumes,
+    AttachedOutput, AttachedStreams, Bridge, Drivers, Images, LaunchFailure, LaunchSpec, Network, ReadyImage,
+    ReadyMount, ReadySource, Runtime, StartedContainer, VolumeOwner, Volumes,
 };
 
 /// An in-memory implementation of all driver traits.
@@ -129,223 +128,177 @@ impl FakeHost {
     }
 }
 
+#[async_trait]
 impl Runtime for FakeHost {
-    fn launch(
-        &self,
-        launch: Arc<LaunchSpec>,
-        attempt: Attempt,
-    ) -> BoxFuture<'_, Result<StartedContainer, LaunchFailure>> {
-        async move {
-            let mut state = self.state();
-            if let Some(exit_code) = state.launch_fails {
-                return Err(LaunchFailure {
-                    reason: "no such program".to_string(),
-                    retryable: false,
-                    exit_code,
-                });
-            }
-            state.launches += 1;
-            let pid = 1000 + state.launches;
-            let started_at = System.now();
-            let container = Container {
-                attempt,
+    async fn launch(&self, launch: Arc<LaunchSpec>, attempt: Attempt) -> Result<StartedContainer, LaunchFailure> {
+        let mut state = self.state();
+        if let Some(exit_code) = state.launch_fails {
+            return Err(LaunchFailure {
+                reason: "no such program".to_string(),
+                retryable: false,
+                exit_code,
+            });
+        }
+        state.launches += 1;
+        let pid = 1000 + state.launches;
+        let started_at = System.now();
+        let container = Container {
+            attempt,
+            pid,
+            started_at,
+            exit: None,
+            is_exiting: false,
+            signals: Vec::new(),
+        };
+        let id = launch.id;
+        let before = state.containers.insert(id, container);
+        assert!(
+            before.is_none_or(|before| before.exit.is_some()),
+            "{id} would run twice"
+        );
+        Ok(StartedContainer { pid, started_at })
+    }
+
+    async fn wait_process(&self, pid: u32) -> Result<(), ApiError> {
+        let mut changed = self.changed.subscribe();
+        let has_exited = || {
+            let state = self.state();
+            let mut containers = state.containers.values();
+            containers.any(|container| container.pid == pid && container.is_exiting)
+        };
+        while !has_exited() {
+            changed.changed().await.expect("the sender is alive");
+        }
+        Ok(())
+    }
+
+    async fn start_created(&self, _replica: ReplicaId) -> Result<Timestamp, LaunchFailure> {
+        Ok(Timestamp(1))
+    }
+
+    async fn attach(&self, _replica: ReplicaId, _stdin: bool) -> Result<AttachedStreams, ApiError> {
+        let empty = || std::fs::File::open("/dev/null").expect("/dev/null exists").into();
+        Ok(AttachedStreams {
+            stdin: None,
+            output: AttachedOutput::Pipes {
+                stdout: empty(),
+                stderr: empty(),
+            },
+        })
+    }
+
+    async fn freeze(&self, replica: ReplicaId, frozen: bool) -> Result<(), ApiError> {
+        let mut state = self.state();
+        if frozen {
+            state.frozen.insert(replica);
+        } else {
+            state.frozen.remove(&replica);
+        }
+        Ok(())
+    }
+
+    async fn update_resources(&self, replica: ReplicaId, resources: Resources) -> Result<(), ApiError> {
+        self.state().limits.insert(replica, resources);
+        Ok(())
+    }
+
+    async fn find(&self, replica: ReplicaId, attempt: Attempt) -> Result<RecoveredContainer, ApiError> {
+        Ok(match self.state().containers.get(&replica) {
+            Some(Container {
                 pid,
                 started_at,
                 exit: None,
-                is_exiting: false,
-                signals: Vec::new(),
-            };
-            let id = launch.id;
-            let before = state.containers.insert(id, container);
-            assert!(
-                before.is_none_or(|before| before.exit.is_some()),
-                "{id} would run twice"
-            );
-            Ok(StartedContainer { pid, started_at })
-        }
-        .boxed()
-    }
-
-    fn wait_process(&self, pid: u32) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let mut changed = self.changed.subscribe();
-            let has_exited = || {
-                let state = self.state();
-                let mut containers = state.containers.values();
-                containers.any(|container| container.pid == pid && container.is_exiting)
-            };
-            while !has_exited() {
-                changed.changed().await.expect("the sender is alive");
+                ..
+            }) => RecoveredContainer::Running {
+                pid: *pid,
+                started_at: *started_at,
+            },
+            Some(container) if container.attempt == attempt => {
+                RecoveredContainer::Exited(container.exit.expect("the previous arm handles running containers"))
             }
-            Ok(())
+            Some(_) | None => RecoveredContainer::Missing,
+        })
+    }
+
+    async fn wait(&self, replica: ReplicaId) -> Result<Exit, ApiError> {
+        let mut changed = self.changed.subscribe();
+        loop {
+            let exit = self
+                .state()
+                .containers
+                .get(&replica)
+                .and_then(|container| container.exit);
+            if let Some(exit) = exit {
+                return Ok(exit);
+            }
+            changed.changed().await.expect("the sender is alive");
         }
-        .boxed()
     }
 
-    fn start_created(&self, _replica: ReplicaId) -> BoxFuture<'_, Result<Timestamp, LaunchFailure>> {
-        async move { Ok(Timestamp(1)) }.boxed()
-    }
-
-    fn attach(&self, _replica: ReplicaId, _stdin: bool) -> BoxFuture<'_, Result<AttachedStreams, ApiError>> {
-        async move {
-            let empty = || std::fs::File::open("/dev/null").expect("/dev/null exists").into();
-            Ok(AttachedStreams {
-                stdin: None,
-                output: AttachedOutput::Pipes {
-                    stdout: empty(),
-                    stderr: empty(),
-                },
-            })
-        }
-        .boxed()
-    }
-
-    fn close_stdin(&self, _replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
-    }
-
-    fn resize(&self, _replica: ReplicaId, _rows: u16, _columns: u16) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
-    }
-
-    fn freeze(&self, replica: ReplicaId, frozen: bool) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
+    async fn signal(&self, replica: ReplicaId, signal: i32) -> Result<(), ApiError> {
+        let ignores_signals = {
             let mut state = self.state();
-            if frozen {
-                state.frozen.insert(replica);
-            } else {
-                state.frozen.remove(&replica);
+            if let Some(container) = state.containers.get_mut(&replica) {
+                container.signals.push(signal);
             }
-            Ok(())
+            state.ignores_signals
+        };
+        if !ignores_signals {
+            self.terminate(replica, 128 + signal);
         }
-        .boxed()
+        Ok(())
     }
 
-    fn update_resources(&self, replica: ReplicaId, resources: Resources) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().limits.insert(replica, resources);
-            Ok(())
-        }
-        .boxed()
+    async fn kill(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.terminate(replica, 137);
+        Ok(())
     }
 
-    fn find(&self, replica: ReplicaId, attempt: Attempt) -> BoxFuture<'_, Result<RecoveredContainer, ApiError>> {
-        async move {
-            Ok(match self.state().containers.get(&replica) {
-                Some(Container {
-                    pid,
-                    started_at,
-                    exit: None,
-                    ..
-                }) => RecoveredContainer::Running {
-                    pid: *pid,
-                    started_at: *started_at,
-                },
-                Some(container) if container.attempt == attempt => {
-                    RecoveredContainer::Exited(container.exit.expect("the previous arm handles running containers"))
-                }
-                Some(_) | None => RecoveredContainer::Missing,
-            })
-        }
-        .boxed()
-    }
-
-    fn wait(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Exit, ApiError>> {
-        async move {
-            let mut changed = self.changed.subscribe();
-            loop {
-                let exit = self
-                    .state()
-                    .containers
-                    .get(&replica)
-                    .and_then(|container| container.exit);
-                if let Some(exit) = exit {
-                    return Ok(exit);
-                }
-                changed.changed().await.expect("the sender is alive");
-            }
-        }
-        .boxed()
-    }
-
-    fn signal(&self, replica: ReplicaId, signal: i32) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let ignores_signals = {
-                let mut state = self.state();
-                if let Some(container) = state.containers.get_mut(&replica) {
-                    container.signals.push(signal);
-                }
-                state.ignores_signals
-            };
-            if !ignores_signals {
-                self.terminate(replica, 128 + signal);
-            }
-            Ok(())
-        }
-        .boxed()
-    }
-
-    fn kill(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.terminate(replica, 137);
-            Ok(())
-        }
-        .boxed()
-    }
-
-    fn socket(&self, replica: ReplicaId) -> BoxFuture<'_, Result<tokio::net::TcpSocket, ApiError>> {
+    async fn socket(&self, replica: ReplicaId) -> Result<tokio::net::TcpSocket, ApiError> {
         let failed =
             move |error: std::io::Error| ApiError::new(ErrorCode::Internal, replica.to_string(), error.to_string());
-        async move { tokio::net::TcpSocket::new_v4().map_err(failed) }.boxed()
+        tokio::net::TcpSocket::new_v4().map_err(failed)
     }
 
-    fn exec(
+    async fn exec(
         &self,
         _replica: ReplicaId,
         _spec: gantry_runtime::ExecSpec,
         _timeout: DurationMs,
-    ) -> BoxFuture<'_, Result<(i32, String), ApiError>> {
-        async move {
-            let mut state = self.state();
-            state.probes += 1;
-            let status = i32::from(state.is_unhealthy);
-            Ok((status, "checked".to_string()))
-        }
-        .boxed()
+    ) -> Result<(i32, String), ApiError> {
+        let mut state = self.state();
+        state.probes += 1;
+        let status = i32::from(state.is_unhealthy);
+        Ok((status, "checked".to_string()))
     }
 
-    fn release(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let mut state = self.state();
-            if state.release_failures > 0 {
-                state.release_failures -= 1;
-                return Err(ApiError::new(ErrorCode::Internal, "cgroup", "is busy"));
-            }
-            state.containers.remove(&replica);
-            Ok(())
+    async fn release(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        let mut state = self.state();
+        if state.release_failures > 0 {
+            state.release_failures -= 1;
+            return Err(ApiError::new(ErrorCode::Internal, "cgroup", "is busy"));
         }
-        .boxed()
+        state.containers.remove(&replica);
+        Ok(())
     }
 }
 
+#[async_trait]
 impl Images for FakeHost {
-    fn ensure<'a>(&'a self, container: &'a ContainerSpec) -> BoxFuture<'a, Result<ReadyImage, Failure>> {
-        async move {
-            let mut state = self.state();
-            if state.image_failures > 0 {
-                state.image_failures -= 1;
-                return Err(Failure {
-                    reason: format!("image {} is on no node", container.image),
-                    retryable: true,
-                });
-            }
-            Ok(ReadyImage {
-                digest: Digest::from_hex(&"a".repeat(64)).expect("64 digits"),
-                config: image_config(),
-                layers: Vec::new(),
-            })
+    async fn ensure(&self, container: &ContainerSpec) -> Result<ReadyImage, Failure> {
+        let mut state = self.state();
+        if state.image_failures > 0 {
+            state.image_failures -= 1;
+            return Err(Failure {
+                reason: format!("image {} is on no node", container.image),
+                retryable: true,
+            });
         }
-        .boxed()
+        Ok(ReadyImage {
+            digest: Digest::from_hex(&"a".repeat(64)).expect("64 digits"),
+            config: image_config(),
+            layers: Vec::new(),
+        })
     }
 }
 
@@ -370,126 +323,101 @@ fn image_config() -> ImageConfig {
     }
 }
 
+#[async_trait]
 impl Network for FakeHost {
-    fn apply(&self, plan: Arc<Plan>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.gate.acquire().await.expect("never closed").forget();
-            self.state().plans.push(plan);
-            Ok(())
+    async fn apply(&self, plan: Arc<Plan>) -> Result<(), ApiError> {
+        self.gate.acquire().await.expect("never closed").forget();
+        self.state().plans.push(plan);
+        Ok(())
+    }
+
+    async fn wait_for_drift(&self) -> Drift {
+        std::future::pending().await
+    }
+
+    async fn repair(&self, plan: Arc<Plan>, _drift: Drift) -> Result<(), ApiError> {
+        self.apply(plan).await
+    }
+
+    async fn resume(&self, plan: Arc<Plan>, _drift: Drift) -> Result<(), ApiError> {
+        self.apply(plan).await
+    }
+
+    async fn connections(&self, replica: ReplicaId) -> Result<Option<Connections>, ApiError> {
+        let mut state = self.state();
+        if !state.attached.contains(&replica) {
+            return Ok(None);
         }
-        .boxed()
+        let now = state.connections.get(&replica).cloned().unwrap_or_default();
+        Ok(Some(state.connection_polls.pop_front().unwrap_or(now)))
     }
 
-    fn wait_for_drift(&self) -> BoxFuture<'_, Drift> {
-        std::future::pending().boxed()
+    async fn listening(&self, replica: ReplicaId) -> Result<Option<ListeningPorts>, ApiError> {
+        let mut state = self.state();
+        state.port_polls += 1;
+        Ok(state.listening.clone().filter(|_| state.attached.contains(&replica)))
     }
 
-    fn repair(&self, plan: Arc<Plan>, _drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.apply(plan)
+    async fn attach(&self, replica: ReplicaId, _address: Ipv4Addr) -> Result<PathBuf, ApiError> {
+        self.state().attached.insert(replica);
+        Ok(PathBuf::from("/run/netns").join(replica.to_string()))
     }
 
-    fn resume(&self, plan: Arc<Plan>, _drift: Drift) -> BoxFuture<'_, Result<(), ApiError>> {
-        self.apply(plan)
+    async fn detach(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.state().attached.remove(&replica);
+        Ok(())
     }
 
-    fn connections(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<Connections>, ApiError>> {
-        async move {
-            let mut state = self.state();
-            if !state.attached.contains(&replica) {
-                return Ok(None);
-            }
-            let now = state.connections.get(&replica).cloned().unwrap_or_default();
-            Ok(Some(state.connection_polls.pop_front().unwrap_or(now)))
-        }
-        .boxed()
+    async fn share(&self, _replica: ReplicaId, _namespace: PathBuf) -> Result<(), ApiError> {
+        Ok(())
     }
 
-    fn listening(&self, replica: ReplicaId) -> BoxFuture<'_, Result<Option<ListeningPorts>, ApiError>> {
-        async move {
-            let mut state = self.state();
-            state.port_polls += 1;
-            Ok(state.listening.clone().filter(|_| state.attached.contains(&replica)))
-        }
-        .boxed()
+    async fn leave(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        Network::detach(self, replica).await
     }
 
-    fn attach(&self, replica: ReplicaId, _address: Ipv4Addr) -> BoxFuture<'_, Result<PathBuf, ApiError>> {
-        async move {
-            self.state().attached.insert(replica);
-            Ok(PathBuf::from("/run/netns").join(replica.to_string()))
-        }
-        .boxed()
-    }
-
-    fn detach(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().attached.remove(&replica);
-            Ok(())
-        }
-        .boxed()
-    }
-
-    fn share(&self, _replica: ReplicaId, _namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
-    }
-
-    fn leave(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        Network::detach(self, replica)
-    }
-
-    fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>> {
-        async move { Ok(self.state().attached.iter().copied().collect()) }.boxed()
+    async fn attached(&self) -> Result<Vec<ReplicaId>, ApiError> {
+        Ok(self.state().attached.iter().copied().collect())
     }
 }
 
+#[async_trait]
 impl Volumes for FakeHost {
-    fn ensure<'a>(
-        &'a self,
-        _owner: &'a VolumeOwner,
-        _mounts: &'a [Mount],
-        _image: &'a ImageConfig,
-    ) -> BoxFuture<'a, Result<Vec<ReadyMount>, Failure>> {
-        async move { Ok(Vec::new()) }.boxed()
+    async fn ensure(
+        &self,
+        _owner: &VolumeOwner,
+        _mounts: &[Mount],
+        _image: &ImageConfig,
+    ) -> Result<Vec<ReadyMount>, Failure> {
+        Ok(Vec::new())
     }
 
-    fn remove(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().volumes_removed.insert(replica);
-            Ok(())
-        }
-        .boxed()
+    async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.state().volumes_removed.insert(replica);
+        Ok(())
     }
 
-    fn ensure_shared(
+    async fn ensure_shared(
         &self,
         replica: ReplicaId,
         volume: gantry_model::spec::SharedVolume,
-    ) -> BoxFuture<'_, Result<PathBuf, Failure>> {
-        async move { Ok(PathBuf::from(format!("/shared/{replica}/{}", volume.name))) }.boxed()
+    ) -> Result<PathBuf, Failure> {
+        Ok(PathBuf::from(format!("/shared/{replica}/{}", volume.name)))
     }
 
-    fn mount_image(
-        &self,
-        _layers: Vec<PathBuf>,
-        _subpath: Option<String>,
-    ) -> BoxFuture<'_, Result<ReadySource, Failure>> {
-        async move { Ok(ReadySource::Tmpfs { options: Vec::new() }) }.boxed()
+    async fn mount_image(&self, _layers: Vec<PathBuf>, _subpath: Option<String>) -> Result<ReadySource, Failure> {
+        Ok(ReadySource::Tmpfs { options: Vec::new() })
     }
 
-    fn release_shared(&self, _replica: ReplicaId) -> BoxFuture<'_, ()> {
-        async {}.boxed()
+    async fn release_shared(&self, _replica: ReplicaId) {}
+
+    async fn retain_anonymous(&self, replica: ReplicaId) -> Result<(), ApiError> {
+        self.state().volumes_kept.insert(replica);
+        Ok(())
     }
 
-    fn retain_anonymous(&self, replica: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().volumes_kept.insert(replica);
-            Ok(())
-        }
-        .boxed()
-    }
-
-    fn share(&self, owner: ReplicaId, target: String) -> BoxFuture<'_, Result<String, ApiError>> {
-        async move { Ok(format!("{owner}{}", target.replace('/', "-"))) }.boxed()
+    async fn share(&self, owner: ReplicaId, target: String) -> Result<String, ApiError> {
+        Ok(format!("{owner}{}", target.replace('/', "-")))
     }
 
     fn anonymous(&self, _owner: ReplicaId) -> Vec<AnonymousVolume> {
@@ -500,40 +428,16 @@ impl Volumes for FakeHost {
         Vec::new()
     }
 
-    fn named(&self, _sizes: bool) -> BoxFuture<'_, Vec<NamedVolume>> {
-        async { Vec::new() }.boxed()
+    async fn delete(&self, _name: String) -> Result<Option<String>, ApiError> {
+        Ok(None)
     }
 
-    fn create(
-        &self,
-        _name: String,
-        _labels: BTreeMap<String, String>,
-        _device: Option<VolumeDevice>,
-    ) -> BoxFuture<'_, Result<(), ApiError>> {
-        async { Ok(()) }.boxed()
-    }
-
-    fn delete(&self, _name: String) -> BoxFuture<'_, Result<Option<String>, ApiError>> {
-        async { Ok(None) }.boxed()
-    }
-
-    fn delete_anonymous(&self, _owner: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async { Ok(()) }.boxed()
-    }
-
-    fn rename(&self, _name: String, _new_name: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        async { Ok(()) }.boxed()
-    }
-
-    fn undelete(&self, copy: String) -> BoxFuture<'_, Result<String, ApiError>> {
-        async { Ok(copy) }.boxed()
-    }
-
-    fn purge(&self, _copy: String) -> BoxFuture<'_, Result<(), ApiError>> {
-        async { Ok(()) }.boxed()
+    async fn delete_anonymous(&self, _owner: ReplicaId) -> Result<(), ApiError> {
+        Ok(())
     }
 }
 
+#[async_trait]
 impl Bridge for FakeHost {
     fn adopt(&self, container: ReplicaId, address: Ipv4Addr, ports: Vec<LocalPort>) {
         let mut state = self.state();
@@ -541,66 +445,54 @@ impl Bridge for FakeHost {
         state.published.extend(ports);
     }
 
-    fn ready(&self, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<Ipv4Addr, ApiError>> {
-        async move { Ok(Ipv4Addr::new(172, 30, 0, 1)) }.boxed()
+    async fn ready(&self, _avoid: Vec<Ipv4Net>) -> Result<Ipv4Addr, ApiError> {
+        Ok(Ipv4Addr::new(172, 30, 0, 1))
     }
 
-    fn attach(&self, container: ReplicaId, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<LocalAttachment, ApiError>> {
-        async move {
-            let mut state = self.state();
-            let next = u8::try_from(state.bridged.len() + 2).expect("tests have few containers");
-            let address = *state
-                .bridged
-                .entry(container)
-                .or_insert(Ipv4Addr::new(172, 30, 0, next));
-            Ok(LocalAttachment {
-                namespace: PathBuf::from("/run/netns-local").join(container.to_string()),
-                address,
-                gateway: Ipv4Addr::new(172, 30, 0, 1),
-            })
-        }
-        .boxed()
+    async fn attach(&self, container: ReplicaId, _avoid: Vec<Ipv4Net>) -> Result<LocalAttachment, ApiError> {
+        let mut state = self.state();
+        let next = u8::try_from(state.bridged.len() + 2).expect("tests have few containers");
+        let address = *state
+            .bridged
+            .entry(container)
+            .or_insert(Ipv4Addr::new(172, 30, 0, next));
+        Ok(LocalAttachment {
+            namespace: PathBuf::from("/run/netns-local").join(container.to_string()),
+            address,
+            gateway: Ipv4Addr::new(172, 30, 0, 1),
+        })
     }
 
-    fn serve_dns(&self, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
+    async fn serve_dns(&self, _avoid: Vec<Ipv4Net>) -> Result<(), ApiError> {
+        Ok(())
     }
 
-    fn detach(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().bridged.remove(&container);
-            Ok(())
-        }
-        .boxed()
+    async fn detach(&self, container: ReplicaId) -> Result<(), ApiError> {
+        self.state().bridged.remove(&container);
+        Ok(())
     }
 
-    fn share(&self, _container: ReplicaId, _namespace: PathBuf) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move { Ok(()) }.boxed()
+    async fn share(&self, _container: ReplicaId, _namespace: PathBuf) -> Result<(), ApiError> {
+        Ok(())
     }
 
-    fn leave(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        Bridge::detach(self, container)
+    async fn leave(&self, container: ReplicaId) -> Result<(), ApiError> {
+        Bridge::detach(self, container).await
     }
 
-    fn publish(&self, ports: Vec<LocalPort>, _avoid: Vec<Ipv4Net>) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            self.state().published.extend(ports);
-            Ok(())
-        }
-        .boxed()
+    async fn publish(&self, ports: Vec<LocalPort>, _avoid: Vec<Ipv4Net>) -> Result<(), ApiError> {
+        self.state().published.extend(ports);
+        Ok(())
     }
 
-    fn withdraw(&self, container: ReplicaId) -> BoxFuture<'_, Result<(), ApiError>> {
-        async move {
-            let mut state = self.state();
-            let address = state.bridged.get(&container).copied();
-            state.published.retain(|port| Some(port.to) != address);
-            Ok(())
-        }
-        .boxed()
+    async fn withdraw(&self, container: ReplicaId) -> Result<(), ApiError> {
+        let mut state = self.state();
+        let address = state.bridged.get(&container).copied();
+        state.published.retain(|port| Some(port.to) != address);
+        Ok(())
     }
 
-    fn attached(&self) -> BoxFuture<'_, Result<Vec<ReplicaId>, ApiError>> {
-        async move { Ok(self.state().bridged.keys().copied().collect()) }.boxed()
+    async fn attached(&self) -> Result<Vec<ReplicaId>, ApiError> {
+        Ok(self.state().bridged.keys().copied().collect())
     }
 }

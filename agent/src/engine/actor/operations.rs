@@ -329,18 +329,19 @@ async fn remove(
     let id = record.id;
     context.runtime.release(id).await?;
     networks::release(context, record).await?;
+    let driver = &context.shared.drivers.volumes;
     if volumes {
-        let shared = context.volumes.shared(id).into_iter();
+        let shared = driver.shared(id).into_iter();
         for volume in shared.filter(|volume| !context.is_mounted(volume, id)) {
-            context.volumes.delete(volume).await?;
+            driver.delete(volume).await?;
         }
         // The anonymous volumes of a container that removes itself are scratch space.
         if !record.spec.auto_remove {
-            context.volumes.delete_anonymous(id).await?;
+            driver.delete_anonymous(id).await?;
         }
-        context.volumes.remove(id).await?;
+        driver.remove(id).await?;
     } else {
-        context.volumes.retain_anonymous(id).await?;
+        driver.retain_anonymous(id).await?;
     }
     let store = context.store.clone();
     let _guard = dir_lock.lock().await;

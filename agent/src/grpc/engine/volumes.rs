@@ -15,6 +15,8 @@ use gantry_proto::api::{
 };
 
 use super::super::NodeService;
+use crate::drivers::Volumes;
+use crate::drivers::volumes::NamedVolume;
 use crate::engine::filters::has_label;
 use crate::engine::journal::Attributes;
 use crate::node::report::NodeDynamicInfo;
@@ -22,9 +24,9 @@ use crate::volume_users;
 
 /// Lists all volumes with their users.
 pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume>, ApiError> {
-    let named = service.engine.context().volumes.named(sizes).await;
+    let named = service.volumes.named(sizes).await;
     let users = volume_users::list(&service.shared, &service.engine)?;
-    let volume = |named_volume: crate::drivers::NamedVolume| Volume {
+    let volume = |named_volume: NamedVolume| Volume {
         users: volume_users::names(users.iter().filter(|user| user.mounts(&named_volume.name))),
         node: service.node.clone(),
         path: named_volume.path.display().to_string(),
@@ -66,6 +68,11 @@ async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, 
     })
 }
 
+fn emit(service: &NodeService, volume: &str, action: &str) {
+    let journal = &service.engine.context().journal;
+    journal.emit(Subject::Volume, volume, action, Attributes::new());
+}
+
 pub(super) async fn list(service: &NodeService, request: &ListVolumesRequest) -> Result<ListVolumesReply, ApiError> {
     let wanted = filter(&request.filters)?;
     let volumes = all(service, request.sizes).await?;
@@ -91,13 +98,10 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
     let device = VolumeDevice::from_options(&request.options.into_iter().collect())
         .map_err(|(reason, hint)| ApiError::new(ErrorCode::Invalid, format!("volume {name}"), reason).hint(hint))?;
     let labels = request.labels.into_iter().collect();
-    let context = service.engine.context();
     let is_new = find(service, &name, false).await.is_err();
-    context.volumes.create(name.clone(), labels, device).await?;
+    service.volumes.create(name.clone(), labels, device).await?;
     if is_new {
-        context
-            .journal
-            .emit(Subject::Volume, &name, "create", Attributes::new());
+        emit(service, &name, "create");
     }
     let created = find(service, &name, false).await?;
     service.shared.dynamic_info.send_modify(|dynamic_info| {
@@ -124,13 +128,13 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
             let error = ApiError::new(ErrorCode::Conflict, volume.name.clone(), reason);
             return Err(error.hint("to remove its data for good, add --now"));
         }
-        service.engine.context().volumes.purge(volume.name).await?;
+        service.volumes.purge(volume.name).await?;
         return Ok(Empty {});
     }
     check_unused(service, &volume.name)?;
     let copy = delete(service, volume.name.clone()).await?;
     if let Some(copy) = copy.filter(|_| request.now) {
-        service.engine.context().volumes.purge(copy).await?;
+        service.volumes.purge(copy).await?;
     }
     // Only now, because deleting must work on a full disk. The leader tracks named volumes itself.
     if is_anonymous_volume(&volume.name)
@@ -143,7 +147,6 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
 }
 
 pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
-    let context = service.engine.context();
     let copy = find(service, name, false).await?;
     if CopyKind::of(name) == CopyKind::Current {
         return Err(ApiError::new(
@@ -152,10 +155,8 @@ pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalV
             "is not deleted",
         ));
     }
-    let name = context.volumes.undelete(copy.name).await?;
-    context
-        .journal
-        .emit(Subject::Volume, &name, "create", Attributes::new());
+    let name = service.volumes.undelete(copy.name).await?;
+    emit(service, &name, "create");
     let volume = find(service, &name, false).await?;
     let _ = service.shared.disk.take_deletion_mark(volume.path.as_ref());
     if !volume.anonymous {
@@ -170,8 +171,7 @@ pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalV
 /// Serves `NodeAgent.RenameVolume`.
 pub(in crate::grpc) async fn rename(service: &NodeService, name: String, new_name: String) -> Result<Empty, ApiError> {
     check_unused(service, &name)?;
-    let volumes = &service.engine.context().volumes;
-    volumes.rename(name.clone(), new_name.clone()).await?;
+    service.volumes.rename(name.clone(), new_name.clone()).await?;
     service.shared.dynamic_info.send_modify(|dynamic_info| {
         if let Some(used_at) = dynamic_info.volumes.remove(&name) {
             dynamic_info.volumes.insert(new_name.clone(), used_at);
@@ -189,8 +189,7 @@ pub(in crate::grpc) async fn rename(service: &NodeService, name: String, new_nam
 
 /// Returns the name of the deleted copy.
 async fn delete(service: &NodeService, name: String) -> Result<Option<String>, ApiError> {
-    let context = service.engine.context();
-    let copy = context.volumes.delete(name.clone()).await?;
+    let copy = service.volumes.delete(name.clone()).await?;
     let forget = |dynamic_info: &mut NodeDynamicInfo| {
         // In the same report, or a record for the volume's successor would take its lineage.
         let retired = dynamic_info.copies.remove(&name).zip(copy.clone());
@@ -203,9 +202,7 @@ async fn delete(service: &NodeService, name: String) -> Result<Option<String>, A
         dynamic_info.volumes.remove(&name).is_some() || is_copied
     };
     service.shared.dynamic_info.send_if_modified(forget);
-    context
-        .journal
-        .emit(Subject::Volume, &name, "destroy", Attributes::new());
+    emit(service, &name, "destroy");
     Ok(copy)
 }
 
@@ -231,7 +228,7 @@ pub(super) async fn prune(service: &NodeService, request: &PruneVolumesRequest) 
             }
             let copy = delete(service, volume.name.clone()).await?;
             if let Some(copy) = copy.filter(|_| request.now) {
-                service.engine.context().volumes.purge(copy).await?;
+                service.volumes.purge(copy).await?;
                 reply.freed_bytes += volume.size.unwrap_or_default().0;
             }
             reply.removed.push(volume.name);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use gantry_model::net::Ipv4Net;
+use gantry_model::{ApiError, ErrorCode};
 
 /// A failed operation on the node's network.
 #[derive(Debug, thiserror::Error)]
@@ -154,5 +155,17 @@ pub(crate) fn errno(error: &rtnetlink::Error) -> Option<nix::errno::Errno> {
     match error {
         rtnetlink::Error::NetlinkError(message) => Some(nix::errno::Errno::from_raw(message.raw_code().abs())),
         _ => None,
+    }
+}
+
+impl From<NetworkError> for ApiError {
+    fn from(error: NetworkError) -> Self {
+        let mut reason = error.to_string();
+        let mut source = std::error::Error::source(&error);
+        while let Some(inner) = source {
+            reason.push_str(&format!(": {inner}"));
+            source = inner.source();
+        }
+        Self::new(ErrorCode::Unavailable, "node network", reason)
     }
 }

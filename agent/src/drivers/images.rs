@@ -371,7 +371,7 @@ impl NodeImages {
     async fn obtain(&self, lookup: Lookup<'_>, digest: Digest) -> Result<(), ApiError> {
         let name = lookup.reference.to_string();
         if self.store.info(digest).is_err() {
-            self.fetch_named(digest, &name).await?;
+            self.fetch(digest, &name).await?;
         }
         if lookup.namespace.is_none() && lookup.reference.digest().is_none() {
             let reference = lookup.reference.clone();
@@ -497,7 +497,8 @@ impl Images for NodeImages {
             None => self.resolve(reference)?,
         };
         if self.with_store(move |store| store.info(digest)).await.is_err() {
-            self.fetch(digest, reference).await?;
+            let fetched = self.fetch(digest, reference).await;
+            fetched.map_err(|error| failure(reference, error))?;
         }
         if let Ok(parsed) = reference.parse::<ImageReference>() {
             let checked = self.check_pinned(&parsed, digest).await;

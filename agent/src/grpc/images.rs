@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use gantry_image_store::{Format, ImageInfo, ImportOptions, Selector, Store};
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::import_image_start::Format as ImportFormat;
 use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, RemoveImageReply,
@@ -14,7 +14,7 @@ use tonic::Streaming;
 
 use super::chunks::{receive_bytes, send_bytes};
 use super::engine::{emit_image_events, emit_removal_events, import_options};
-use super::{NodeService, ResponseStream, first_message, no_start};
+use super::{NodeService, ResponseStream, first_message, no_start, parse_reference};
 use crate::drivers::images::wire_info;
 use crate::host::ChunkReader;
 
@@ -103,10 +103,7 @@ fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Re
             "only an archive can be imported untagged",
         )),
         ImportFormat::Rootfs => {
-            let reference: ImageReference = start
-                .reference
-                .parse()
-                .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?;
+            let reference = parse_reference(&start.reference)?;
             let options = ImportOptions {
                 comment: Some(start.message.clone()).filter(|message| !message.is_empty()),
                 ..import_options(&start.changes)?

@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use gantry_model::object::{NodeCondition, Role};
 use gantry_model::spec::Resources;
-use gantry_model::{ApiError, ErrorCode, ReplicaId, Timestamp};
+use gantry_model::{ApiError, ErrorCode, ImageReference, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
     LogsRequest, MeasuredNode, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
@@ -118,43 +118,20 @@ impl NodeService {
     /// `NAMESPACE/ID/CONTAINER` selects one of a replica's containers.
     pub(crate) async fn target(&self, text: &str) -> Result<Target, ApiError> {
         if let Some((at, _)) = text.match_indices('/').nth(1) {
-            return self.named_container(&text[..at], &text[at + 1..]).await;
+            return self.replica(&text[..at], Some(&text[at + 1..])).await;
         }
         match self.engine.try_find(text)? {
             Some((id, entry)) => Ok(self.standalone(id, entry)),
-            None => self.replica(text).await,
+            None => self.replica(text, None).await,
         }
     }
 
     /// Like `target`, but selects the replica's container named `container`, unless that is empty.
     pub(crate) async fn container_of(&self, text: &str, container: &str) -> Result<Target, ApiError> {
-        if container.is_empty() {
-            return self.target(text).await;
+        match container {
+            "" => self.target(text).await,
+            name => self.replica(text, Some(name)).await,
         }
-        self.named_container(text, container).await
-    }
-
-    async fn named_container(&self, text: &str, container: &str) -> Result<Target, ApiError> {
-        let record = self.record(text).await?;
-        let template = &record.item.spec.template;
-        let Some(found) = template.get(container) else {
-            let all = template.init_containers.iter().chain(&template.containers);
-            let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
-            let reason = format!("has no container '{container}'");
-            let error = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
-            return Err(error.hint(format!("available containers: {}", names.join(", "))));
-        };
-        let id = record.item.id;
-        let shared = Arc::clone(&self.shared);
-        Ok(Target {
-            id: template.container_id(id, &found.name),
-            name: format!("{}/{container}", record.item.name()),
-            containers: self.containers.clone(),
-            // The record has only that of the first container, which is in the same network namespace.
-            pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
-            resources: found.resources.clone(),
-            is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
-        })
     }
 
     fn standalone(&self, id: ReplicaId, entry: ContainerHandle) -> Target {
@@ -172,6 +149,31 @@ impl NodeService {
         }
     }
 
+    /// Selects a container of a replica, by default its first.
+    async fn replica(&self, text: &str, named: Option<&str>) -> Result<Target, ApiError> {
+        let record = self.record(text).await?;
+        let template = &record.item.spec.template;
+        let container = named.unwrap_or(template.first().name.as_str());
+        let Some(found) = template.get(container) else {
+            let all = template.init_containers.iter().chain(&template.containers);
+            let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
+            let reason = format!("has no container '{container}'");
+            let error = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
+            return Err(error.hint(format!("available containers: {}", names.join(", "))));
+        };
+        let id = record.item.id;
+        let shared = Arc::clone(&self.shared);
+        Ok(Target {
+            id: template.container_id(id, &found.name),
+            name: named.map_or_else(|| record.item.name(), |name| format!("{}/{name}", record.item.name())),
+            containers: self.containers.clone(),
+            // The record has only that of the first container, which is in the same network namespace.
+            pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
+            resources: found.resources.clone(),
+            is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
+        })
+    }
+
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
         let shared = Arc::clone(&self.shared);
         let wanted = text.to_string();
@@ -179,20 +181,6 @@ impl NodeService {
         record.await?.ok_or_else(|| {
             let reason = format!("not found on node {}", self.node);
             ApiError::new(ErrorCode::NotFound, format!("container or replica {text}"), reason)
-        })
-    }
-
-    async fn replica(&self, text: &str) -> Result<Target, ApiError> {
-        let record = self.record(text).await?;
-        let id = record.item.id;
-        let shared = Arc::clone(&self.shared);
-        Ok(Target {
-            id,
-            name: record.item.name(),
-            containers: self.containers.clone(),
-            pid: record.machine.observed().pid.map(std::num::NonZeroU32::get),
-            resources: record.item.spec.template.first().resources.clone(),
-            is_active: Box::new(move || shared.outbox.phase(id).is_some_and(|phase| !phase.is_terminal())),
         })
     }
 }
@@ -253,6 +241,11 @@ fn no_start(object: &str) -> ApiError {
     ApiError::new(ErrorCode::Invalid, object, "expected a start message first")
 }
 
+fn parse_reference(text: &str) -> Result<ImageReference, ApiError> {
+    text.parse::<ImageReference>()
+        .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", error.to_string()))
+}
+
 #[tonic::async_trait]
 impl NodeAgent for NodeService {
     type LogsStream = ResponseStream<LogRecord>;
@@ -265,14 +258,12 @@ impl NodeAgent for NodeService {
 
     async fn logs(&self, request: Request<LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         authorize(&request, &[Role::Server])?;
-        let stream = logs::open(self, request.into_inner()).await;
-        stream.map(Response::new).map_err(|error| from_error(&error))
+        respond(logs::open(self, request.into_inner()).await)
     }
 
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         authorize(&request, &[Role::Server])?;
-        let stream = exec::open(self, request.into_inner()).await;
-        stream.map(Response::new).map_err(|error| from_error(&error))
+        respond(exec::open(self, request.into_inner()).await)
     }
 
     async fn port_forward(
@@ -290,8 +281,7 @@ impl NodeAgent for NodeService {
 
     async fn get_blob(&self, request: Request<GetBlobRequest>) -> Result<Response<Self::GetBlobStream>, Status> {
         authorize(&request, &[Role::Agent, Role::Server])?;
-        let stream = blobs::get(self, &request).await;
-        stream.map(Response::new).map_err(|error| from_error(&error))
+        respond(blobs::get(self, &request).await)
     }
 
     async fn describe_move(
@@ -360,8 +350,7 @@ impl NodeAgent for NodeService {
         request: Request<Streaming<ImportImageChunk>>,
     ) -> Result<Response<ImportImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
-        let reply = images::import(self, request.into_inner()).await;
-        reply.map(Response::new).map_err(|error| from_error(&error))
+        respond(images::import(self, request.into_inner()).await)
     }
 
     async fn export_image(
@@ -369,14 +358,12 @@ impl NodeAgent for NodeService {
         request: Request<ExportImageRequest>,
     ) -> Result<Response<Self::ExportImageStream>, Status> {
         authorize(&request, &[Role::Server])?;
-        let stream = images::export(self, request.into_inner());
-        stream.map(Response::new).map_err(|error| from_error(&error))
+        respond(images::export(self, request.into_inner()))
     }
 
     async fn remove_image(&self, request: Request<RemoveImageRequest>) -> Result<Response<RemoveImageReply>, Status> {
         authorize(&request, &[Role::Server])?;
-        let reply = images::remove(self, request.into_inner()).await;
-        reply.map(Response::new).map_err(|error| from_error(&error))
+        respond(images::remove(self, request.into_inner()).await)
     }
 
     async fn diagnose(&self, request: Request<Empty>) -> Result<Response<MemberReport>, Status> {

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{ResponseStream, STREAM_BUFFER};
+use super::{ResponseStream, STREAM_BUFFER, parse_reference};
 use crate::drivers::images::{Lookup, NodeImages, wire_info};
 
 /// Maximum lifetime of a compressed copy. It is released once the push completes or this process exits.
@@ -109,9 +109,7 @@ impl Registries {
         auth: &BTreeMap<String, api::RegistryAuth>,
         plain_http: bool,
     ) -> Result<Transfer, ApiError> {
-        let reference: ImageReference = reference
-            .parse()
-            .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?;
+        let reference = parse_reference(reference)?;
         let client = if plain_http {
             let mut options = self.options.clone();
             options.plain_http.insert(reference.registry().to_string());

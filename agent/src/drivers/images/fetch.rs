@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gantry_env::{Env, System};
-use gantry_image_store::{Descriptor, ManifestInfo, ManifestKind, Platform};
-use gantry_lifecycle::Failure;
+use gantry_image_store::{Descriptor, GcNode, Lease, ManifestInfo, ManifestKind, Platform, Store};
 use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, ImageReference, NodeId};
 use gantry_proto::api;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
@@ -21,7 +20,7 @@ use tokio::sync::mpsc;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use super::{NodeImages, failure};
+use super::NodeImages;
 use crate::host::ChunkReader;
 use crate::limits::{BLOB_TIMEOUT, FETCH_LEASE, FETCH_PAUSE, FETCH_ROUNDS_MAX, FETCHES_MAX};
 
@@ -48,13 +47,7 @@ struct Origin {
 
 impl NodeImages {
     /// Fetches an image. For an index, fetches the manifest for this platform.
-    pub(super) async fn fetch(&self, digest: Digest, reference: &str) -> Result<(), Failure> {
-        let fetched = self.fetch_named(digest, reference).await;
-        fetched.map_err(|error| failure(reference, error))
-    }
-
-    /// Like `fetch`, but returns the original error for callers that need its code.
-    pub(super) async fn fetch_named(&self, digest: Digest, reference: &str) -> Result<(), ApiError> {
+    pub(super) async fn fetch(&self, digest: Digest, reference: &str) -> Result<(), ApiError> {
         self.fetch_image(digest, INDEX_DEPTH_MAX).await?;
         tracing::info!(image = reference, %digest, "image fetched");
         self.refresh();
@@ -64,9 +57,7 @@ impl NodeImages {
     async fn fetch_image(&self, digest: Digest, depth: usize) -> Result<(), ApiError> {
         // Protect the content from garbage collection during the transfer.
         let lease = self.store.lease_in_memory(FETCH_LEASE);
-        lease
-            .retain(gantry_image_store::GcNode::Manifest(digest))
-            .map_err(ApiError::from)?;
+        lease.retain(GcNode::Manifest(digest))?;
         let info = self.fetch_manifest(digest, &Origin::default()).await?;
         if info.kind == ManifestKind::Index {
             let child = own_platform(&info).filter(|_| depth > 0).ok_or_else(|| {
@@ -75,7 +66,7 @@ impl NodeImages {
             })?;
             Box::pin(self.fetch_image(child, depth - 1)).await?;
         } else {
-            self.fetch_blobs(digest, &Origin::default()).await?;
+            self.fetch_blobs(&info, &Origin::default()).await?;
         }
         let committed = self.with_store(move |store| store.commit_image(digest)).await;
         drop(lease);
@@ -93,7 +84,7 @@ impl NodeImages {
             return Ok(());
         }
         let lease = self.store.lease_in_memory(FETCH_LEASE);
-        lease.retain(gantry_image_store::GcNode::Manifest(pinned))?;
+        lease.retain(GcNode::Manifest(pinned))?;
         let index = self.fetch_manifest(pinned, &Origin::default()).await?;
         if index.manifests.iter().all(|member| member.digest != image) {
             let reason = format!("{image} is not the pinned image");
@@ -111,24 +102,17 @@ impl NodeImages {
             grant,
         };
         let lease = self.store.lease_in_memory(FETCH_LEASE);
-        lease
-            .retain(gantry_image_store::GcNode::Manifest(digest))
-            .map_err(ApiError::from)?;
+        lease.retain(GcNode::Manifest(digest))?;
         let was_present = self.is_complete(digest);
-        self.fetch_manifest(digest, &origin).await?;
-        self.fetch_blobs(digest, &origin).await?;
+        let info = self.fetch_manifest(digest, &origin).await?;
+        self.fetch_blobs(&info, &origin).await?;
         let _guard = self.removal_lock.read().await;
         // The lease keeps the content of an image that was removed in the meantime.
         if !was_present || self.store.info(digest).is_err() {
             self.check_still_in_cluster(digest).await?;
         }
-        let bytes = self
-            .with_store(move |store| store.manifest(digest))
-            .await
-            .map_err(ApiError::from)?
-            .1;
-        let info = self.commit_and_pin(lease, bytes, Some(digest)).await?;
-        Ok(info)
+        let bytes = self.with_store(move |store| store.manifest(digest)).await?.1;
+        self.commit_and_pin(lease, bytes, Some(digest)).await
     }
 
     /// Fails if the manifest was removed from the cluster during the transfer, so that this node does not resurrect it.
@@ -154,29 +138,28 @@ impl NodeImages {
         holders: &[Holder],
         grant: String,
     ) -> Result<api::ImageInfo, ApiError> {
-        let info = ManifestInfo::parse(&bytes).map_err(ApiError::from)?;
+        let info = ManifestInfo::parse(&bytes)?;
         let lease = self.store.lease_in_memory(FETCH_LEASE);
         for blob in info.blobs() {
-            lease
-                .retain(gantry_image_store::GcNode::Blob(blob.digest))
-                .map_err(ApiError::from)?;
+            lease.retain(GcNode::Blob(blob.digest))?;
         }
         let origin = Origin {
             sources: holders.iter().filter_map(source).collect(),
             grant,
         };
-        let missing = info
-            .blobs()
-            .into_iter()
-            .filter(|blob| self.store.blob_size(blob.digest).is_none());
-        self.fetch_all(missing.collect(), &origin).await?;
+        let mut missing = info.blobs();
+        missing.retain(|blob| self.store.blob_size(blob.digest).is_none());
+        // Without holders, the servers are asked for a blob, because they do not know the manifest yet.
+        if let Some(first) = missing.first().map(|blob| blob.digest) {
+            self.fetch_from_holders(first, missing, &origin).await?;
+        }
         self.commit_and_pin(lease, bytes, None).await
     }
 
     /// Stores a manifest whose blobs are all present, pins it, and reports it to the cluster.
     async fn commit_and_pin(
         &self,
-        lease: gantry_image_store::Lease,
+        lease: Lease,
         bytes: Vec<u8>,
         expected: Option<Digest>,
     ) -> Result<api::ImageInfo, ApiError> {
@@ -200,33 +183,25 @@ impl NodeImages {
     /// Fetches only the manifest.
     async fn fetch_manifest(&self, digest: Digest, known: &Origin) -> Result<ManifestInfo, ApiError> {
         if self.store.blob_size(digest).is_none() {
-            self.fetch_all(vec![Descriptor::of_manifest(digest)], known).await?;
+            self.fetch_from_holders(digest, vec![Descriptor::of_manifest(digest)], known)
+                .await?;
         }
         let read = self.with_store(move |store| store.manifest(digest)).await;
         read.map(|(info, _)| info).map_err(ApiError::from)
     }
 
     /// Fetches the missing blobs that a manifest references directly.
-    async fn fetch_blobs(&self, manifest: Digest, known: &Origin) -> Result<(), ApiError> {
-        let missing = self.with_store(
-            move |store| -> Result<Vec<Descriptor>, gantry_image_store::ImageError> {
-                let (info, _) = store.manifest(manifest)?;
-                let blobs = info.blobs().into_iter();
-                Ok(blobs.filter(|blob| store.blob_size(blob.digest).is_none()).collect())
-            },
-        );
-        let missing = missing.await.map_err(ApiError::from)?;
+    async fn fetch_blobs(&self, manifest: &ManifestInfo, known: &Origin) -> Result<(), ApiError> {
+        let mut blobs = manifest.blobs();
+        let missing = move |store: &Store| {
+            blobs.retain(|blob| store.blob_size(blob.digest).is_none());
+            blobs
+        };
+        let missing = self.with_store(missing).await;
         if missing.is_empty() {
             return Ok(());
         }
-        self.fetch_from_holders(manifest, missing, known).await
-    }
-
-    async fn fetch_all(&self, blobs: Vec<Descriptor>, known: &Origin) -> Result<(), ApiError> {
-        let Some(first) = blobs.first().map(|blob| blob.digest) else {
-            return Ok(());
-        };
-        self.fetch_from_holders(first, blobs, known).await
+        self.fetch_from_holders(manifest.digest, missing, known).await
     }
 
     /// Fetches blobs from the `known` nodes, or else from those that the servers return for `wanted`. Blobs that one
@@ -275,7 +250,7 @@ impl NodeImages {
     fn check_disk_space(&self, blobs: &[Descriptor]) -> Result<(), ApiError> {
         let missing = |blob: &Descriptor| Some(blob.size?.saturating_sub(self.store.partial_len(blob.digest)));
         let needed: u64 = blobs.iter().filter_map(missing).sum();
-        let disk = self.store.disk_usage().map_err(ApiError::from)?;
+        let disk = self.store.disk_usage()?;
         let free = ByteSize(disk.total.0.saturating_sub(disk.used.0));
         if needed <= free.0 {
             return Ok(());

@@ -12,7 +12,7 @@ use gantry_model::container::ContainerStatus;
 use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
 use gantry_proto::api::{CommitContainerRequest, ImportImageReply};
 
-use super::super::NodeService;
+use super::super::{NodeService, parse_reference};
 use super::changes;
 use crate::drivers::Runtime;
 use crate::drivers::images::wire_info;
@@ -38,10 +38,7 @@ pub(super) async fn commit(
     let record = entry.record();
     let reference = match request.reference.as_str() {
         "" => None,
-        text => Some(
-            text.parse()
-                .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?,
-        ),
+        text => Some(parse_reference(text)?),
     };
     let should_pause = request.pause && record.lifecycle.state.status == ContainerStatus::Running;
     if should_pause {

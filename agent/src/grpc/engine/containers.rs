@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use gantry_model::container::{NetworkMembership, RunSpec};
+use gantry_model::container::{Container, NetworkMembership, RunSpec};
 use gantry_model::spec::{Resources, RestartPolicy};
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, Name, NameError, signal};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until as WireUntil;
 use gantry_proto::api::{
     self, ConnectNetworkRequest, CreateContainerRequest, DisconnectNetworkRequest, KillContainerRequest,
-    ListContainersReply, ListContainersRequest, PruneContainersReply, PruneContainersRequest, RenameContainerRequest,
-    StandaloneContainer, StopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
+    ListContainersReply, ListContainersRequest, PruneContainersReply, PruneContainersRequest, StopContainerRequest,
+    UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
 };
 use nix::libc;
 
@@ -30,10 +30,7 @@ pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
     Ok(RunSpec::from_proto(spec.ok_or_else(missing)?)?)
 }
 
-pub(super) async fn create(
-    service: &NodeService,
-    request: CreateContainerRequest,
-) -> Result<StandaloneContainer, ApiError> {
+pub(super) async fn create(service: &NodeService, request: CreateContainerRequest) -> Result<Container, ApiError> {
     let spec = ensure_image::pin_image_id(service, spec(request.spec)?);
     let is_local = ensure_image::is_local(service, &spec);
     let image = ensure_image::image(service, &spec, &request.registry_auth, None).await?;
@@ -45,13 +42,13 @@ pub(super) async fn create(
             .to_container(&service.engine.create(spec, image).await?.1)
     };
     container.image_pulled = !is_local;
-    Ok(container.to_proto())
+    Ok(container)
 }
 
-pub(super) async fn start(service: &NodeService, container: &str) -> Result<StandaloneContainer, ApiError> {
+pub(super) async fn start(service: &NodeService, container: &str) -> Result<Container, ApiError> {
     let (id, entry) = service.engine.find(container)?;
     service.engine.start(id, &entry, None).await?;
-    Ok(service.engine.to_container(&entry).to_proto())
+    Ok(service.engine.to_container(&entry))
 }
 
 fn parse_signal(text: &str) -> Result<i32, ApiError> {
@@ -65,7 +62,7 @@ fn parse_signal(text: &str) -> Result<i32, ApiError> {
 pub(super) async fn restart_replica(
     service: &NodeService,
     request: &StopContainerRequest,
-) -> Result<StandaloneContainer, ApiError> {
+) -> Result<Container, ApiError> {
     let record = service.record(&request.container).await?;
     let id = record.item.id;
     let shared = &service.shared;
@@ -90,14 +87,14 @@ pub(super) async fn restart_replica(
     };
     // The restart continues after a timeout, and the reply shows its state.
     let _ = tokio::time::timeout(RESTART_TIMEOUT, restarted).await;
-    inspect(service, &id.to_string())
+    service.inspect(&id.to_string())
 }
 
 pub(super) async fn stop(
     service: &NodeService,
     request: &StopContainerRequest,
     then_start: bool,
-) -> Result<StandaloneContainer, ApiError> {
+) -> Result<Container, ApiError> {
     let signal = match request.signal.as_str() {
         "" => None,
         text => Some(parse_signal(text)?),
@@ -106,45 +103,33 @@ pub(super) async fn stop(
         grace: request.grace_ms.map(DurationMs),
         signal,
     };
-    let container = service.engine.stop(&request.container, stop, then_start).await?;
-    Ok(container.to_proto())
+    service.engine.stop(&request.container, stop, then_start).await
 }
 
-pub(super) async fn kill(
-    service: &NodeService,
-    request: &KillContainerRequest,
-) -> Result<StandaloneContainer, ApiError> {
+pub(super) async fn kill(service: &NodeService, request: &KillContainerRequest) -> Result<Container, ApiError> {
     let signal = match request.signal.as_str() {
         "" => libc::SIGKILL,
         text => parse_signal(text)?,
     };
     match request.container.split_once('/') {
         Some((namespace, _)) if !namespace.is_empty() => signal_replica(service, &request.container, signal).await,
-        Some(_) | None => Ok(service.engine.kill(&request.container, signal).await?.to_proto()),
+        Some(_) | None => service.engine.kill(&request.container, signal).await,
     }
 }
 
 /// Signals the first container of a replica. If that exits, the service's restart policy applies.
-async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Result<StandaloneContainer, ApiError> {
+async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Result<Container, ApiError> {
     let record = service.record(name).await?;
     if record.machine.observed().pid.is_none() {
         let object = format!("replica {}", record.item.name());
         return Err(ApiError::new(ErrorCode::Conflict, object, "is not running"));
     }
     // The replica may be gone after the signal.
-    let reply = inspect(service, &record.item.id.to_string())?;
+    let reply = service.inspect(&record.item.id.to_string())?;
     let index = record.item.spec.template.init_containers.len();
     let id = record.container(index).1;
     service.shared.drivers.runtime.signal(id, signal).await?;
     Ok(reply)
-}
-
-pub(super) async fn freeze(
-    service: &NodeService,
-    container: &str,
-    frozen: bool,
-) -> Result<StandaloneContainer, ApiError> {
-    Ok(service.engine.freeze(container, frozen).await?.to_proto())
 }
 
 pub(super) async fn wait(
@@ -161,18 +146,7 @@ pub(super) async fn wait(
     Ok(WaitContainerReply { exit_code })
 }
 
-pub(super) async fn rename(
-    service: &NodeService,
-    request: &RenameContainerRequest,
-) -> Result<StandaloneContainer, ApiError> {
-    let container = service.engine.rename(&request.container, &request.name).await?;
-    Ok(container.to_proto())
-}
-
-pub(super) async fn connect(
-    service: &NodeService,
-    request: ConnectNetworkRequest,
-) -> Result<StandaloneContainer, ApiError> {
+pub(super) async fn connect(service: &NodeService, request: ConnectNetworkRequest) -> Result<Container, ApiError> {
     let aliases = request.aliases.iter().map(|alias| {
         let invalid = |error: NameError| ApiError::new(ErrorCode::Invalid, format!("alias {alias}"), error.to_string());
         alias.parse::<Name>().map_err(invalid)
@@ -181,31 +155,27 @@ pub(super) async fn connect(
         aliases: aliases.collect::<Result<_, _>>()?,
         ..NetworkMembership::new(request.network)
     };
-    Ok(service.engine.connect(&request.container, joined).await?.to_proto())
+    service.engine.connect(&request.container, joined).await
 }
 
 pub(super) async fn disconnect(
     service: &NodeService,
     request: DisconnectNetworkRequest,
-) -> Result<StandaloneContainer, ApiError> {
+) -> Result<Container, ApiError> {
     match service.engine.disconnect(&request.container, request.network).await {
-        Err(error) if request.force && error.code == ErrorCode::NotFound => inspect(service, &request.container),
-        disconnected => Ok(disconnected?.to_proto()),
+        Err(error) if request.force && error.code == ErrorCode::NotFound => service.inspect(&request.container),
+        disconnected => disconnected,
     }
 }
 
-pub(super) async fn update(
-    service: &NodeService,
-    request: &UpdateContainerRequest,
-) -> Result<StandaloneContainer, ApiError> {
+pub(super) async fn update(service: &NodeService, request: &UpdateContainerRequest) -> Result<Container, ApiError> {
     let resources = Option::<Resources>::from_proto(request.resources.clone())?;
     let restart = request.restart.map(RestartPolicy::from_proto).transpose()?;
     let changes = ContainerUpdate {
         resources,
         restart: restart.map(|policy| (policy, request.unless_stopped)),
     };
-    let container = service.engine.update(&request.container, changes).await?;
-    Ok(container.to_proto())
+    service.engine.update(&request.container, changes).await
 }
 
 pub(super) async fn list(
@@ -223,10 +193,6 @@ pub(super) async fn list(
     Ok(ListContainersReply {
         items: containers.to_proto(),
     })
-}
-
-pub(super) fn inspect(service: &NodeService, container: &str) -> Result<StandaloneContainer, ApiError> {
-    Ok(service.inspect(container)?.to_proto())
 }
 
 pub(super) async fn prune(

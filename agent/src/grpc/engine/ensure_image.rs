@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tonic::Status;
 
-use super::super::NodeService;
+use super::super::{NodeService, parse_reference};
 use crate::drivers::ReadyImage;
 use crate::drivers::images::Lookup;
 
@@ -84,8 +84,7 @@ async fn fetch_from_cluster(service: &NodeService, spec: &RunSpec) -> Result<boo
 
 /// Returns whether the store has the image, for `platform` if given.
 fn is_present(service: &NodeService, reference: &str, platform: Option<&str>) -> Result<bool, ApiError> {
-    let parsed: Result<ImageReference, _> = reference.parse();
-    let parsed = parsed.map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?;
+    let parsed = parse_reference(reference)?;
     let store = service.images.store();
     let Some(digest) = store.resolve(&parsed) else {
         return Ok(false);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
-use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
+use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, TagImageRequest,
@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::image_users;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER};
+use super::super::{image_users, parse_reference};
 use super::events;
 use crate::drivers::images::wire_info;
 use crate::engine::filters;
@@ -140,9 +140,7 @@ pub(super) async fn history(service: &NodeService, image: &str) -> Result<api::I
 }
 
 pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Result<Empty, ApiError> {
-    let reference: Result<ImageReference, _> = request.reference.parse();
-    let reference =
-        reference.map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", format!("{error}")))?;
+    let reference = parse_reference(&request.reference)?;
     if reference.digest().is_some() {
         let reason = "a reference with a digest cannot be used as a tag";
         return Err(ApiError::new(

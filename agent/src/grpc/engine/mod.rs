@@ -12,7 +12,9 @@ mod stats;
 pub(super) mod volumes;
 
 use gantry_model::ApiError;
+use gantry_model::container::Container;
 use gantry_model::object::Role;
+use gantry_proto::Convert;
 use gantry_proto::api::engine_server::Engine;
 use gantry_proto::api::{
     self, AttachInput, AttachOutput, BuildInput, BuildOutput, Chunk, CommitContainerRequest, ConnectNetworkRequest,
@@ -20,16 +22,15 @@ use gantry_proto::api::{
     DisconnectNetworkRequest, Empty, ImageRequest, ImportImageReply, KillContainerRequest, ListContainersRequest,
     ListVolumesRequest, PruneContainersReply, PruneContainersRequest, PruneImagesReply, PruneImagesRequest,
     PruneVolumesReply, PruneVolumesRequest, PullImageRequest, PushImageRequest, RemoveContainerRequest,
-    RemoveVolumeRequest, RenameContainerRequest, StatsContainersRequest, StopContainerRequest, TagImageRequest,
-    TopContainerReply, TopContainerRequest, TransferProgress, UpdateContainerRequest, VerifyImagesRequest,
-    VolumeRequest, WaitContainerReply, WaitContainerRequest, WatchEventsRequest,
+    RemoveVolumeRequest, RenameContainerRequest, StandaloneContainer, StatsContainersRequest, StopContainerRequest,
+    TagImageRequest, TopContainerReply, TopContainerRequest, TransferProgress, UpdateContainerRequest,
+    VerifyImagesRequest, VolumeRequest, WaitContainerReply, WaitContainerRequest, WatchEventsRequest,
 };
-use gantry_rpc::status::from_error;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(super) use self::changes::import_options;
 pub(super) use self::events::{emit_image_events, emit_removal_events};
-use super::{NodeService, ResponseStream, authorize};
+use super::{NodeService, ResponseStream, authorize, respond};
 
 /// Authorizes a request and unwraps it. Servers act on behalf of users they have already authorized.
 fn authorized<T>(request: Request<T>) -> Result<T, Status> {
@@ -37,8 +38,8 @@ fn authorized<T>(request: Request<T>) -> Result<T, Status> {
     Ok(request.into_inner())
 }
 
-fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
-    result.map(Response::new).map_err(|error| from_error(&error))
+fn respond_with(container: Result<Container, ApiError>) -> Result<Response<StandaloneContainer>, Status> {
+    respond(container.map(|container| container.to_proto()))
 }
 
 fn ingress_report(report: gantry_ingress::Report) -> api::IngressReportReply {
@@ -86,30 +87,30 @@ impl Engine for NodeService {
     async fn create_container(
         &self,
         request: Request<CreateContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::create(self, authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::create(self, authorized(request)?).await)
     }
 
     async fn start_container(
         &self,
         request: Request<ContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::start(self, &authorized(request)?.container).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::start(self, &authorized(request)?.container).await)
     }
 
     async fn stop_container(
         &self,
         request: Request<StopContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::stop(self, &authorized(request)?, false).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::stop(self, &authorized(request)?, false).await)
     }
 
     async fn restart_container(
         &self,
         request: Request<StopContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
+    ) -> Result<Response<StandaloneContainer>, Status> {
         let request = authorized(request)?;
-        respond(match request.container.split_once('/') {
+        respond_with(match request.container.split_once('/') {
             Some((namespace, _)) if !namespace.is_empty() => containers::restart_replica(self, &request).await,
             Some(_) | None => containers::stop(self, &request, true).await,
         })
@@ -118,22 +119,22 @@ impl Engine for NodeService {
     async fn kill_container(
         &self,
         request: Request<KillContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::kill(self, &authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::kill(self, &authorized(request)?).await)
     }
 
     async fn pause_container(
         &self,
         request: Request<ContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::freeze(self, &authorized(request)?.container, true).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(self.engine.freeze(&authorized(request)?.container, true).await)
     }
 
     async fn unpause_container(
         &self,
         request: Request<ContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::freeze(self, &authorized(request)?.container, false).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(self.engine.freeze(&authorized(request)?.container, false).await)
     }
 
     async fn wait_container(
@@ -155,29 +156,30 @@ impl Engine for NodeService {
     async fn rename_container(
         &self,
         request: Request<RenameContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::rename(self, &authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        let request = authorized(request)?;
+        respond_with(self.engine.rename(&request.container, &request.name).await)
     }
 
     async fn connect_network(
         &self,
         request: Request<ConnectNetworkRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::connect(self, authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::connect(self, authorized(request)?).await)
     }
 
     async fn disconnect_network(
         &self,
         request: Request<DisconnectNetworkRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::disconnect(self, authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::disconnect(self, authorized(request)?).await)
     }
 
     async fn update_container(
         &self,
         request: Request<UpdateContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::update(self, &authorized(request)?).await)
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(containers::update(self, &authorized(request)?).await)
     }
 
     async fn list_containers(
@@ -190,8 +192,8 @@ impl Engine for NodeService {
     async fn inspect_container(
         &self,
         request: Request<ContainerRequest>,
-    ) -> Result<Response<api::StandaloneContainer>, Status> {
-        respond(containers::inspect(self, &authorized(request)?.container))
+    ) -> Result<Response<StandaloneContainer>, Status> {
+        respond_with(self.inspect(&authorized(request)?.container))
     }
 
     async fn prune_containers(

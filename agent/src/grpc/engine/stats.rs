@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_cgroup::Stats;
@@ -20,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
 use crate::drivers::handle_error::to_api_error;
 use crate::host::blocking;
+use crate::host::capacity::meminfo_value;
 
 /// Interval between samples of a stats stream.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -112,9 +112,7 @@ fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {
 
 fn node_memory() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    kib.unwrap_or(0) << 10
+    meminfo_value(&text, "MemTotal:").unwrap_or_default().0
 }
 
 /// Returns the bytes received and sent on all interfaces except loopback (proc_net_dev(5)).
@@ -147,10 +145,9 @@ pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> 
         ));
     }
     let now = service.shared.clock.now();
-    let handle = Arc::new(target);
     blocking(move || {
-        let opened = handle.containers.handle(handle.id)?;
-        let mut pids = opened.processes().map_err(|error| to_api_error(handle.id, &error))?;
+        let opened = target.containers.handle(target.id)?;
+        let mut pids = opened.processes().map_err(|error| to_api_error(target.id, &error))?;
         pids.sort_unstable();
         if !request.options.is_empty() {
             return run_ps(&request.options, &pids);

@@ -6,27 +6,15 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use gantry_kube_translate::ObjectKey;
 use gantry_rpc::task;
 
-use super::selection::Cursor;
+use super::selection::{Cursor, Position};
 
 /// Maximum number of kept cursors. Each holds a state and the keys of the remaining objects.
 const KEPT_MAX: usize = 8;
 
 /// How long a cursor is kept. Clients ask for the next page as soon as they have decoded one.
 const KEPT_FOR: Duration = Duration::from_secs(5);
-
-/// Everything that determines a cursor. Selectors do not, because they apply to its candidates.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Position {
-    /// The type, as its API version and plural.
-    pub resource: (String, String),
-    /// The authorized namespace and name.
-    pub scope: ObjectKey,
-    pub revision: u64,
-    pub after: ObjectKey,
-}
 
 /// The cursors of incomplete lists, oldest first.
 #[derive(Clone, Default)]

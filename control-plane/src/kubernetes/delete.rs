@@ -11,6 +11,7 @@ use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
+use super::admission::Admission;
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::format::Format;
 use super::input::is_dry_run;
@@ -18,7 +19,6 @@ use super::read::{Page, respond};
 use super::request::{Request, cost_of, read_body};
 use super::response::{self, invalid_options};
 use super::selection::Selection;
-use super::webhooks::Admission;
 use crate::context::Cost;
 
 const OPTIONS: &str = "DeleteOptions";

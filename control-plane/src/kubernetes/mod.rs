@@ -4,6 +4,7 @@
 //! is looked up or its body is read.
 //! Out of scope: what objects look like (`gantry-kube-objects`) and what they make the cluster do (`gantry-kube-translate`).
 
+mod admission;
 mod catalog;
 mod commit;
 mod cursors;

@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use super::input::set_type;
 use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
-use super::{response, tokens};
+use super::response;
+use super::tokens::{self, user_info};
 
 /// The paths other than those of objects that every user may get, with everything below them.
 const OPEN_PATHS: [&str; 7] = ["/api", "/apis", "/healthz", "/livez", "/openapi", "/readyz", "/version"];
@@ -139,9 +140,4 @@ fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) ->
     }
     let paths = json!({"verbs": ["get"], "nonResourceURLs": OPEN_PATHS});
     json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": items > RULE_ITEMS_MAX})
-}
-
-/// Returns a principal as a `UserInfo`.
-pub fn user_info(principal: &Principal) -> Value {
-    json!({"username": principal.name, "groups": principal.groups})
 }

@@ -10,7 +10,6 @@ use gantry_state::State;
 use serde_json::Value;
 
 use super::catalog::Served;
-use super::cursors::Position;
 use super::format::Format;
 use super::request::Request;
 use super::response::{append, cluster_error};
@@ -160,4 +159,15 @@ impl Cursor {
     pub fn remaining(&self) -> usize {
         self.entries.len()
     }
+}
+
+/// Everything that determines a cursor. Selectors do not, because they apply to its candidates.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Position {
+    /// The type, as its API version and plural.
+    pub resource: (String, String),
+    /// The authorized namespace and name.
+    pub scope: ObjectKey,
+    pub revision: u64,
+    pub after: ObjectKey,
 }

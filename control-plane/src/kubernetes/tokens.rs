@@ -2,6 +2,7 @@
 
 use axum::body::Body;
 use axum::response::Response;
+use gantry_auth::Principal;
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::schema::Schemas;
 use gantry_kube_objects::webhook::Operation;
@@ -12,12 +13,11 @@ use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
+use super::admission::Admission;
 use super::commit::{Commit, Outcome};
 use super::input::{is_dry_run, set_type};
 use super::request::{Request, cost_of, read_body};
 use super::response;
-use super::reviews::user_info;
-use super::webhooks::Admission;
 use crate::access::token_holder;
 
 const API_VERSION: &str = "authentication.k8s.io/v1";
@@ -104,4 +104,9 @@ fn holder(state: &State, token: &str, now: Timestamp) -> Option<(Value, Vec<Stri
         user.set("extra", extra);
     }
     Some((user, holder.audiences))
+}
+
+/// Returns a principal as a `UserInfo`.
+pub fn user_info(principal: &Principal) -> Value {
+    json!({"username": principal.name, "groups": principal.groups})
 }

@@ -11,6 +11,7 @@ use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
 use serde_json::Value;
 
+use super::admission::Admission;
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
 use super::format::Format;
 use super::input::{Content, Input};
@@ -18,7 +19,6 @@ use super::read::respond;
 use super::request::{Request, cost_of, read_body};
 use super::route::Verb;
 use super::scale;
-use super::webhooks::Admission;
 use crate::context::Cost;
 use crate::current_call::Call;
 

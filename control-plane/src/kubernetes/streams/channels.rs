@@ -6,7 +6,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::spdy::{self, Codec, Frame};
-use super::upgrade::CHUNK_BYTES;
 
 /// In `v5.channel.k8s.io`, a message on this channel closes the channel that it names.
 const CLOSE_CHANNEL: u8 = 255;
@@ -131,3 +130,6 @@ impl Writer {
         drop(self.outgoing.send(frame).await);
     }
 }
+
+/// The size of reads, and of the messages to an agent.
+pub const CHUNK_BYTES: usize = 32 << 10;

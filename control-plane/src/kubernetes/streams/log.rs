@@ -19,7 +19,7 @@ use gantry_state::State;
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
 
-use super::upgrade::CHUNK_BYTES;
+use super::channels::CHUNK_BYTES;
 use super::{Denied, Pod, agent_failure};
 use crate::context::Context;
 use crate::kubernetes::response::unserved_type;

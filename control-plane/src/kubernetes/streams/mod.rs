@@ -25,9 +25,9 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 pub use self::upgrade::Sessions;
+use super::admission::Admission;
 use super::request::Request;
 use super::response::cluster_error;
-use super::webhooks::Admission;
 use crate::operations::exec::node_of;
 
 /// Completes when the caller loses access or the server stops.

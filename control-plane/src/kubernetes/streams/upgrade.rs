@@ -26,7 +26,7 @@ use tokio_util::io::{InspectReader, ReaderStream};
 use tokio_util::sync::CancellationToken;
 
 use super::QUEUE_MAX;
-use super::channels::{Connection, Framing};
+use super::channels::{CHUNK_BYTES, Connection, Framing};
 use crate::current_call::Call;
 use crate::kubernetes::response::retryable;
 
@@ -38,9 +38,6 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// What a WebSocket queues for its client: more than any output of an agent, which has at most 256 KiB.
 const WRITE_BUFFER_BYTES_MAX: usize = 512 << 10;
-
-/// The size of reads, and of the messages to an agent.
-pub const CHUNK_BYTES: usize = 32 << 10;
 
 /// How long an idle WebSocket waits before a heartbeat. kubectl gives up after 61 s without one, and its own pings are not read
 /// while a container does not read its input.

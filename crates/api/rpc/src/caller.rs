@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 use crate::Revocations;
-use crate::limiter::Share;
+use crate::ledger::Share;
 use crate::status::{self, Rejection};
 
 /// The only gRPC method that needs no certificate.

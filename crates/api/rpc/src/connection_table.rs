@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::limiter::Account;
+use crate::ledger::Account;
 use crate::limits::HANDSHAKES_PER_ADDRESS_MAX;
 
 /// A bounded table of connections. Clones share it.

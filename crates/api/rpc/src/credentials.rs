@@ -5,36 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use gantry_model::ApiError;
-use gantry_pki::{Identity, PkiError};
+use gantry_pki::Identity;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use crate::{Revocations, tls};
-
-/// An identity that cannot be used for TLS.
-#[derive(Debug, thiserror::Error)]
-pub enum CredentialsError {
-    /// A PEM block is corrupt.
-    #[error(transparent)]
-    Identity(#[from] PkiError),
-    /// The key does not match the certificate, or its algorithm is not supported by TLS.
-    #[error("failed to use the certificate of {identity} for TLS: {source}")]
-    Tls {
-        /// The identity.
-        identity: String,
-        /// The cause.
-        source: rustls::Error,
-    },
-    /// The CA certificate is invalid.
-    #[error("invalid CA certificate: {0}")]
-    Ca(String),
-}
-
-impl From<CredentialsError> for ApiError {
-    fn from(error: CredentialsError) -> Self {
-        ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string())
-    }
-}
+use crate::Revocations;
+use crate::tls::{self, CredentialsError};
 
 /// The active identity, shared by all listeners and clients. A replacement applies to all clones.
 #[derive(Clone)]

@@ -16,18 +16,15 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use futures::future::BoxFuture;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{Stream, StreamExt};
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, DurationMs, NodeId};
 use gantry_proto::api::Chunk;
-use gantry_proto::internal::reverse_tunnels_client::ReverseTunnelsClient;
 use tokio::io::{DuplexStream, Join};
 use tokio_util::io::{ReaderStream, StreamReader};
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Status, Streaming};
+use tonic::Streaming;
 
-use crate::limits::{CONNECT_TIMEOUT, STREAM_WINDOW_BYTES};
-use crate::{Channels, Remote, ServerPool, status};
+use crate::limits::STREAM_WINDOW_BYTES;
 
 /// The header of `ReverseTunnels.Forward` that has the target's ID, as a decimal number.
 pub const NODE_HEADER: &str = "gantry-tunnel-node";
@@ -119,47 +116,6 @@ pub async fn splice(first: ReverseTunnel, second: ReverseTunnel) {
 pub trait TunnelOpener: Send + Sync + 'static {
     /// Returns a tunnel to the agent of a node, or an error within a few seconds.
     fn open(&self, node: NodeId) -> BoxFuture<'_, Result<ReverseTunnel, ApiError>>;
-}
-
-/// An agent asks the first server that it can reach.
-impl TunnelOpener for ServerPool {
-    fn open(&self, node: NodeId) -> BoxFuture<'_, Result<ReverseTunnel, ApiError>> {
-        forward(self, node).boxed()
-    }
-}
-
-async fn forward(servers: &ServerPool, node: NodeId) -> Result<ReverseTunnel, ApiError> {
-    let mut last_error = servers.no_address();
-    let addresses = servers.addresses();
-    for address in addresses.iter() {
-        let (writer, messages) = TunnelWriter::with_messages();
-        let mut request = Request::new(messages);
-        request.metadata_mut().insert(NODE_HEADER, MetadataValue::from(node.0));
-        let mut client = ReverseTunnelsClient::new(servers.channels().tunnel_channel(address));
-        let response = tokio::time::timeout(CONNECT_TIMEOUT + OPEN_TIMEOUT, client.forward(request)).await;
-        let status = match response {
-            Ok(Ok(response)) => return Ok(writer.join(response.into_inner())),
-            Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("the server did not respond"),
-        };
-        last_error = status::to_error(&status, &Remote::AnyServer.object(address));
-        // Another server would ask the same leader.
-        if status::is_from_peer(&status) && last_error.code == ErrorCode::Unavailable {
-            break;
-        }
-    }
-    Err(last_error)
-}
-
-/// Opens the tunnel that a server has asked this agent for.
-pub(crate) async fn offer(channels: &Channels, server: &str) -> Result<ReverseTunnel, ApiError> {
-    let (writer, messages) = TunnelWriter::with_messages();
-    let mut client = ReverseTunnelsClient::new(channels.tunnel_channel(server));
-    let response = tokio::time::timeout(OPEN_TIMEOUT, client.offer(Request::new(messages))).await;
-    match response.unwrap_or_else(|_| Err(Status::unavailable("the server did not respond"))) {
-        Ok(response) => Ok(writer.join(response.into_inner())),
-        Err(status) => Err(status::to_error(&status, &Remote::AnyServer.object(server))),
-    }
 }
 
 /// A member's way to tunnels, and the nodes that have recently needed one.

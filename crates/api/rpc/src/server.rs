@@ -28,8 +28,8 @@ use nix::sys::socket::{Backlog, listen};
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{OwnedSemaphorePermit, broadcast};
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 use tokio_util::either::Either;
@@ -49,9 +49,9 @@ use crate::limits::{
 };
 use crate::liveness::enable_keepalive;
 use crate::paced::PacedStream;
-use crate::reverse_tunnel::{self, ReverseTunnel};
+use crate::reverse_tunnel::ReverseTunnel;
 use crate::tls::{ALPN_AGENT, ALPN_HTTP2, ALPN_TUNNEL};
-use crate::{AgentRuntime, Caller, Channels, Credentials};
+use crate::{AgentRuntime, Caller, Channels, Credentials, tunnel_client};
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted until others are closed.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -139,7 +139,7 @@ impl Shared {
             let channels = channels.clone();
             let shared = self.clone();
             self.spawn(&Handle::current(), evicted, async move {
-                let offered = reverse_tunnel::offer(&channels, &server).await;
+                let offered = tunnel_client::offer(&channels, &server).await;
                 let tunnel = offered.inspect_err(|error| tracing::debug!(%error, "failed to open a reverse tunnel"));
                 receive(Either::Right(tunnel.ok()?), remote, slot, shared).await
             });

@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
+use gantry_model::ApiError;
 use gantry_model::object::Role;
-use gantry_pki::{CaDigest, Identity, certificates_der, private_key_der};
+use gantry_pki::{CaDigest, Identity, PkiError, certificates_der, private_key_der};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
@@ -17,8 +18,6 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme,
     SupportedProtocolVersion,
 };
-
-use crate::CredentialsError;
 
 const VERSIONS: [&SupportedProtocolVersion; 1] = [&rustls::version::TLS13];
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
@@ -161,5 +160,30 @@ impl ServerCertVerifier for PinnedCaVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// An identity that cannot be used for TLS.
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    /// A PEM block is corrupt.
+    #[error(transparent)]
+    Identity(#[from] PkiError),
+    /// The key does not match the certificate, or its algorithm is not supported by TLS.
+    #[error("failed to use the certificate of {identity} for TLS: {source}")]
+    Tls {
+        /// The identity.
+        identity: String,
+        /// The cause.
+        source: rustls::Error,
+    },
+    /// The CA certificate is invalid.
+    #[error("invalid CA certificate: {0}")]
+    Ca(String),
+}
+
+impl From<CredentialsError> for ApiError {
+    fn from(error: CredentialsError) -> Self {
+        ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string())
     }
 }

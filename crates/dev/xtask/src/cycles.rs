@@ -13,6 +13,9 @@ type ItemPath<'a> = Vec<&'a str>;
 /// For each submodule of one module, the siblings that it imports, each with a file that does.
 type Graph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
 
+/// Sibling modules of which neither may import the other, with the module that has what they share.
+const SEPARATE: &[(&str, [&str; 2], &str)] = &[("control-plane/src", ["grpc", "kubernetes"], "operations")];
+
 /// Returns findings as `path: message`.
 pub fn check(sources: &[Source]) -> Vec<String> {
     let modules: BTreeMap<_, _> = sources.iter().filter_map(Module::parse).collect();
@@ -29,6 +32,15 @@ pub fn check(sources: &[Source]) -> Vec<String> {
     }
     let mut findings = Vec::new();
     for (parent, mut graph) in graphs {
+        for (dir, [first, second], shared) in SEPARATE.iter().filter(|(dir, ..)| parent == [*dir]) {
+            for (from, to) in [(first, second), (second, first)] {
+                if let Some(file) = graph.get(from).and_then(|imports| imports.get(to)) {
+                    findings.push(format!(
+                        "{dir}/{file}: must not import {to}; move what both need to {shared}"
+                    ));
+                }
+            }
+        }
         while let Some(cycle) = remove_cycle(&mut graph) {
             findings.push(format!("{}: import cycle: {cycle}", parent.join("/")));
         }
@@ -175,6 +187,16 @@ fn first_import<'a>(graph: &Graph<'a>, module: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn neither_api_may_import_the_other() {
+        let sources = [("grpc", ""), ("kubernetes", "use crate::grpc::Service;")].map(|(name, text)| Source {
+            path: format!("control-plane/src/{name}/mod.rs"),
+            text: text.to_string(),
+        });
+        let expected = "control-plane/src/kubernetes/mod.rs: must not import grpc; move what both need to operations";
+        assert_eq!(check(&sources), [expected]);
+    }
 
     #[test]
     fn cycles_are_found_through_use_trees_submodules_and_reexports() {

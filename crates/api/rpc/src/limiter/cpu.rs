@@ -22,7 +22,8 @@ use gantry_env::{Env, System};
 use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
-use super::{Account, lock};
+use super::Account;
+use crate::ledger::lock;
 
 /// An account may use a worker for one part in this many. Its use is a debt, which is repaid after this many times as long.
 const DUTY_DIVISOR: u64 = 10;

@@ -6,7 +6,6 @@
 //! Out of scope: authorization. An account only decides who pays for a request.
 
 mod cpu;
-mod ledger;
 mod refusal;
 mod request;
 mod response;
@@ -15,7 +14,7 @@ mod route;
 mod tests;
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -33,12 +32,12 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cpu::Executor;
 use self::cpu::Scheduler;
-pub use self::ledger::{Account, Class, Reservation, Share};
-use self::ledger::{Ledger, OpenRequest};
 pub use self::refusal::OVERLOADED_CAUSE;
 use self::refusal::Refusal;
 use self::route::Route;
 use crate::connection_table::{ConnectionTable, Slot};
+pub use crate::ledger::{Account, Class, Reservation, Share};
+use crate::ledger::{Ledger, OpenRequest, lock};
 use crate::limits::{
     ANONYMOUS_CONNECTIONS_MAX, CERTIFIED_STREAM_WINDOW_BYTES, NODES_PER_SCALE_STEP, SMALL_STREAM_WINDOW_BYTES,
     USER_CONNECTIONS_MAX,
@@ -335,8 +334,4 @@ pub(crate) fn anonymous_account(kind: &str, address: IpAddr) -> Account {
         address @ IpAddr::V4(_) => address,
     };
     Account::new(Class::Anonymous, &format!("{kind} at {address}"))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

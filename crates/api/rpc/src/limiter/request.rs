@@ -16,7 +16,8 @@ use hyper::{Version, header};
 
 use super::refusal::Refusal;
 use super::route::Input;
-use super::{Connection, Reservation, Share, Ticket, lock};
+use super::{Connection, Reservation, Share, Ticket};
+use crate::ledger::lock;
 use crate::limits::{
     READ_TIMEOUT, SMALL_STREAM_WINDOW_BYTES, STREAM_READ_TIMEOUT, WINDOWS_PER_CONNECTION, transfer_time,
 };

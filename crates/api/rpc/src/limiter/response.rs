@@ -17,11 +17,11 @@ use hyper::body::{Body as _, Frame};
 use hyper::header::{HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use tokio_util::sync::CancellationToken;
 
-use super::ledger::{Unsent, WriteDeadline};
 use super::refusal::Refusal;
 use super::route::{Output, Protocol};
 use super::{Class, Repeatable, Reservation, Share, Ticket};
 use crate::http::add_security_headers;
+use crate::ledger::{Unsent, WriteDeadline};
 use crate::limits::{REQUEST_BYTES, WRITE_TIMEOUT, transfer_time};
 
 /// The capacity up to which the buffer of tonic's encoder is not counted. It combines small messages to 32 KiB.

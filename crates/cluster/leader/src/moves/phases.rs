@@ -4,13 +4,14 @@
 //! source that is down reports nothing, so its users must then be fenced, or declared stopped by an operator.
 //! **Invariant:** they go back only while the source is still sealed, and no user can have run on the target.
 
+use gantry_model::DurationMs;
 use gantry_model::volume_move::{CopyState, MovePhase, Origin, VolumeMove};
-use gantry_model::{DurationMs, NodeId};
 use gantry_reconcile::View;
 use gantry_reconcile::moves::{MoveGroup, is_evacuating, is_given_up, stop_blocker, unfenced_user, users};
 use gantry_state::{State, Transaction};
 
-use super::{recovery, writes};
+use super::recovery::{self, reported};
+use super::writes;
 
 /// How long some users stay stopped while a disruption budget keeps another one running.
 const STOP_WAIT_MAX: DurationMs = DurationMs::secs(60);
@@ -45,12 +46,6 @@ pub(super) fn advance(view: &View<'_>, record: &VolumeMove) -> Option<Transactio
         MovePhase::Recovering => recovery::resolve(state, now, record),
         MovePhase::Retiring | MovePhase::Done | MovePhase::Aborted | MovePhase::Standby => None,
     }
-}
-
-/// Returns the state that a node reports, unless its last action has failed. A node that holds nothing may never repeat that action.
-pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
-    let report = state.move_report(node, record.id())?;
-    (report.error.is_none() || report.state == CopyState::Idle).then_some(report.state)
 }
 
 /// Returns the next phase of a move that can be cancelled, `None` to wait, or why it is aborted.

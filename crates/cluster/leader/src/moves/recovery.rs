@@ -5,11 +5,10 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_move::{CopyState, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
-use gantry_model::{ByteSize, Name, ObjectRef, Timestamp};
+use gantry_model::{ByteSize, Name, NodeId, ObjectRef, Timestamp};
 use gantry_reconcile::copies;
 use gantry_state::{NewEvent, Op, State, Transaction};
 
-use super::phases::reported;
 use super::writes;
 use crate::volumes::deletion;
 
@@ -135,4 +134,10 @@ pub(super) fn resolve(state: &State, now: Timestamp, record: &VolumeMove) -> Opt
         (CopyState::Sealed, Some(CopyState::Idle)) => revert(),
         _ => None,
     }
+}
+
+/// Returns the state that a node reports, unless its last action has failed. A node that holds nothing may never repeat that action.
+pub(super) fn reported(state: &State, node: NodeId, record: &VolumeMove) -> Option<CopyState> {
+    let report = state.move_report(node, record.id())?;
+    (report.error.is_none() || report.state == CopyState::Idle).then_some(report.state)
 }

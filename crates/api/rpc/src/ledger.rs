@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::lock;
 use crate::limits::{ANONYMOUS_CONNECTIONS_MAX, CONNECTION_BYTES, FLOOD_BYTES_MAX, USER_CONNECTIONS_MAX};
 use crate::status;
 
@@ -70,7 +69,7 @@ impl Account {
         }
     }
 
-    pub(super) fn with_class(self, class: Class) -> Self {
+    pub(crate) fn with_class(self, class: Class) -> Self {
         Self { class, ..self }
     }
 }
@@ -84,7 +83,7 @@ struct Limits {
 
 impl Class {
     /// Returns the class whose pool this one uses.
-    pub(super) const fn pool(self) -> Self {
+    pub(crate) const fn pool(self) -> Self {
         match self {
             Self::Namespace => Self::User,
             Self::Anonymous | Self::User | Self::Admin | Self::Agent | Self::Tunnel | Self::Server => self,
@@ -92,7 +91,7 @@ impl Class {
     }
 
     /// Returns whether this is a class of members or admins, who are never evicted or throttled.
-    pub(super) const fn is_reserved(self) -> bool {
+    pub(crate) const fn is_reserved(self) -> bool {
         matches!(self, Self::Admin | Self::Agent | Self::Tunnel | Self::Server)
     }
 
@@ -148,7 +147,7 @@ struct Usage {
 
 /// The accounts of one process.
 #[derive(Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     scale: AtomicUsize,
     /// By class.
     pools: [Usage; 7],
@@ -159,14 +158,14 @@ pub(super) struct Ledger {
 }
 
 /// When a part of a response must have been sent.
-pub(super) struct WriteDeadline {
+pub(crate) struct WriteDeadline {
     /// A monotonic time.
-    pub(super) due: DurationMs,
+    pub(crate) due: DurationMs,
     /// Whether it applies only while the account's other streams have to wait.
-    pub(super) may_pause: bool,
-    pub(super) share: Share,
+    pub(crate) may_pause: bool,
+    pub(crate) share: Share,
     /// Closes the connection, because HTTP/2 offers no way to discard data that is already queued.
-    pub(super) abort: CancellationToken,
+    pub(crate) abort: CancellationToken,
 }
 
 struct Balance {
@@ -192,31 +191,31 @@ pub struct Reservation {
 }
 
 /// A part of a response that counts against a share until this is dropped.
-pub(super) struct Unsent {
+pub(crate) struct Unsent {
     share: Share,
     bytes: usize,
     deadline: u64,
 }
 
 /// A request that can be evicted until this is dropped.
-pub(super) struct OpenRequest {
+pub(crate) struct OpenRequest {
     share: Share,
     number: u64,
 }
 
 /// A refusal that counts against a share until this is dropped.
-pub(super) struct UnsentRefusal(Share);
+pub(crate) struct UnsentRefusal(Share);
 
 impl Ledger {
-    pub(super) fn scale(&self) -> usize {
+    pub(crate) fn scale(&self) -> usize {
         self.scale.load(Relaxed).max(1)
     }
 
-    pub(super) fn set_scale(&self, scale: usize) {
+    pub(crate) fn set_scale(&self, scale: usize) {
         self.scale.store(scale, Relaxed);
     }
 
-    pub(super) fn share(self: &Arc<Self>, account: Account) -> Share {
+    pub(crate) fn share(self: &Arc<Self>, account: Account) -> Share {
         let mut balances = lock(&self.balances);
         if let Some(balance) = balances.get(&account).and_then(Weak::upgrade) {
             return Share(balance);
@@ -258,7 +257,7 @@ impl Ledger {
     }
 
     /// Closes the connections that have missed a write deadline, and forgets idle accounts.
-    pub(super) fn sweep(&self, now: DurationMs) {
+    pub(crate) fn sweep(&self, now: DurationMs) {
         lock(&self.balances).retain(|_, balance| balance.strong_count() > 0);
         for deadline in lock(&self.deadlines).values() {
             if deadline.due <= now && !(deadline.may_pause && deadline.share.has_room()) {
@@ -293,23 +292,23 @@ impl Share {
         self.0.turn.lock().await
     }
 
-    pub(super) fn account(&self) -> &Account {
+    pub(crate) fn account(&self) -> &Account {
         &self.0.account
     }
 
     /// Returns the error for a request that does not fit now.
-    pub(super) fn overloaded(&self) -> ApiError {
+    pub(crate) fn overloaded(&self) -> ApiError {
         status::overloaded(&self.0.account.name)
     }
 
     /// Returns whether a response that already exists may wait for the client. An account can always receive one, whatever its size.
-    pub(super) fn admits_response(&self, bytes: usize) -> bool {
+    pub(crate) fn admits_response(&self, bytes: usize) -> bool {
         let is_first = self.0.usage.unsent.load(Relaxed) == 0;
         is_first || self.reserve(bytes).is_ok()
     }
 
     /// Returns whether a stream may produce more.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         let limits = self.limits();
         let [own, pool] = self.usages().map(|usage| usage.unsent.load(Relaxed));
         let is_small = own < limits.pool / SMALL_UNSENT_DIVISOR;
@@ -317,7 +316,7 @@ impl Share {
     }
 
     /// Waits for [`Self::has_room`]. An account without room has unsent data of its own, whose departure wakes it.
-    pub(super) async fn until_room(self) {
+    pub(crate) async fn until_room(self) {
         while !self.has_room() {
             self.0.sent.notified().await;
         }
@@ -325,7 +324,7 @@ impl Share {
     }
 
     /// Registers a request, whose connection `abort` closes.
-    pub(super) fn open(&self, abort: &CancellationToken) -> OpenRequest {
+    pub(crate) fn open(&self, abort: &CancellationToken) -> OpenRequest {
         let number = self.0.ledger.next_number.fetch_add(1, Relaxed);
         lock(&self.0.requests).insert(number, abort.clone());
         OpenRequest {
@@ -335,7 +334,7 @@ impl Share {
     }
 
     /// Counts a refusal; `None` if too many are unsent.
-    pub(super) fn count_refusal(&self) -> Option<UnsentRefusal> {
+    pub(crate) fn count_refusal(&self) -> Option<UnsentRefusal> {
         let [own, pool] = self.usages().map(|usage| usage.refusals.fetch_add(1, Relaxed));
         let counted = UnsentRefusal(self.clone());
         (own == 0 || (own < REFUSALS_PER_ACCOUNT_MAX && pool < REFUSALS_MAX)).then_some(counted)
@@ -426,7 +425,7 @@ impl Drop for Reservation {
 
 impl Unsent {
     /// Counts bytes that already exist, whether they fit or not.
-    pub(super) fn new(bytes: usize, deadline: WriteDeadline) -> Self {
+    pub(crate) fn new(bytes: usize, deadline: WriteDeadline) -> Self {
         let share = deadline.share.clone();
         for usage in share.usages() {
             usage.bytes.fetch_add(bytes, Relaxed);
@@ -465,4 +464,8 @@ impl Drop for UnsentRefusal {
             usage.refusals.fetch_sub(1, Relaxed);
         }
     }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

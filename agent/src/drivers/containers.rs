@@ -1,8 +1,8 @@
 //! [`Runtime`] implementation backed by Gantry's container runtime.
 //!
 //! A replica's directory contains `bundle/` (owned by the runtime), `log/`, and `attempt`, which records the start
-//! attempt that the bundle's state belongs to. The bundle survives in-place restarts, so a container keeps its writable
-//! layer, as in Docker.
+//! attempt that the bundle's state belongs to. The bundle survives in-place restarts, so a container can keep its writable
+//! layer.
 
 use std::collections::HashMap;
 use std::fs;
@@ -341,7 +341,7 @@ impl Inner {
         let invalid = |error| to_failure(LaunchError::Invalid(error));
         let reserves_devices = launch.resources.generic_reservations.iter().any(allocation::is_device);
         let _device_lock = reserves_devices.then(|| self.device_lock.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut names = launch.container.cdi_devices.clone();
+        let mut names = launch.container.cdi_devices.to_vec();
         if reserves_devices {
             names.extend(self.allocate_devices(launch).map_err(to_failure)?);
         }

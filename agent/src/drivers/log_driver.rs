@@ -108,8 +108,8 @@ fn journal(launch: &LaunchSpec, settings: &LogDriverSettings, tag: &str) -> Forw
     {
         add(name, value);
     }
-    for (name, value) in container.environment.iter() {
-        if let Some(value) = value.as_ref().filter(|_| settings.environment.contains(name)) {
+    for (name, value) in container.environment.literals() {
+        if settings.environment.contains(name) {
             add(name, value);
         }
     }

@@ -41,6 +41,7 @@ use tokio::sync::Notify;
 use super::{ReadyMount, ReadySource, VolumeOwner, Volumes};
 use crate::host::blocking;
 
+pub(crate) use checks::subpath as check_subpath;
 pub(crate) use device::MountGuard;
 use device::Mounts;
 pub(crate) use ephemeral::open_if_unused;
@@ -291,6 +292,7 @@ impl LocalVolumes {
                 source,
                 create_host_path,
                 propagation,
+                ..
             } => Ok(ReadySource::Bind {
                 path: bind(Path::new(source), *create_host_path)?,
                 propagation: *propagation,

@@ -69,7 +69,7 @@ impl ResolvConf {
         for (inherited, own) in [
             (&mut self.servers, &container.dns),
             (&mut self.search, &container.dns_search),
-            (&mut self.options, &container.dns_opt),
+            (&mut self.options, &*container.dns_opt),
         ] {
             if !own.is_empty() {
                 inherited.clone_from(own);
@@ -91,15 +91,10 @@ impl ResolvConf {
         file
     }
 
-    /// Returns the file of a pod. The container's settings are the pod's `dnsConfig`, which adds to what the policy selects.
-    pub(crate) fn for_pod(
-        self,
-        container: &ContainerSpec,
-        policy: DnsPolicy,
-        namespace: &Name,
-        gateway: Ipv4Addr,
-    ) -> Self {
-        let mut file = match policy {
+    /// Returns the file that the container's DNS policy selects, combined with the container's settings.
+    pub(crate) fn by_policy(self, container: &ContainerSpec, namespace: &Name, gateway: Ipv4Addr) -> Self {
+        let mut file = match container.dns_policy {
+            DnsPolicy::Inherit => return self.overridden_by(container),
             DnsPolicy::Cluster => {
                 let own = format!("{namespace}.svc.");
                 let cluster = [own.as_str(), "svc.", ""].map(|prefix| format!("{prefix}{CLUSTER_DOMAIN}"));
@@ -117,7 +112,7 @@ impl ResolvConf {
         };
         extend_unique(&mut file.servers, &container.dns, SERVERS_MAX);
         extend_unique(&mut file.search, &container.dns_search, POD_SEARCH_MAX);
-        for option in &container.dns_opt {
+        for option in container.dns_opt.iter() {
             file.options.retain(|other| option_name(other) != option_name(option));
             file.options.push(option.clone());
         }
@@ -184,7 +179,7 @@ mod tests {
         ContainerSpec {
             dns: words(dns),
             dns_search: words(dns_search),
-            dns_opt: words(dns_opt),
+            dns_opt: words(dns_opt).into(),
             ..ContainerSpec::default()
         }
     }
@@ -242,7 +237,7 @@ mod tests {
     #[test]
     fn a_pod_adds_its_dns_config_to_what_its_policy_selects() {
         let namespace: Name = "shop".parse().expect("a name");
-        let container = container("9.9.9.9", "lan own", "ndots:2");
+        let mut container = container("9.9.9.9", "lan own", "ndots:2");
         for (policy, expected) in [
             (
                 DnsPolicy::Cluster,
@@ -256,7 +251,8 @@ mod tests {
             (DnsPolicy::None, "nameserver 9.9.9.9\nsearch lan own\noptions ndots:2\n"),
         ] {
             let node = ResolvConf::parse(NODE).behind_gateway(GATEWAY);
-            let file = node.for_pod(&container, policy, &namespace, GATEWAY);
+            container.dns_policy = policy;
+            let file = node.by_policy(&container, &namespace, GATEWAY);
             assert_eq!(file.to_string(), expected, "{policy:?}");
         }
     }

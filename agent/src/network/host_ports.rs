@@ -163,7 +163,7 @@ impl HostPorts {
             .load()
             .running
             .iter()
-            .any(|(_, spec)| spec.template.pod.is_some());
+            .any(|(_, spec)| spec.behavior.pod_network_member);
         if !has_pod
             && !network
                 .replicas

@@ -88,7 +88,7 @@ impl PodTokens {
         let assigned = assigned.or_else(|| item.pod.clone()).unwrap_or_default();
         let mut tokens = Tokens::clone(&self.of(item.id));
         let mut is_changed = false;
-        for projection in item.spec.template.pod.as_ref()?.tokens() {
+        for projection in item.spec.template.tokens() {
             let previous = tokens.get(projection);
             if previous.is_some_and(|token| !token.is_due(clock.now(), &assigned.ca_certificate)) {
                 continue;

@@ -2,14 +2,16 @@
 
 mod connections;
 mod drain;
+mod error;
 pub(crate) mod files;
 mod joins;
-mod pod;
 mod prepare;
 mod project_files;
 pub(crate) mod supervisor;
 pub(crate) mod template;
 mod traffic;
+mod values;
+mod volumes;
 mod worker;
 
 pub(crate) use prepare::containers;

@@ -10,15 +10,15 @@ use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
-use gantry_model::spec::{
-    Container, ContainerSpec, JoinKind, JoinSource, Mount, MountKind, Propagation, anonymous_prefix,
-};
+use gantry_model::spec::{Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, anonymous_prefix};
 use gantry_model::{DurationMs, Name};
 use gantry_runtime::LaunchOptions;
 
+use super::error::PrepareError;
 use super::files::{self, DataError, HostInfo};
-use super::pod::Pod;
 use super::template::TemplateContext;
+use super::values::{Values, resolve_user};
+use super::volumes::{MountSteps, check_host_paths, prepare_shared};
 use super::{joins, project_files};
 use crate::data_dir::Record;
 use crate::drivers::{
@@ -32,20 +32,6 @@ use crate::pressure::oom_score_adj;
 
 /// The label by which `compose down --volumes` finds the volumes of a project without its file.
 const LABEL_PROJECT: &str = "com.docker.compose.project";
-
-/// Why a container cannot start.
-pub(super) enum PrepareError {
-    /// It counts as a failed start.
-    Failed(Failure),
-    /// The container of a pod waits for this reason, such as a missing config, for as long as it takes.
-    Blocked(String),
-}
-
-impl From<Failure> for PrepareError {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
-    }
-}
 
 /// Waits until no replica of a deleted service of the same name uses the slot's data. The leader orders all other successions, but it
 /// forgets the replicas of a service that is deleted while their node is unreachable.
@@ -84,7 +70,7 @@ pub(super) async fn prepare_container(
         mut container,
         image,
         mut mounts,
-    } = pod_content(shared, item, target, &node).await?;
+    } = content(shared, item, target, &node).await?;
     container
         .oom_score_adj
         .get_or_insert_with(|| oom_score_adj(&target.resources));
@@ -118,34 +104,11 @@ pub(super) async fn prepare_container(
     })
 }
 
-/// A container's spec with templates expanded, its image and its mounts.
+/// A container's spec with its placeholders and references resolved, its image and its mounts.
 struct Content {
     container: ContainerSpec,
     image: ReadyImage,
     mounts: Vec<ReadyMount>,
-}
-
-/// Like [`content`], with what a pod adds to it.
-async fn pod_content(
-    shared: &Arc<Shared>,
-    item: &ReplicaAssignment,
-    target: &Container,
-    node: &NodeAssignment,
-) -> Result<Content, PrepareError> {
-    if let Some(pod) = Pod::of(shared, item) {
-        pod.wait_for_tokens().await?;
-    }
-    if let Some(pod) = Pod::of(shared, item) {
-        pod.prepare_sources(target).await?;
-    }
-    let mut content = content(shared, item, target, node).await?;
-    // Fetching the image may have taken long, so the variables come from newer assignments.
-    if let Some(pod) = Pod::of(shared, item) {
-        let spec = &mut content.container;
-        let user = &content.image.config.user;
-        content.mounts = pod.complete(target, spec, user, content.mounts).await?;
-    }
-    Ok(content)
 }
 
 /// Prepares the image and all mounts of a container, including those that it inherits.
@@ -154,7 +117,7 @@ fn content<'a>(
     item: &'a ReplicaAssignment,
     target: &'a Container,
     node: &'a NodeAssignment,
-) -> BoxFuture<'a, Result<Content, Failure>> {
+) -> BoxFuture<'a, Result<Content, PrepareError>> {
     // Boxed, because it calls itself for the container whose volumes are inherited.
     Box::pin(prepare_content(shared, item, target, node))
 }
@@ -164,9 +127,11 @@ async fn prepare_content(
     item: &ReplicaAssignment,
     target: &Container,
     node: &NodeAssignment,
-) -> Result<Content, Failure> {
+) -> Result<Content, PrepareError> {
     let owner = volume_owner(item, target);
+    let shared_mounts = prepare_shared(shared, item, target).await?;
     let mut container = expand(item, &target.spec, node)?;
+    check_host_paths(&container.mounts).await?;
     let image = shared.drivers.images.ensure(&container).await?;
     let mut names = volumes::named(Some(&item.namespace), &container);
     names.push(anonymous_prefix(item.service, item.slot));
@@ -174,14 +139,23 @@ async fn prepare_content(
     project_files::prepare(shared, item, owner.id, &mut container).await?;
     project_files::require_file_sources(&mut container, &image);
     let missing = project_files::missing_sources(&container);
-    mount_shared_volumes(shared, item, target, &mut container).await?;
+    container.mounts.extend(shared_mounts);
+    resolve_user(&mut container, &image.config.user).map_err(PrepareError::Blocked)?;
+    // Fetching the image may have taken long, so the variables come from the newest assignments.
+    Values::current(shared, item)
+        .resolve(&mut container)
+        .map_err(PrepareError::Blocked)?;
     let mut others = mount_images(shared, &container).await?;
     for join in target.joins.iter() {
         if !join.kind.is_volumes() {
             continue;
         }
         let inherited = inherit(shared, (item, target), &join.source, &mut container, node).await;
-        for mut mount in inherited.map_err(|failure| joins::failure_of(join, failure))? {
+        let inherited = inherited.map_err(|error| match error {
+            PrepareError::Failed(failure) => joins::failure_of(join, failure).into(),
+            blocked @ PrepareError::Blocked(_) => blocked,
+        });
+        for mut mount in inherited? {
             let is_tmpfs = matches!(mount.source, ReadySource::Tmpfs { .. });
             if !is_tmpfs && !container.mounts_at(&mount.target) && !covers(&others, &mount.target) {
                 mount.read_only |= join.kind == JoinKind::ReadOnlyVolumes;
@@ -195,6 +169,7 @@ async fn prepare_content(
         config.to_mut().volumes.retain(|path| !covers(&others, path));
     }
     let created = new_project_volumes(shared, item, &container);
+    let steps = MountSteps::take(item, target, &mut container.mounts);
     let mut mounts = shared
         .drivers
         .volumes
@@ -213,15 +188,14 @@ async fn prepare_content(
     Ok(Content {
         container,
         image,
-        mounts,
+        mounts: steps.apply(mounts).await?,
     })
 }
 
-/// Returns the data directories of the named volumes that a container is about to create for its project. Those of a pod belong to
-/// their claims.
+/// Returns the data directories of the named volumes that a container is about to create for its project.
 fn new_project_volumes(shared: &Shared, item: &ReplicaAssignment, container: &ContainerSpec) -> Vec<PathBuf> {
     let mut names = volumes::named(Some(&item.namespace), container);
-    names.retain(|name| item.spec.template.pod.is_none() && !item.spec.external_volumes.contains(name));
+    names.retain(|name| !item.spec.behavior.claimed_volumes && !item.spec.external_volumes.contains(name));
     let paths = names.iter().map(|name| shared.disk.volume_data(name));
     paths.filter(|data| !data.exists()).collect()
 }
@@ -316,7 +290,7 @@ async fn inherit(
     source: &JoinSource,
     spec: &mut ContainerSpec,
     node: &NodeAssignment,
-) -> Result<Vec<ReadyMount>, Failure> {
+) -> Result<Vec<ReadyMount>, PrepareError> {
     let volumes = &shared.drivers.volumes;
     let missing = |name: &Name| Failure {
         reason: format!("it has no container '{name}'"),
@@ -409,7 +383,7 @@ async fn inherit(
             };
             let mut config = shared.drivers.images.ensure(spec).await?.config;
             config.volumes.clear();
-            volumes.ensure(&owner, &mounts, &config).await
+            Ok(volumes.ensure(&owner, &mounts, &config).await?)
         }
     }
 }
@@ -436,35 +410,6 @@ async fn populate_volumes(shared: &Shared, content: &Content) -> Result<(), Fail
         ReadySource::Bind { .. } | ReadySource::Tmpfs { .. } => Ok(()),
     })
     .await
-}
-
-/// Creates the replica's shared volumes that a container mounts, and adds them to its spec as bind mounts.
-async fn mount_shared_volumes(
-    shared: &Shared,
-    item: &ReplicaAssignment,
-    container: &Container,
-    spec: &mut ContainerSpec,
-) -> Result<(), Failure> {
-    let template = &item.spec.template;
-    for mount in container.shared_mounts.iter() {
-        let Some(volume) = template.volumes.iter().find(|volume| volume.name == mount.volume) else {
-            return Err(Failure {
-                reason: format!("shared volume '{}' is not declared", mount.volume),
-                retryable: false,
-            });
-        };
-        let path = shared.drivers.volumes.ensure_shared(item.id, volume.clone()).await?;
-        spec.mounts.push(Mount {
-            target: mount.target.clone(),
-            read_only: mount.read_only,
-            kind: MountKind::Bind {
-                source: path.to_string_lossy().into_owned(),
-                create_host_path: false,
-                propagation: Propagation::Rprivate,
-            },
-        });
-    }
-    Ok(())
 }
 
 /// Reports the bind sources that were `missing` and now exist, and the anonymous volumes that replace deleted ones.
@@ -544,8 +489,8 @@ fn expand(
 /// Containers on the host network also use the host's hostname.
 fn default_hostname(item: &ReplicaAssignment) -> String {
     let of_node = item.spec.host_network.then(|| host_name().ok()).flatten();
-    let of_pod = || Some(item.spec.template.pod.as_ref()?.host_name(item.id, item.slot));
-    of_node.or_else(of_pod).unwrap_or_else(|| item.id.to_string())
+    let own = || item.spec.template.identity.host_name(item.id, item.slot);
+    of_node.or_else(own).unwrap_or_else(|| item.id.to_string())
 }
 
 /// Attaches the replica to the cluster network. A replica without networks gets the host's (`network_mode: host`) or an
@@ -571,9 +516,9 @@ fn files(
     node: &NodeAssignment,
     hostname: &str,
 ) -> Result<Vec<InjectedFile>, Failure> {
-    // The domain of a pod appears only in `/etc/hosts`, where `hostname -f` finds it.
+    // The subdomain appears only in `/etc/hosts`, where `hostname -f` finds it.
     let mut container = Cow::Borrowed(container);
-    if let Some(subdomain) = item.spec.template.pod.as_ref().and_then(|pod| pod.subdomain.as_ref()) {
+    if let Some(subdomain) = &item.spec.template.identity.subdomain {
         container.to_mut().domainname = Some(format!("{subdomain}.{}.svc.{CLUSTER_DOMAIN}", item.namespace));
     }
     let container = &*container;
@@ -601,16 +546,11 @@ fn files(
 fn resolv_conf(item: &ReplicaAssignment, container: &ContainerSpec, gateway: Ipv4Addr) -> ResolvConf {
     let node = ResolvConf::of_node();
     let is_attached = !item.spec.host_network && !item.spec.networks.is_empty();
-    match &item.spec.template.pod {
-        Some(pod) => {
-            let inherited = if is_attached {
-                node.behind_gateway(gateway)
-            } else {
-                node
-            };
-            inherited.for_pod(container, pod.dns_policy, &item.namespace, gateway)
-        }
-        None if is_attached => node.on_cluster_network(container, gateway),
-        None => node.overridden_by(container),
+    match container.dns_policy {
+        DnsPolicy::Inherit if is_attached => node.on_cluster_network(container, gateway),
+        _ if is_attached => node
+            .behind_gateway(gateway)
+            .by_policy(container, &item.namespace, gateway),
+        _ => node.by_policy(container, &item.namespace, gateway),
     }
 }

@@ -12,8 +12,7 @@ use gantry_lifecycle::Failure;
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::container::LABEL_SEEDED;
 use gantry_model::spec::{
-    ContainerSpec, Delivery, LABEL_PROJECT_NAMESPACE, Mount, MountKind, PROJECT_CONTENT, ProjectMount, Propagation,
-    anonymous_prefix,
+    ContainerSpec, Delivery, LABEL_PROJECT_NAMESPACE, Mount, MountKind, PROJECT_CONTENT, ProjectMount, anonymous_prefix,
 };
 use gantry_model::{Name, ReplicaId};
 use gantry_sys::path::{Kind, Resolve, ensure_in_root};
@@ -49,11 +48,7 @@ pub(super) async fn prepare(
                 container.mounts.push(Mount {
                     target: target.clone(),
                     read_only: *read_only,
-                    kind: MountKind::Bind {
-                        source: path.to_string_lossy().into_owned(),
-                        create_host_path: false,
-                        propagation: Propagation::default(),
-                    },
+                    kind: MountKind::bind(path.to_string_lossy().into_owned(), false),
                 });
             }
             Delivery::Seed { volume, .. } => {
@@ -261,11 +256,7 @@ mod tests {
         let mounts = [Mount {
             target: "/data".to_string(),
             read_only: false,
-            kind: MountKind::Bind {
-                source: path.clone(),
-                create_host_path: false,
-                propagation: Propagation::default(),
-            },
+            kind: MountKind::bind(path.clone(), false),
         }];
         let failure = require_directory(&mounts, "./data", &path).expect_err("it is missing");
         assert!(

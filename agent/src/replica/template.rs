@@ -2,7 +2,7 @@
 
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::placeholder::{Placeholders, TemplateError};
-use gantry_model::spec::{ContainerSpec, Delivery, MountKind};
+use gantry_model::spec::{ContainerSpec, Delivery, EnvValue, EnvVar, Expansion, MountKind};
 
 /// The values of the placeholders.
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +23,9 @@ impl TemplateContext<'_> {
     pub fn expand_container(&self, container: &ContainerSpec) -> Result<ContainerSpec, TemplateError> {
         let mut expanded = container.clone();
         let mut inserted = 0;
-        for (name, value) in expanded.environment.iter_mut() {
-            if let Some(text) = value {
+        let has_placeholders = container.expansion == Expansion::Placeholders;
+        for EnvVar { name, value } in expanded.environment.iter_mut() {
+            if has_placeholders && let EnvValue::Text(text) = value {
                 *text = self.expand(text, &format!("variable {name}"), &mut inserted)?;
             }
         }
@@ -37,7 +38,10 @@ impl TemplateContext<'_> {
             match &mut mount.kind {
                 MountKind::Bind { source, .. } => *source = self.expand(source, &location, &mut inserted)?,
                 MountKind::Volume { node_name, subpath, .. } => {
-                    for text in [node_name, subpath].into_iter().flatten() {
+                    for text in node_name
+                        .iter_mut()
+                        .chain(subpath.as_mut().filter(|_| has_placeholders))
+                    {
                         *text = self.expand(text, &location, &mut inserted)?;
                     }
                 }

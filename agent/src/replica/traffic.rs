@@ -14,7 +14,7 @@ use crate::limits::{
 use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 
-/// Returns the TCP ports that the service publishes, that a pod declares or that the ingress sends requests to. The replica is ready when it
+/// Returns the TCP ports that the service publishes, that a container declares or that the ingress sends requests to. The replica is ready when it
 /// listens on them.
 pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     if item.spec.networks.is_empty() {
@@ -23,7 +23,7 @@ pub(super) fn ports(item: &ReplicaAssignment) -> BTreeSet<u16> {
     let ports = item.spec.ports.iter();
     let tcp = ports.filter(|port| port.protocol == Protocol::Tcp);
     let ingress = item.spec.ingress.iter().filter_map(|rule| rule.port);
-    let declared = item.spec.template.pod.iter().flat_map(|pod| &pod.ports);
+    let declared = item.spec.template.ports();
     let declared = declared
         .filter(|port| port.protocol == Protocol::Tcp)
         .map(|port| port.port);

@@ -26,8 +26,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::drain::Drain;
-use super::prepare::{PrepareError, prepare_container};
-use super::{joins, pod, traffic};
+use super::error::PrepareError;
+use super::prepare::prepare_container;
+use super::volumes::{RETRY_INTERVAL, follow_changes};
+use super::{joins, traffic};
 use crate::container::probe;
 use crate::container::process::{self, Process};
 use crate::data_dir::{ImageMetadata, Record};
@@ -298,7 +300,7 @@ impl Worker {
         let event = ContainerEvent::PrepareBlocked(format!("{CONFIG_ERROR}{reason}"));
         self.step(Event::Container(index, event));
         self.tasks.spawn_boxed(async move {
-            let _ = tokio::time::timeout(pod::RETRY_INTERVAL.to_std(), changes.changed()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL.to_std(), changes.changed()).await;
             Outcome::Unblocked(index)
         });
     }
@@ -353,20 +355,20 @@ impl Worker {
         }
     }
 
-    /// Keeps the projected volumes of a pod up to date until it is released.
+    /// Keeps the projected volumes up to date until the replica is released.
     fn watch_projections(&mut self) {
-        let settings = self.record.item.spec.template.pod.as_ref();
+        let mut volumes = self.record.item.spec.template.volumes.iter();
         let is_live = matches!(
             self.record.machine.state(),
             State::Assigned | State::Active | State::Stopping { .. }
         );
-        if is_live && settings.is_some_and(|settings| !settings.projections.is_empty()) {
+        if is_live && volumes.any(|volume| volume.projection.is_some()) {
             let shared = Arc::clone(&self.shared);
             let item = self.record.item.clone();
             let changes = self.pod_data.clone();
             let lock = Arc::clone(&self.prepare_lock);
             self.spawn(async move {
-                pod::follow_changes(&shared, &item, changes, &lock).await;
+                follow_changes(&shared, &item, changes, &lock).await;
                 None
             });
         }

@@ -16,9 +16,8 @@ use crate::testing::{replica, until};
 fn pod(slot: u32) -> ReplicaAssignment {
     let mut item = replica(slot);
     let template = &mut Arc::make_mut(&mut item.spec).template;
-    let variables = json!({"env_from": [{"source": {"kind": "secret", "name": "key"}}]});
-    let settings = json!({"containers": {template.first().name.as_str(): variables}});
-    template.pod = serde_json::from_value(settings).expect("valid settings");
+    let env_from = json!([{"source": {"kind": "secret", "name": "key"}}]);
+    template.first_mut().spec.env_from = serde_json::from_value(env_from).expect("valid sources");
     item
 }
 

@@ -16,7 +16,7 @@ use gantry_leader::admission::data_references;
 use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
-use gantry_model::spec::{DataKind, IngressRule, PodSettings, ServiceSpec};
+use gantry_model::spec::{DataKind, IngressRule, ReplicaTemplate, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::Convert;
 use gantry_proto::api;
@@ -168,13 +168,11 @@ fn application(application: &api::Application, prune: bool) -> Derived {
             requirement.add(GET, resource, scope.clone());
         }
     }
-    for pod in application
-        .services
-        .values()
-        .filter_map(|spec| spec.template.as_ref()?.pod.as_ref())
-    {
-        let pod = PodSettings::from_proto(pod.clone()).map_err(|error| error.within("template.pod"))?;
-        add_pod(&mut requirement, &application.namespace, Some(&pod));
+    for spec in application.services.values() {
+        // The handler rejects a template that cannot be decoded.
+        if let Ok(template) = ReplicaTemplate::from_proto(spec.template.clone()) {
+            add_references(&mut requirement, &application.namespace, &template);
+        }
     }
     let mut rules = Vec::new();
     for rule in application.services.values().flat_map(|spec| &spec.ingress) {
@@ -549,16 +547,19 @@ fn write_service(verb: &str, metadata: &api::ObjectMeta, service: api::Service) 
     for (kind, _, _) in data_references(&spec) {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(&metadata.namespace));
     }
-    add_pod(&mut requirement, &metadata.namespace, spec.template.pod.as_deref());
+    add_references(&mut requirement, &metadata.namespace, &spec.template);
     add_certificates(&mut requirement, &metadata.namespace, spec.ingress.iter());
     Ok(requirement)
 }
 
 /// The token of a service account counts as a secret.
-fn add_pod(requirement: &mut Requirement, namespace: &str, pod: Option<&PodSettings>) {
-    let Some(pod) = pod else { return };
-    let token = pod.mounts_token().then_some(DataKind::Secret);
-    let kinds: BTreeSet<DataKind> = pod.references().map(|reference| reference.kind).chain(token).collect();
+fn add_references(requirement: &mut Requirement, namespace: &str, template: &ReplicaTemplate) {
+    let token = (!template.tokens().is_empty()).then_some(DataKind::Secret);
+    let kinds: BTreeSet<DataKind> = template
+        .references()
+        .map(|reference| reference.kind)
+        .chain(token)
+        .collect();
     for kind in kinds {
         requirement.add(GET, Kind::from(kind).plural(), Scope::of(namespace));
     }

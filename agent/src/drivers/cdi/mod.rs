@@ -276,7 +276,7 @@ devices:
             environment: [("VENDOR".to_string(), Some("mine".to_string()))].into(),
             ..ContainerSpec::default()
         });
-        assert_eq!(container.environment["VENDOR"].as_deref(), Some("mine"));
+        assert_eq!(container.environment.text("VENDOR"), Some("mine"));
 
         let edits = resolve_in(&["vendor.com/net=all".into()], &dirs).expect("known");
         assert_eq!(edits.env, ["WHICH=run"]);

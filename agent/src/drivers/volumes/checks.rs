@@ -32,7 +32,7 @@ pub(super) fn docker_socket(source: &Path) -> Result<(), String> {
 }
 
 /// Checks that a subpath exists in its volume, in order to fail early. The shim resolves it again for the mount.
-pub(super) fn subpath(volume: &Path, subpath: &str) -> Result<PathBuf, String> {
+pub(crate) fn subpath(volume: &Path, subpath: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(subpath);
     let is_plain = path
         .components()

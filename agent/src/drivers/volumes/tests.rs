@@ -1,7 +1,6 @@
 //! Tests of local volumes in a temporary directory.
 
 use super::*;
-use gantry_model::spec::Propagation;
 
 fn mount(kind: MountKind) -> Mount {
     Mount {
@@ -32,11 +31,7 @@ fn owner() -> VolumeOwner {
 }
 
 fn bind_of(source: &Path, create_host_path: bool) -> Mount {
-    mount(MountKind::Bind {
-        source: source.display().to_string(),
-        create_host_path,
-        propagation: Propagation::default(),
-    })
+    mount(MountKind::bind(source.display().to_string(), create_host_path))
 }
 
 #[test]

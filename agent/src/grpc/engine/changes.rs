@@ -2,7 +2,7 @@
 //! `docker commit --change` and `docker import --change`. This module is pure.
 
 use gantry_image_store::{ImportOptions, RuntimeConfig};
-use gantry_model::spec::ContainerSpec;
+use gantry_model::spec::{ContainerSpec, EnvVar};
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::{Map, Value};
 
@@ -19,8 +19,8 @@ pub(super) fn container(config: &mut RuntimeConfig, container: &ContainerSpec) {
     if let Some(command) = &container.command {
         config.cmd = Some(command.clone());
     }
-    for (name, value) in &container.environment {
-        match value {
+    for EnvVar { name, value } in container.environment.iter() {
+        match value.text() {
             Some(value) => set_variable(config, name, value),
             None => config.env.retain(|variable| variable.split('=').next() != Some(name)),
         }

@@ -9,26 +9,20 @@ fn pod() -> ReplicaAssignment {
     let mut item = shell(1, SERVE);
     let template = &mut Arc::make_mut(&mut item.spec).template;
     let secret = json!({"kind": "secret", "name": "key"});
-    let container = json!({
-        "env_from": [{"source": secret}],
-        "sub_paths": {"/etc/key/fixed": {"path": "content"}},
-    });
-    let settings = json!({
-        "naming": {"fixed": "app"},
-        "fs_group": 7,
-        "projections": {"key": {"files": [{"mode": 0o400, "source": {"all_keys": secret}}]}},
-        "containers": {"main": container},
-    });
+    let projection = json!({"files": [{"mode": 0o400, "source": {"all_keys": secret}}]});
+    let volumes = json!([{"name": "key", "memory": true, "projection": projection}, {"name": "scratch"}]);
     let mounts = json!([
         {"volume": "key", "target": "/etc/key", "read_only": true},
-        {"volume": "key", "target": "/etc/key/fixed", "read_only": true},
+        {"volume": "key", "target": "/etc/key/fixed", "read_only": true, "subpath": "content"},
         {"volume": "scratch", "target": "/scratch"},
     ]);
-    template.pod = from_value(settings).expect("valid settings");
-    template.volumes = from_value(json!([{"name": "key", "memory": true}, {"name": "scratch"}])).expect("volumes");
+    template.identity = from_value(json!({"naming": {"fixed": "app"}})).expect("a valid identity");
+    template.fs_group = Some(7);
+    template.volumes = from_value(volumes).expect("volumes");
     let first = template.first_mut();
     first.name = "main".parse().expect("a name");
     first.shared_mounts = from_value(mounts).expect("valid mounts");
+    first.spec.env_from = from_value(json!([{"source": secret}])).expect("valid sources");
     first.spec.user = from_value(json!({"user": "1000"})).expect("a user");
     first.spec.group_add = vec!["7".to_string()];
     item

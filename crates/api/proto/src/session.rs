@@ -62,12 +62,17 @@ pub fn encode_delta(delta: &FrontendDelta) -> Bytes {
 /// Encodes [`ReplicaGroup::revision`] for the group of a replica.
 #[must_use]
 pub fn encode_revision(replica: &ReplicaAssignment) -> Bytes {
+    let spec = api::ServiceSpec {
+        // Only its translator reads it.
+        source: String::new(),
+        ..Convert::to_proto(&replica.spec)
+    };
     let revision = AssignedRevision {
         service: replica.service.0,
         namespace: replica.namespace.to_string(),
         service_name: replica.service_name.to_string(),
         number: replica.revision,
-        spec: Convert::to_proto(&replica.spec),
+        spec: Some(spec),
     };
     revision.encode_to_vec().into()
 }

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::object::Replica;
+use gantry_model::spec::EndpointMode;
 use gantry_model::{DurationMs, ServerId};
 use gantry_reconcile::WatchStatus;
 use gantry_state::{Key, State};
@@ -111,8 +112,8 @@ impl Watchers {
 fn has_successor(state: &State, replica: &Replica) -> bool {
     let frontends = state.frontends_selecting(replica.service);
     let revision = state.revision_of(replica.service, replica.revision);
-    let is_pod = revision.is_some_and(|revision| revision.spec.template.pod.is_some());
-    if is_pod && frontends.is_empty() {
+    let has_no_frontend = revision.is_some_and(|revision| revision.spec.endpoint_mode == EndpointMode::None);
+    if has_no_frontend && frontends.is_empty() {
         return false;
     }
     let has_endpoint = |frontend| !selected_replicas(state, frontend, Replica::is_endpoint).is_empty();

@@ -139,10 +139,11 @@ pub fn disrupted_budget_members(state: &State, service: ServiceId, ops: &[Op]) -
     budgets.flat_map(|status| status.members).collect()
 }
 
-/// Whether an update must stop a replica before its successor starts. A Kubernetes workload without surge requests that.
+/// Whether an update must stop a replica before its successor starts.
 pub(crate) fn stops_first(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
-    let has_no_surge = spec.template.pod.is_some() && spec.update.limits.is_some_and(|limits| limits.surge(1) == 0);
+    let has_no_surge =
+        spec.behavior.zero_surge_stops_first && spec.update.limits.is_some_and(|limits| limits.surge(1) == 0);
     has_no_surge || crate::is_exclusive(spec) || volumes::has_single_writer(state, service)
 }
 

@@ -193,11 +193,11 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
 /// A run receives no traffic, so it has no VIP and no ports.
 fn run_spec(spec: &ServiceSpec, name: &Name) -> ServiceSpec {
     let mut spec = spec.clone();
-    // The run of a Kubernetes CronJob is a Job, whose pods are named and labeled after it.
-    if let Some(pod) = &mut spec.template.pod {
-        pod.naming = PodNaming::Generated {
+    // Replicas with names of their own are named and labeled after their run.
+    if spec.template.identity.naming.is_some() {
+        spec.template.identity.naming = Some(PodNaming::Generated {
             prefix: name.to_string(),
-        };
+        });
         let labels = LABELS_JOB_NAME.map(|key| (key.to_string(), name.to_string()));
         spec.template.labels.extend(labels);
     }

@@ -149,7 +149,7 @@ fn delete_records(builder: &mut PlanBuilder<'_>) {
 
 /// Returns the object of a service, such as `pods/web`. The Kubernetes API lists the events of the deleted service for it.
 fn kubernetes_object(service: &Service) -> Option<ObjectRef> {
-    if service.owner.is_some() && service.spec.template.pod.is_some() {
+    if service.owner.is_some() && service.spec.behavior.outside_project {
         return Some(ObjectRef::new("jobs".into(), &service.name));
     }
     let owner = service.kubernetes_owner()?;

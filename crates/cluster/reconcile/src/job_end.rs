@@ -128,14 +128,14 @@ fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobSta
     permanent_failure(builder, wanted)
 }
 
-/// Returns whether the end of a replica counts against the backoff limit of its job. That of a pod also does if its node has stopped
-/// it or was removed, because it may have done part of the work.
+/// Returns whether the end of a replica counts against the backoff limit of its job. An interruption may count too, because the
+/// replica may have done part of the work.
 #[must_use]
 pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
     match replica.observed.phase {
         Phase::Failed => true,
         Phase::Completed => false,
-        _ if spec.template.pod.is_none() => false,
+        _ if !spec.behavior.interruptions_count_as_failures => false,
         Phase::Lost => true,
         phase if replica.desired == Desired::Run => phase == Phase::Stopped,
         _ => replica.desired_reason.to_string() == fence::REASON_LEASE_LOST,

@@ -23,8 +23,10 @@ pub(crate) fn pod_name(state: &State, replica: &Replica) -> Option<String> {
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     // A submitted pod that is never restarted is a one-off too.
     let is_copy = spec.is_one_off() && state.service(replica.service)?.kubernetes_owner().is_none();
-    let pod = spec.template.pod.as_ref().filter(|_| !is_copy)?;
-    Some(pod.pod_name(replica.id, replica.slot))
+    spec.template
+        .identity
+        .name(replica.id, replica.slot)
+        .filter(|_| !is_copy)
 }
 
 /// The name for messages. It is that of the pod if there is one, because `db.1` is the pod `db-0` and would be taken for `db-1`.

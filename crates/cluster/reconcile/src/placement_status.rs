@@ -90,7 +90,7 @@ fn disruption_by(record: &VolumeMove) -> Disruption {
 
 /// Stops the pinned pods whose nodes have a `NoExecute` taint that they do not tolerate. Their successors wait for that node.
 pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
-    if builder.service.spec.template.pod.is_none() {
+    if !builder.service.spec.behavior.evicts_pinned_replicas {
         return;
     }
     for replica in builder.replicas() {

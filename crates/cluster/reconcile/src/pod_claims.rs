@@ -14,7 +14,9 @@ use crate::{released, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
 pub(crate) fn service_gate(state: &State, service: &Service) -> Option<Explanation> {
-    service.spec.template.pod.as_ref()?;
+    if !service.spec.behavior.claimed_volumes {
+        return None;
+    }
     let mut claims = service.spec.local_volumes(&service.namespace);
     claims.find_map(|volume| {
         let key = resource_of(&volume)?;
@@ -49,7 +51,7 @@ pub(crate) fn preconditions(state: &State, pod: (&Service, &ServiceSpec), slot: 
 }
 
 fn volumes_of(state: &State, (service, spec): (&Service, &ServiceSpec), slot: Slot) -> Vec<VolumeClaim> {
-    match spec.template.pod.is_some() && spec.has_local_data() {
+    match spec.behavior.claimed_volumes && spec.has_local_data() {
         true => state.volume_claims(service, spec, slot),
         false => Vec::new(),
     }

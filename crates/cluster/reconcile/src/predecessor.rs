@@ -32,17 +32,18 @@ pub(crate) fn successors<'a>(state: &'a State, old: &'a Service) -> impl Iterato
     others.into_iter().flatten().filter(move |new| precedes(old, new))
 }
 
-/// Whether the service is made from a pod template, and has volumes or stable pod names.
+/// Whether the service has claimed volumes or stable names, which a service that is created again takes over.
 pub(crate) fn has_identity(service: &Service) -> bool {
     let spec = &service.spec;
-    spec.template.pod.is_some() && (spec.stateful.is_some() || spec.has_local_data())
+    let has_stable_names = spec.stateful.is_some() && spec.template.identity.naming.is_some();
+    has_stable_names || (spec.behavior.claimed_volumes && spec.has_local_data())
 }
 
 fn precedes(old: &Service, new: &Service) -> bool {
     if !old.deleting || new.deleting || !has_identity(old) || !has_identity(new) {
         return false;
     }
-    let [old_names, new_names] = [old, new].map(|revision| revision.spec.template.pod.as_ref().map(|pod| &pod.naming));
+    let [old_names, new_names] = [old, new].map(|revision| &revision.spec.template.identity.naming);
     let mut volumes = old.spec.local_volumes(&old.namespace);
     (old.spec.stateful.is_some() && old_names == new_names)
         || volumes.any(|volume| new.spec.local_volumes(&new.namespace).any(|other| other == volume))

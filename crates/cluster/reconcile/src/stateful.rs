@@ -31,7 +31,7 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
 }
 
 /// Whether a replica of a removed slot may stop: no higher slot has a running replica. Evicted replicas on unreachable
-/// nodes are ignored. As in Kubernetes, a ready pod also stays while one that is to remain is not ready, which may preserve a quorum.
+/// nodes are ignored. A ready replica may also have to wait until those that are to remain are ready.
 pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     if !is_ordered(builder.service) {
         return true;
@@ -43,7 +43,10 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
             .iter()
             .any(|replica| replica.is_endpoint())
     };
-    if spec.template.pod.is_some() && replica.is_endpoint() && (1..=spec.mode.slots().unwrap_or(0)).any(is_unready) {
+    if spec.behavior.scale_in_waits_for_readiness
+        && replica.is_endpoint()
+        && (1..=spec.mode.slots().unwrap_or(0)).any(is_unready)
+    {
         return false;
     }
     let mut higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::explain::Explanation;
 use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
-use gantry_model::spec::{LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule};
+use gantry_model::spec::{
+    DataKind, LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule,
+};
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
@@ -349,7 +351,10 @@ pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec,
     }
     let group = Group::of(state, service, spec);
     let has_secrets = |spec: &ServiceSpec| {
-        spec.template.pod.is_some() || spec.containers().any(|container| !container.secrets.is_empty())
+        let mut references = spec.template.references();
+        spec.template.identity.service_account.is_some()
+            || references.any(|reference| reference.kind == DataKind::Secret)
+            || spec.containers().any(|container| !container.secrets.is_empty())
     };
     if !group.specs().any(has_secrets) {
         return Vec::new();

@@ -159,7 +159,7 @@ pub struct ReplicaAssignment {
     pub is_watched: bool,
     /// The spec of the replica's revision.
     pub spec: Arc<ServiceSpec>,
-    /// Set if the replica is a pod.
+    /// Set if the template [uses these values](crate::spec::ReplicaTemplate::uses_assigned_values).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Arc<PodAssignment>>,
 }

@@ -24,6 +24,11 @@ macro_rules! static_default {
 }
 pub(crate) use static_default;
 
+/// Returns whether a value is the default of its type, for `skip_serializing_if`.
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// A value that is boxed unless it is the default. Dereferences, compares and serializes like `T`.
 #[derive(Clone)]
 pub struct BoxedOrDefault<T>(Option<Box<T>>);

@@ -55,15 +55,10 @@ impl Behavior {
     /// Returns the behavior of a spec's containers.
     #[must_use]
     pub fn of(spec: &ServiceSpec) -> Self {
-        let word = spec.template.containers[0]
-            .spec
-            .environment
-            .get(BEHAVIOR_VARIABLE)
-            .cloned()
-            .flatten();
+        let word = spec.template.containers[0].spec.environment.text(BEHAVIOR_VARIABLE);
         [Self::Crashes, Self::Flaky, Self::Unhealthy, Self::PrepareFails]
             .into_iter()
-            .find(|behavior| Some(behavior.word()) == word.as_deref())
+            .find(|behavior| Some(behavior.word()) == word)
             .unwrap_or(Self::Good)
     }
 }

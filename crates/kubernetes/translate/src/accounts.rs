@@ -274,17 +274,11 @@ pub fn issue_to_pod(
     let (replica, cluster) = replica
         .zip(state.cluster())
         .ok_or_else(|| denied("is not meant to run on this node"))?;
-    let pod = pods::spec_of(state, replica).and_then(|spec| spec.template.pod.as_deref());
-    let pod = pod.filter(|pod| pod.tokens().contains(projection));
-    let pod = pod.ok_or_else(|| denied("does not mount this token"))?;
-    let account = find(
-        state,
-        "ServiceAccount",
-        replica.namespace.as_str(),
-        &pod.service_account,
-    )
-    .ok_or_else(|| {
-        let object = format!("serviceaccount {:?}", pod.service_account);
+    let spec = pods::spec_of(state, replica).filter(|spec| spec.template.tokens().contains(projection));
+    let spec = spec.ok_or_else(|| denied("does not mount this token"))?;
+    let name = spec.template.identity.service_account.as_deref().unwrap_or_default();
+    let account = find(state, "ServiceAccount", replica.namespace.as_str(), name).ok_or_else(|| {
+        let object = format!("serviceaccount {name:?}");
         ApiError::new(ErrorCode::NotFound, object, "not found")
     })?;
     let nominal = projection.lifetime.min(cluster.config.max_token_ttl);
@@ -301,7 +295,7 @@ pub fn issue_to_pod(
     };
     let mut claims = claims(&account, json!([audience]), now, now.after(lifetime));
     claims[CLAIM_REPLICA] = id.to_string().into();
-    claims[CLAIM_BINDING]["pod"] = json!({"name": pod.pod_name(id, replica.slot), "uid": pods::uid_in(state, replica)});
+    claims[CLAIM_BINDING]["pod"] = json!({"name": pods::name_of(state, replica), "uid": pods::uid_in(state, replica)});
     Ok(PodToken {
         text: account_token::sign(cluster, &claims),
         renew_after: DurationMs(nominal.0 / 100 * RENEWAL_PERCENT).min(RENEWAL_INTERVAL_MAX),

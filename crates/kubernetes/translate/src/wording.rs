@@ -83,17 +83,17 @@ pub(crate) fn message(text: &str) -> String {
 
 /// Rewrites a message about a service, unless that is from a Compose file, to which the native hints apply.
 pub(crate) fn about(service: &Service, text: &str) -> String {
-    match service.spec.template.pod {
-        Some(_) => message(text),
-        None => text.to_string(),
+    match service.spec.source.is_empty() {
+        false => message(text),
+        true => text.to_string(),
     }
 }
 
 /// Rewrites an explanation like [`about`].
 pub(crate) fn explanation(service: &Service, why: &Explanation) -> String {
-    match service.spec.template.pod {
-        Some(_) => with_hint(terms(&why.summary), &why.hint),
-        None => why.to_string(),
+    match service.spec.source.is_empty() {
+        false => with_hint(terms(&why.summary), &why.hint),
+        true => why.to_string(),
     }
 }
 

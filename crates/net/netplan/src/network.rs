@@ -13,7 +13,7 @@ use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignmen
 use gantry_model::container::AttachedContainer;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::LABEL_ZONE;
-use gantry_model::spec::ContainerSpec;
+use gantry_model::spec::{ContainerSpec, DnsPolicy};
 use gantry_model::{Encryption, KeyEpoch, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use imbl::OrdMap;
 
@@ -235,10 +235,11 @@ impl From<&ReplicaAssignment> for LocalReplica {
         let networks = replica.spec.networks.iter();
         let names = networks.map(|(key, attachment)| attachment.name_in(&replica.namespace, key));
         let template = &replica.spec.template;
-        // The containers share an address, so the first one that has servers decides. A pod queries its servers itself.
+        // The containers share an address, so the first one that has servers decides. With another policy, it queries them itself.
         let containers = template.containers.iter().chain(&template.init_containers);
-        let mut servers = containers.map(|container| dns_servers(&container.spec));
-        let dns = servers.find(|servers| template.pod.is_none() && !servers.is_empty());
+        let forwarded = containers.filter(|container| container.spec.dns_policy == DnsPolicy::Inherit);
+        let mut servers = forwarded.map(|container| dns_servers(&container.spec));
+        let dns = servers.find(|servers| !servers.is_empty());
         Self {
             dns: dns.unwrap_or_default(),
             address: replica.address,

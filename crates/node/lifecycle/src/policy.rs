@@ -154,9 +154,8 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
             policy.restart.window = DurationMs::ZERO;
         }
     }
-    // A pod stays on its node, and its containers are restarted there.
-    policy.counts_starts |= spec.template.pod.is_some();
-    policy.stops_in_turn = role == Role::Sidecar && spec.template.pod.is_some();
+    policy.counts_starts |= spec.behavior.retries_starts_in_place;
+    policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn;
     if role == Role::Init {
         // The time that fencing allows for a shutdown does not include init containers.
         policy.stop_grace = DurationMs::ZERO;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_cgroup::{DevicePolicy, Group, Layout, Limits};
+use gantry_model::spec::WritableLayer;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{
     CgroupPlan, FilePlan, IdRanges, LaunchPlan, LogPlan, MountPlan, MountSource, NamespacePlan, NamespacesPlan,
@@ -113,7 +114,7 @@ pub(crate) struct ContainerRecord {
 }
 
 /// Creates the bundle's directories and the cgroup, and returns the launch plan. Call it again on the same bundle to
-/// restart a container: the writable layer is kept and the previous run's records are deleted.
+/// restart a container: the previous run's records are deleted, and its writable layer if the spec says so.
 ///
 /// # Errors
 /// Fails if the input is invalid, or a file system or cgroup operation fails.
@@ -232,21 +233,27 @@ fn user_mounts(input: &LaunchInput<'_>) -> Result<Vec<MountPlan>, LaunchError> {
 /// Like [`create_root`], but also deletes the previous run's records.
 fn create_bundle(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<RootPlan, LaunchError> {
     let bundle = &input.bundle;
-    let root = create_root(input, namespaces)?;
-    for name in [STATE_FILE, EXIT_FILE] {
-        let path = bundle.join(name);
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != ErrorKind::NotFound => {
-                return Err(LaunchError::Io {
-                    action: "remove",
-                    path,
-                    source,
-                });
-            }
-            _ => {}
-        }
+    // Files that were copied in before the first run stay.
+    if input.container.writable_layer == WritableLayer::Discard && bundle.join(PROCESS_FILE).exists() {
+        remove(bundle.join("upper"))?;
+        remove(bundle.join("work"))?;
     }
+    let root = create_root(input, namespaces)?;
+    remove(bundle.join(STATE_FILE))?;
+    remove(bundle.join(EXIT_FILE))?;
     Ok(root)
+}
+
+/// Removes a file or an untrusted tree, if it exists.
+fn remove(path: PathBuf) -> Result<(), LaunchError> {
+    match gantry_sys::tree::remove_all(&path) {
+        Err(source) if source.kind() != ErrorKind::NotFound => Err(LaunchError::Io {
+            action: "remove",
+            path,
+            source,
+        }),
+        Ok(()) | Err(_) => Ok(()),
+    }
 }
 
 fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<RootPlan, LaunchError> {

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use gantry_model::spec::{ContainerSpec, Ulimit};
-use gantry_model::{ApiError, ErrorCode, SmallMap};
+use gantry_model::spec::{ContainerSpec, Environment, Ulimit};
+use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{CapabilitySets, ProcessPlan, UserPlan};
 
 use crate::{ImageDefaults, LaunchInput, apparmor, capability, seccomp};
@@ -73,20 +73,20 @@ fn command(container: &ContainerSpec, image: &ImageDefaults) -> Result<Vec<Strin
 }
 
 /// Returns the image's variables in order, with the spec's overrides and removals applied, followed by the spec's
-/// additional variables.
-fn environment(image: &[String], spec: &SmallMap<String, Option<String>>) -> Vec<String> {
+/// additional variables. The caller has resolved those that are not text.
+fn environment(image: &[String], spec: &Environment) -> Vec<String> {
     let name_of = |variable: &str| variable.split('=').next().unwrap_or_default().to_string();
     let mut variables = Vec::new();
     for variable in image {
-        match spec.get(&name_of(variable)) {
+        let name = name_of(variable);
+        match spec.get(&name) {
             None => variables.push(variable.clone()),
-            Some(Some(value)) => variables.push(format!("{}={value}", name_of(variable))),
-            Some(None) => {}
+            Some(value) => variables.extend(value.text().map(|text| format!("{name}={text}"))),
         }
     }
     let is_new = |name: &str| !image.iter().any(|variable| name_of(variable) == name);
-    let additional = spec.iter().filter(|(name, _)| is_new(name));
-    variables.extend(additional.filter_map(|(name, value)| value.as_ref().map(|value| format!("{name}={value}"))));
+    let additional = spec.literals().filter(|(name, _)| is_new(name));
+    variables.extend(additional.map(|(name, value)| format!("{name}={value}")));
     variables
 }
 
@@ -195,10 +195,7 @@ mod tests {
     #[test]
     fn the_spec_changes_adds_and_removes_variables() {
         let spec = [("B", Some("2")), ("C", None), ("D", Some(""))];
-        let spec = spec
-            .into_iter()
-            .map(|(name, value)| (name.to_string(), value.map(str::to_string)))
-            .collect();
+        let spec = Environment::from(spec.map(|(name, value)| (name.to_string(), value.map(str::to_string))));
         assert_eq!(
             environment(&texts(&["A=1", "B=1", "C=1"]), &spec),
             texts(&["A=1", "B=2", "D="])

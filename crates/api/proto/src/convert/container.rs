@@ -11,7 +11,16 @@ message! { spec::ContainerSpec => api::ContainerSpec {
     sysctls, extra_hosts, dns, dns_search, dns_opt, shm_size as shm_size_bytes, oom_score_adj, domainname, devices,
     cdi_devices, device_cgroup_rules, pid, ipc, uts, cgroup, userns, seccomp_profile, apparmor_profile,
     writable_layer_limit as writable_layer_limit_bytes,
-    system_paths_unconfined, log, image_mounts,
+    system_paths_unconfined, log, image_mounts, env_from, service_links, expansion, run_as_group, run_as_non_root,
+    create_subpaths, dns_policy, writable_layer,
+} }
+
+enumeration! { spec::WritableLayer => api::WritableLayer { Keep, Discard } default Keep }
+
+enumeration! { spec::DnsPolicy => api::DnsPolicy { Inherit, Cluster, Node, None } default Inherit }
+
+enumeration! { spec::HostPathType => api::HostPathType {
+    Directory, DirectoryOrCreate, File, FileOrCreate, Socket, CharDevice, BlockDevice,
 } }
 
 message! { spec::User => api::ContainerUser { user, group } }
@@ -55,7 +64,7 @@ message! { spec::LogDriver => api::LogDriver { kind, options } }
 enumeration! { spec::LogDriverKind => api::LogDriverKind { Journald, Syslog } }
 
 oneof! { spec::MountKind => api::MountKind, kind: api::mount_kind::Kind {
-    Bind { source, create_host_path, propagation } in api::mount_kind::Bind,
+    Bind { source, create_host_path, propagation, subpath, path_type } in api::mount_kind::Bind,
     Volume { name, node_name, no_copy, subpath, device } in api::mount_kind::Volume,
     Tmpfs { size as size_bytes, mode, options } in api::mount_kind::Tmpfs,
 } }

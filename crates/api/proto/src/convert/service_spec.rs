@@ -8,7 +8,14 @@ use crate::api;
 message! { spec::ServiceSpec => api::ServiceSpec {
     mode, template, image_pull, placement, restart, update, rollback, endpoint_mode, balance, ports, expose, external_volumes,
     networks, host_network, policy, depends_on, labels, restart_generation, revisions_kept, job, cron, autoscale,
-    stateful, ingress, volume_policies,
+    stateful, ingress, volume_policies, behavior, source,
+} }
+
+message! { spec::Behavior => api::Behavior {
+    outside_project, pod_network_member, claimed_volumes, temporary_anonymous_volumes,
+    unique_slots, evicts_pinned_replicas, zero_surge_stops_first, scale_in_waits_for_readiness,
+    retries_rejected_pulls, retries_starts_in_place, sidecars_stop_in_turn, interruptions_count_as_failures,
+    resume_restarts_deadline, ended_job_releases_quota,
 } }
 
 oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {

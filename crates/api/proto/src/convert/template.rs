@@ -5,12 +5,22 @@ use gantry_model::{DurationMs, spec};
 use crate::api;
 
 message! { spec::ReplicaTemplate => api::ReplicaTemplate {
-    labels, init_containers, containers, volumes, drain_timeout as drain_timeout_ms, pod,
+    labels, init_containers, containers, volumes, drain_timeout as drain_timeout_ms, fs_group, identity,
 } }
+
+message! { spec::Identity => api::ReplicaIdentity { naming, hostname, subdomain, service_account } }
+
+oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
+    Generated { prefix } in api::pod_naming::Generated,
+    Ordinal { prefix, start } in api::pod_naming::Ordinal,
+    Fixed(fixed),
+} }
+
+message! { spec::ContainerPort => api::ContainerPort { name, port, protocol } }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,
-    spec, resources, sidecar, start_after, probes, hooks, shared_mounts, joins,
+    spec, resources, sidecar, start_after, probes, hooks, shared_mounts, joins, ports,
 } }
 
 message! { spec::Join => api::Join { source, kind } }
@@ -23,13 +33,13 @@ oneof! { spec::JoinSource => api::JoinSource, kind: api::join_source::Kind {
 
 enumeration! { spec::JoinKind => api::JoinKind { Volumes, ReadOnlyVolumes, Network, Pid, Ipc } }
 
-message! { spec::SharedVolume => api::SharedVolume { name, memory, size as size_bytes } }
+message! { spec::SharedVolume => api::SharedVolume { name, memory, size as size_bytes, projection } }
 
 message! { spec::Probes => api::Probes { startup, readiness, liveness } }
 
 message! { spec::Hooks => api::Hooks { post_start, pre_stop } }
 
-message! { spec::SharedMount => api::SharedMount { volume, target, read_only } }
+message! { spec::SharedMount => api::SharedMount { volume, target, read_only, subpath } }
 
 message! { spec::Probe => api::Probe {
     action, initial_delay as initial_delay_ms,

@@ -107,8 +107,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         let named = application.services.contains_key(&service.name) || application.unselected.contains(&service.name);
         // A one-off command is never in a manifest. It is pruned once it has finished.
         let is_kept = service.spec.is_one_off() && !(prune && service.job.ended.is_some());
-        // Nor is a Kubernetes workload.
-        let is_kept = is_kept || service.spec.template.pod.is_some();
+        let is_kept = is_kept || service.spec.behavior.outside_project;
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
     // A Kubernetes object is not a manifest of its namespace, which may have thousands of them.

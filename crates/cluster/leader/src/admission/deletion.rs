@@ -23,11 +23,11 @@ pub enum DeleteScope {
 }
 
 impl DeleteScope {
-    /// Returns a predicate for the selected services. A manifest never has a Kubernetes workload, even one of the same name.
+    /// Returns a predicate for the selected services. A manifest never has a service outside its project, even one of the same name.
     pub(super) fn selector(&self) -> impl Fn(&Service) -> bool + '_ {
         let names = self.names();
         move |service| {
-            let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.template.pod.is_some();
+            let is_foreign = matches!(self, Self::OfManifest(_)) && service.spec.behavior.outside_project;
             !is_foreign && names.as_ref().is_none_or(|names| names.contains(&service.name))
         }
     }

@@ -21,6 +21,8 @@ pub fn lines(from: &ServiceSpec, to: &ServiceSpec) -> Vec<String> {
     let mut to = to.clone();
     // The pulls that these settings cause are listed instead.
     (from.image_pull, to.image_pull) = Default::default();
+    // What it was translated to is listed instead.
+    (from.source, to.source) = Default::default();
     let mut lines = Vec::new();
     walk(
         "",

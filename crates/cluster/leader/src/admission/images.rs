@@ -25,7 +25,7 @@ pub fn pin(
 ) -> Result<Vec<PendingImage>, ApiError> {
     let mut settings = std::mem::take(&mut spec.image_pull).into_inner();
     let mut pulls: Vec<PendingImage> = Vec::new();
-    let keeps_digests = existing.is_some_and(|old| has_same_pods(old, spec));
+    let keeps_digests = existing.is_some_and(|old| has_same_source(old, spec));
     for (image, digest) in spec.images_mut() {
         let image = image.as_str();
         let policy = settings.images.get(image).map(|options| options.policy);
@@ -60,10 +60,9 @@ pub fn pin(
     Ok(pulls)
 }
 
-/// In Kubernetes, only a change of the template starts a rollout; scaling must not, even if a tag has moved.
-fn has_same_pods(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let pods = old.template.pod.as_ref().zip(new.template.pod.as_ref());
-    pods.is_some_and(|(old, new)| old.document == new.document) && old.restart_generation == new.restart_generation
+/// Only a change of the source document starts a rollout; scaling must not, even if a tag has moved.
+fn has_same_source(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    !new.source.is_empty() && old.source == new.source && old.restart_generation == new.restart_generation
 }
 
 /// Describes a pull as a detail of a change.
@@ -87,8 +86,8 @@ fn is_held(state: &State, digest: &str) -> bool {
 
 /// Records whether the pinned images declare volumes, which restricts placement.
 pub fn note_volumes(state: &State, spec: &mut ServiceSpec) {
-    let is_pod = spec.template.pod.is_some();
-    let image_volumes = !is_pod && spec.containers().any(|container| has_image_volume(state, container));
+    let is_temporary = spec.behavior.temporary_anonymous_volumes;
+    let image_volumes = !is_temporary && spec.containers().any(|container| has_image_volume(state, container));
     if spec.placement.image_volumes != image_volumes {
         spec.placement.image_volumes = image_volumes;
     }

@@ -104,8 +104,8 @@ fn resume(service: &mut Service, now: Timestamp) {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
     }
     service.updated_at = now;
-    // As in Kubernetes, the deadline of a Job does not run while it is suspended.
-    if service.spec.template.pod.is_some() && service.job.started_at.is_some() && service.job.ended.is_none() {
+    if service.spec.behavior.resume_restarts_deadline && service.job.started_at.is_some() && service.job.ended.is_none()
+    {
         service.job.started_at = Some(now);
     }
     if let Some(rollout) = service.rollout.as_deref_mut().filter(|rollout| rollout.is_running()) {

@@ -69,9 +69,9 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
     {
         return Ok(());
     }
-    // A run keeps the policies that its cron job had. Those of pods all come from one claim, whose change updates them in turn.
-    let is_pod = |service: &Service| service.spec.template.pod.is_some();
-    let is_compared = |other: &&Service| other.owner.is_none() && !(is_pod(service) && is_pod(other));
+    // A run keeps the policies that its cron job had. Those of a claimed volume all come from its claim, whose change updates them in turn.
+    let is_claimed = |service: &Service| service.spec.behavior.claimed_volumes;
+    let is_compared = |other: &&Service| other.owner.is_none() && !(is_claimed(service) && is_claimed(other));
     for (volume, own) in policies(service) {
         for other in after.volume_users(&volume).filter(is_compared) {
             // A secret belongs to its namespace.

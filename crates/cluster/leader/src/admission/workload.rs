@@ -38,8 +38,7 @@ pub(super) fn prepare_update(
 }
 
 fn has_same_template(left: &ServiceSpec, other: &ServiceSpec) -> bool {
-    let [first, second] = [left, other].map(|spec| spec.template.pod.as_ref().map(|pod| &pod.document));
-    first == second
+    left.source == other.source
         && left
             .images()
             .map(|(image, _)| image)

@@ -221,7 +221,7 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         spec: revision.spec.clone(),
         pod: state
             .node(node)
-            .filter(|_| revision.spec.template.pod.is_some())
+            .filter(|_| revision.spec.template.uses_assigned_values())
             .map(|node| pod_assignment(state, node)),
     })
 }

@@ -20,7 +20,7 @@ use self::peers::{Resolved, groups};
 
 /// Returns whether network policies apply to the service.
 pub(super) fn is_pod(service: &Service) -> bool {
-    service.spec.template.pod.is_some() && service.networks.contains_key(POD_NETWORK)
+    service.spec.behavior.pod_network_member && service.networks.contains_key(POD_NETWORK)
 }
 
 /// The policies of each namespace. They are parsed once per change, and their peers are resolved once per state.
@@ -182,8 +182,7 @@ fn has_differing_pods(state: &State, id: ServiceId) -> bool {
         let current = &service.spec.template;
         groups(state, service).iter().any(|group| {
             let template = &group.spec.template;
-            template.labels != current.labels
-                || template.pod.as_ref().map(|pod| &pod.ports) != current.pod.as_ref().map(|pod| &pod.ports)
+            template.labels != current.labels || template.ports().ne(current.ports())
         })
     })
 }

@@ -80,8 +80,7 @@ fn targets(state: &State, service: &Service, frontend: Frontend<'_>, port: &Port
     };
     state
         .revisions_of(service.id)
-        .filter_map(|revision| revision.spec.template.pod.as_deref())
-        .flat_map(|pod| pod.ports.iter())
+        .flat_map(|revision| revision.spec.template.ports())
         .filter(|named| named.name == *target_name && named.protocol == protocol)
         .map(|named| single(named.port))
         .collect()

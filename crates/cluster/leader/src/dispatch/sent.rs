@@ -51,8 +51,8 @@ pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_me
 }
 
 /// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.
-pub fn credentials_mark(state: &State, is_pod: bool) -> u8 {
-    let cluster = state.cluster().filter(|_| is_pod);
+pub fn credentials_mark(state: &State, has_credentials: bool) -> u8 {
+    let cluster = state.cluster().filter(|_| has_credentials);
     cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)
 }
 

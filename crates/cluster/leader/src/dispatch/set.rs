@@ -538,8 +538,8 @@ mod tests {
             };
             Resource::new("a".parse().ok(), name.parse().expect("a name"), Spec::Secret(data))
         };
-        let pod = json!({"containers": {"main": {"env_from": [{"source": {"kind": "secret", "name": "key"}}]}}});
-        let template = json!({"containers": [{"name": "main", "spec": {"image": "i"}}], "pod": pod});
+        let container = json!({"image": "i", "env_from": [{"source": {"kind": "secret", "name": "key"}}]});
+        let template = json!({"containers": [{"name": "main", "spec": container}]});
         let revision = json!({
             "service": ServiceId(1), "number": 1, "created_at": 0, "cause": "apply",
             "spec": {"mode": {"replicated": {"replicas": 1}}, "template": template},

@@ -35,8 +35,8 @@ const DELTA_REPLICAS_MIN: usize = 8;
 pub struct RevisionSummary {
     /// Whether agents must measure its replicas.
     pub needs_metrics: bool,
-    /// Whether its replicas are pods, which get credentials.
-    pub is_pod: bool,
+    /// Whether its replicas get the CA certificates.
+    pub has_credentials: bool,
     /// The configs and secrets that its replicas mount.
     pub data: Box<[DataId]>,
     /// Those of which they use the current version.
@@ -130,7 +130,7 @@ impl SharedAssignments {
             let spec = &state.revision_of(service, number)?.spec;
             let summary = RevisionSummary {
                 needs_metrics: spec.needs_replica_metrics(),
-                is_pod: spec.template.pod.is_some(),
+                has_credentials: spec.template.uses_assigned_values(),
                 data: spec.mounted_data().collect(),
                 referenced: spec.referenced_data().collect::<BTreeSet<_>>().into_iter().collect(),
             };

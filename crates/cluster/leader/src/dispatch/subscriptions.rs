@@ -442,7 +442,10 @@ fn note_credentials(state: &State, change: &Change, fanout: &mut ChangeFanout) {
         (change.before.as_deref(), change.after.as_deref())
         && before.keys.ca_generation != after.keys.ca_generation
     {
-        let workloads = state.services().filter(|service| service.spec.template.pod.is_some());
+        let workloads = state.services().filter(|service| {
+            let mut revisions = state.revisions_of(service.id);
+            revisions.any(|revision| revision.spec.template.uses_assigned_values())
+        });
         let replicas = workloads.flat_map(|service| state.replicas_of(service.id));
         for (replica, node) in replicas.filter_map(|replica| Some((replica.id, replica.node?))) {
             fanout.of(node).keys.insert(AssignmentKey::Replica(replica));

@@ -45,7 +45,7 @@ fn revisions<'a>(state: &'a State, frontend: Frontend<'_>) -> Vec<&'a RevisionRe
 }
 
 pub(super) fn is_host_pod(spec: &ServiceSpec) -> bool {
-    spec.host_network && spec.template.pod.is_some()
+    spec.host_network && spec.behavior.pod_network_member
 }
 
 fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
@@ -65,7 +65,7 @@ pub fn endpoint_address(state: &State, replica: &Replica) -> Option<Ipv4Addr> {
 /// Returns the number of the container port with this name.
 #[must_use]
 pub fn named_port(spec: &ServiceSpec, name: &str, protocol: Protocol) -> Option<u16> {
-    spec.template.pod.as_ref()?.port_named(name, protocol)
+    spec.template.port_named(name, protocol)
 }
 
 /// Returns the frontend's ports, and the endpoints that deviate from them. The target of a named port is that of the first endpoint
@@ -117,15 +117,12 @@ pub(super) fn pod_hosts(state: &State, frontend: Frontend<'_>, endpoints: &[Endp
         return Vec::new();
     }
     let host = |endpoint: &Endpoint| {
-        let pod = spec_of(state, state.replica(endpoint.replica)?)?
-            .template
-            .pod
-            .as_ref()?;
-        (pod.subdomain.as_deref() == Some(frontend.name.as_str())).then(|| ReplicaHost {
+        let identity = &spec_of(state, state.replica(endpoint.replica)?)?.template.identity;
+        (identity.subdomain.as_deref() == Some(frontend.name.as_str())).then(|| ReplicaHost {
             replica: endpoint.replica,
             address: endpoint.address,
             slot: endpoint.slot,
-            hostname: Some(pod.host_name(endpoint.replica, endpoint.slot)),
+            hostname: identity.host_name(endpoint.replica, endpoint.slot),
         })
     };
     endpoints.iter().filter_map(host).collect()

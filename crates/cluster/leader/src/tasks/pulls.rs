@@ -212,8 +212,7 @@ impl Pull {
             true => format!("{} ({})", error.reason, error.hint),
             false => error.reason.clone(),
         };
-        // As in Kubernetes, the image or pull secret of a pod may be created later.
-        let failed = failed && service.spec.template.pod.is_none();
+        let failed = failed && !service.spec.behavior.retries_rejected_pulls;
         let text = truncate(&text, MESSAGE_BYTES_MAX / 4);
         let is_new = service.pull.error != text;
         let wait = DurationMs(BACKOFF_FIRST.0 << service.pull.attempts.min(16)).min(BACKOFF_MAX);

@@ -7,7 +7,7 @@ use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{NodeFacts, Replica};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::resource::{GenericObject, NamespaceSpec, NetworkPolicy, Resource, Spec};
-use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, PodSettings, ServiceSpec};
+use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, ServiceSpec};
 use gantry_model::{Bytes64, NodeId, ReplicaId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, from_value, json};
@@ -25,11 +25,10 @@ fn pod(app: &str, port: u16) -> ServiceSpec {
     spec.endpoint_mode = EndpointMode::None;
     spec.networks = [(name(POD_NETWORK), attachment)].into();
     spec.template.labels = [("app".to_string(), app.to_string())].into();
-    spec.template.pod = Some(Box::new(PodSettings {
-        service_account: "default".to_string(),
-        ports: from_value(json!([{"name": "main", "port": port, "protocol": "tcp"}])).expect("valid ports"),
-        ..PodSettings::default()
-    }));
+    spec.template.first_mut().ports =
+        from_value(json!([{"name": "main", "port": port, "protocol": "tcp"}])).expect("valid ports");
+    spec.behavior.pod_network_member = true;
+    spec.behavior.outside_project = true;
     spec
 }
 
@@ -289,9 +288,8 @@ fn projected_files_count_toward_the_memory_quota() {
         let source = json!({"all_keys": {"kind": "config", "name": "site", "optional": false}});
         let mut files = vec![json!({"mode": 0, "source": source}); entries];
         files.push(json!({"path": "token", "mode": 0, "source": {"token": {"lifetime": 600_000}}}));
-        spec.template.volumes = from_value(json!([{"name": "site", "memory": true}])).expect("a valid volume");
-        let settings = spec.template.pod.as_mut().expect("it is a pod");
-        settings.projections = from_value(json!({"site": {"files": files}})).expect("a valid projection");
+        let volume = json!({"name": "site", "memory": true, "projection": {"files": files}});
+        spec.template.volumes = from_value(json!([volume])).expect("a valid volume");
         cluster.apply(&application(&[("db", spec)]));
         let used = quota_usage(&cluster.state, &name("shop")).memory;
         assert_eq!(used, Some(gantry_model::ByteSize::mib(mib)));

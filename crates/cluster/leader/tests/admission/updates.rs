@@ -268,6 +268,9 @@ fn edits() -> Vec<(&'static str, Edit)> {
             |s| s.ingress.push(parsed!({ "host": "shop.test", "path": "/api", "port": 90 })),
             |s| s.ingress.clear(),
         ],
+        // They replace the replicas as a change of the template does.
+        behavior: [],
+        source: [],
         // Only jobs have these, and jobs take no requests.
         job: [],
         cron: [],

@@ -95,31 +95,23 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         "label_affinity": [{"selector": "app=web", "within": "node.labels.zone", "rule": "anti_affinity"}],
     });
     *spec.placement = serde_json::from_value(placement).unwrap();
+    let source = json!({ "kind": "secret", "name": "tls", "optional": true });
     spec.template.volumes.push(SharedVolume {
         name: name("cache"),
         memory: true,
         size: Some(ByteSize(1 << 20)),
-    });
-    let source = json!({ "kind": "secret", "name": "tls", "optional": true });
-    spec.template.pod = Some(record(json!({
-        "document": "{}", "naming": { "ordinal": { "prefix": "db", "start": 1 } }, "service_account": "default",
-        "hostname": "db", "subdomain": "peers", "service_links": true, "fs_group": 1000,
-        "ports": [{ "name": "http", "port": 80, "protocol": "tcp" }],
-        "projections": { "cache": { "files": [
+        projection: Some(record(json!({ "files": [
             { "mode": 256, "source": { "all_keys": source } },
             { "path": "token", "mode": 256, "source": { "token": { "audience": "vault", "lifetime": 600_000 } } },
-        ] } },
-        "containers": { "main": {
-            "env_from": [{ "source": source, "prefix": "TLS_" }],
-            "env": [
-                { "name": "KEY", "value": { "key": { "source": source, "key": "tls.key" } } },
-                { "name": "CPUS", "value": { "field": { "node_cpu": 1000 } } },
-            ],
-            "run_as_non_root": true, "run_as_group": 1000,
-            "sub_paths": { "/cache": { "path": "$(CPUS)", "expand": true } },
-            "host_path_types": { "/host": "directory_or_create" },
-        } },
-    })));
+        ] }))),
+    });
+    spec.source = "{}".into();
+    spec.behavior.outside_project = true;
+    spec.template.fs_group = Some(1000);
+    spec.template.identity = record(json!({
+        "naming": { "ordinal": { "prefix": "db", "start": 1 } },
+        "hostname": "db", "subdomain": "peers", "service_account": "default",
+    }));
     spec.volume_policies.push(record(json!({
         "volume": "data", "size": 1 << 30, "standby": { "every": 30_000, "promote_max_age": 300_000 },
         "backup": {
@@ -133,7 +125,23 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
         volume: name("cache"),
         target: "/cache".to_string(),
         read_only: true,
+        subpath: Some("$(CPUS)".to_string()),
     });
+    container.ports = record(json!([{ "name": "http", "port": 80, "protocol": "tcp" }]));
+    container.spec.environment = record(json!({
+        "CPUS": { "field": { "node_cpu": 1000 } },
+        "DEBUG": null,
+        "KEY": { "key": { "source": source, "key": "tls.key" } },
+        "MODE": "fast",
+    }));
+    container.spec.env_from = record(json!([{ "source": source, "prefix": "TLS_" }]));
+    container.spec.service_links = record(json!("namespace"));
+    container.spec.expansion = record(json!("variables"));
+    container.spec.dns_policy = record(json!("cluster"));
+    container.spec.writable_layer = record(json!("discard"));
+    container.spec.run_as_group = Some(1000);
+    container.spec.run_as_non_root = true;
+    container.spec.create_subpaths = true;
     container.probes.startup = Some(Probe::with_defaults(ProbeAction::Exec(vec!["true".to_string()])));
     container.probes.liveness = Some(Probe::with_defaults(ProbeAction::Tcp { port: 80 }));
     container.hooks.post_start = vec![Hook::Exec(ExecHook {

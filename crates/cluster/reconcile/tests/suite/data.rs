@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, NodeCondition, NodeStatus, Slot};
 use gantry_model::spec::{
-    Delivery, Mode, Mount, MountKind, ProjectMount, Propagation, ServiceAffinity, ServiceAffinityRule, ServiceSpec,
-    StartOrder, Stateful, UpdateOrder, VolumeDevice, VolumeRule,
+    Delivery, Mode, Mount, MountKind, ProjectMount, ServiceAffinity, ServiceAffinityRule, ServiceSpec, StartOrder,
+    Stateful, UpdateOrder, VolumeDevice, VolumeRule,
 };
 use gantry_model::{DurationMs, Name, NodeId, ServiceId, Timestamp};
 use gantry_reconcile::{
@@ -681,11 +681,7 @@ fn a_written_host_path_whose_users_may_be_on_different_nodes_is_a_warning() {
         spec.template.containers[0].spec.mounts.push(Mount {
             target: "/uploads".to_string(),
             read_only,
-            kind: MountKind::Bind {
-                source: source.to_string(),
-                create_host_path: true,
-                propagation: Propagation::Rprivate,
-            },
+            kind: MountKind::bind(source.to_string(), true),
         });
         if let Some(node) = node {
             let constraint = format!("node.hostname=={node}").parse().expect("a constraint");

@@ -133,7 +133,7 @@ fn each_filter_reports_its_reason() {
         ),
         (
             with_node(|node| node.facts.devices = Some(vec!["a.com/gpu=0".into()])),
-            spec_with(|spec| spec.template.containers[0].spec.cdi_devices = vec!["a.com/gpu=1".into()]),
+            spec_with(|spec| *spec.template.containers[0].spec.cdi_devices = vec!["a.com/gpu=1".into()]),
             "device",
             "has no device a.com/gpu=1",
         ),

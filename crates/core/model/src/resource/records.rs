@@ -63,7 +63,9 @@ impl Service {
     /// Returns the Kubernetes object, such as a Deployment, that the service was made from.
     #[must_use]
     pub fn kubernetes_owner(&self) -> Option<&OwnerReference> {
-        self.spec.template.pod.as_ref()?;
+        if self.spec.source.is_empty() {
+            return None;
+        }
         self.metadata.owners.iter().find(|owner| {
             matches!(&owner.kind, OwnerKind::Generic(generic) if matches!(
                 (generic.group.as_str(), generic.kind.as_str()),

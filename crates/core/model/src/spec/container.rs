@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataMount, HealthCheck, LogLimits, Mount};
+use super::{DataMount, EnvFrom, Environment, Expansion, HealthCheck, LogLimits, Mount, ServiceLinks};
+use crate::boxed_or_default::{is_default, static_default};
 use crate::{BoxedOrDefault, ByteSize, DurationMs, SmallMap};
 
 /// The default grace period between the stop signal and SIGKILL, as in Docker and Swarm.
@@ -25,12 +26,27 @@ pub struct ContainerSpec {
     /// Replaces the image's command. The image's command is also ignored if `entrypoint` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<Vec<String>>,
-    /// Added to the image's environment. `None` removes a variable of the image.
-    #[serde(default, skip_serializing_if = "SmallMap::is_empty")]
-    pub environment: SmallMap<String, Option<String>>,
+    /// Added to the image's environment. It takes precedence over `env_from`.
+    #[serde(default, skip_serializing_if = "Environment::is_empty")]
+    pub environment: Environment,
+    /// Configs and secrets whose keys become variables. Later ones take precedence, also over `service_links`.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub env_from: BoxedOrDefault<Vec<EnvFrom>>,
+    /// The frontends whose addresses become variables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub service_links: ServiceLinks,
+    /// What the node replaces in variables and arguments.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expansion: Expansion,
     /// Runs as this user instead of the image's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Box<User>>,
+    /// The primary group, if the user is that of the image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_as_group: Option<u32>,
+    /// Whether the container may start only with a numeric user other than root.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub run_as_non_root: bool,
     /// Supplementary groups, names or numbers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub group_add: Vec<String>,
@@ -73,6 +89,9 @@ pub struct ContainerSpec {
     /// Bind mounts, volumes and tmpfs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<Mount>,
+    /// Whether the missing subpath of a mount is created as a directory. Otherwise the container fails to start.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub create_subpaths: bool,
     /// Files and directories of the project, as the CLI resolved its project-relative bind mounts.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub project_mounts: BoxedOrDefault<Vec<super::ProjectMount>>,
@@ -103,6 +122,9 @@ pub struct ContainerSpec {
     /// Lines for `/etc/hosts`: name and address (`host-gateway` is the node).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub extra_hosts: Vec<(String, String)>,
+    /// The resolver settings that `dns`, `dns_search` and `dns_opt` are combined with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dns_policy: DnsPolicy,
     /// DNS servers to use instead of the node's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns: Vec<String>,
@@ -110,11 +132,14 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_search: Vec<String>,
     /// Resolver options.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub dns_opt: Vec<String>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub dns_opt: BoxedOrDefault<Vec<String>>,
     /// Size of `/dev/shm`; 64 MiB when absent, as in Docker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_size: Option<ByteSize>,
+    /// What a restart does with the writable layer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub writable_layer: WritableLayer,
     /// Disk space that the writable layer may use (`storage_opt.size`). A replica that exceeds it is evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writable_layer_limit: Option<ByteSize>,
@@ -125,11 +150,11 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domainname: Option<String>,
     /// Devices of the node.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub devices: Vec<DeviceSpec>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub devices: BoxedOrDefault<Vec<DeviceSpec>>,
     /// Devices by CDI name (`vendor.com/class=name`), from `--gpus` and `devices`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub cdi_devices: Vec<String>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub cdi_devices: BoxedOrDefault<Vec<String>>,
     /// Device cgroup rules in addition to those of `devices`, in kernel syntax: `c 42:* rmw`.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub device_cgroup_rules: BoxedOrDefault<Vec<String>>,
@@ -146,7 +171,7 @@ pub struct ContainerSpec {
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub cgroup: BoxedOrDefault<NamespaceMode>,
     /// User namespace mode.
-    #[serde(default, skip_serializing_if = "UserNamespace::is_default")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub userns: UserNamespace,
     /// A seccomp profile in Docker's JSON, instead of the default one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -160,6 +185,35 @@ pub struct ContainerSpec {
     /// Log rotation limits and the log driver.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub log: BoxedOrDefault<LogLimits>,
+}
+
+static_default!(Vec<DeviceSpec>);
+
+/// What happens to the files that a container has written outside its mounts when it is restarted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WritableLayer {
+    /// They stay, as in Docker.
+    #[default]
+    Keep,
+    /// They are deleted, so that each run begins with the files of the image, as in Kubernetes.
+    Discard,
+}
+
+/// Where `/etc/resolv.conf` comes from. Except with `Inherit`, the container's settings are added to it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DnsPolicy {
+    /// The node's file, in which each list of the container replaces the node's, as in Docker. On a network, the node's DNS server
+    /// resolves the services and forwards other queries.
+    #[default]
+    Inherit,
+    /// The cluster's DNS server and search domains, followed by the node's search domains.
+    Cluster,
+    /// The node's file. Kubernetes calls this `Default`.
+    Node,
+    /// Nothing but the settings of the container.
+    None,
 }
 
 /// A device of the node inside a container.
@@ -206,14 +260,6 @@ pub enum UserNamespace {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         size: Option<u32>,
     },
-}
-
-impl UserNamespace {
-    /// Returns whether this is the default mode.
-    #[must_use]
-    pub fn is_default(&self) -> bool {
-        *self == Self::Default
-    }
 }
 
 impl ContainerSpec {

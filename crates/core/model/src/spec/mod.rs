@@ -3,12 +3,15 @@
 mod application;
 mod autoscale;
 mod balance;
+mod behavior;
 mod build;
 mod build_cache;
 mod container;
 mod cron;
 mod docker_socket;
+mod environment;
 mod health;
+mod identity;
 mod image_layout;
 mod image_mount;
 mod image_pull;
@@ -19,11 +22,11 @@ mod local_data;
 mod log;
 mod mount;
 mod placement;
-mod pod;
 mod policy;
 mod port;
 mod probe;
 mod project_mount;
+mod projection;
 mod provenance;
 mod restart;
 mod rollout;
@@ -35,12 +38,15 @@ mod volume_policy;
 pub use application::{Application, DataKind, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
 pub use balance::Balance;
+pub use behavior::Behavior;
 pub use build::{BuildSecret, BuildSpec};
 pub use build_cache::{BuildCache, BuildCacheError};
-pub use container::{ContainerSpec, DeviceSpec, NamespaceMode, Ulimit, User, UserNamespace};
+pub use container::{ContainerSpec, DeviceSpec, DnsPolicy, NamespaceMode, Ulimit, User, UserNamespace, WritableLayer};
 pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use docker_socket::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, is_docker_socket};
+pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use health::{HealthCheck, HealthTest};
+pub use identity::{Identity, PodNaming, pod_uid};
 pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions};
@@ -55,24 +61,21 @@ pub use log::{
     KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,
 };
 pub use mount::{
-    DataItems, DataMount, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT, VolumeDevice,
+    DataItems, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT,
+    VolumeDevice,
 };
 pub use placement::{
     Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX,
     PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, SharedBudget,
     Strategy, Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
 };
-pub use pod::{
-    CONFIG_ERROR, ContainerPort, DataReference, DnsPolicy, EnvFrom, EnvValue, EnvVar, FileSource, HostPathType,
-    PodContainer, PodField, PodNaming, PodSettings, ProjectedFile, Projection, SubPath, TokenProjection,
-    expand_variables, pod_uid,
-};
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
-pub use port::{PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};
+pub use port::{ContainerPort, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};
 pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 pub use project_mount::{
     Delivery, LABEL_PROJECT_NAMESPACE, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount,
 };
+pub use projection::{CONFIG_ERROR, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 pub use provenance::{Provenance, ProvenanceError};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{

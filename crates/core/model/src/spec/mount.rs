@@ -35,6 +35,12 @@ pub enum MountKind {
         create_host_path: bool,
         /// Mount propagation.
         propagation: Propagation,
+        /// A part of the path to mount instead of all of it. It cannot lead out of `source`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        subpath: Option<String>,
+        /// The type that the path must have. The container waits until it has.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        path_type: Option<HostPathType>,
     },
     /// A named volume of the application, or an anonymous volume that is deleted with the replica.
     Volume {
@@ -66,6 +72,26 @@ pub enum MountKind {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         options: Vec<String>,
     },
+}
+
+/// The required type of a host path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HostPathType {
+    /// A directory.
+    Directory,
+    /// A directory, which is created if it is missing.
+    DirectoryOrCreate,
+    /// A regular file.
+    File,
+    /// A regular file, which is created if it is missing.
+    FileOrCreate,
+    /// A Unix socket.
+    Socket,
+    /// A character device.
+    CharDevice,
+    /// A block device.
+    BlockDevice,
 }
 
 /// A file system that is mounted as a volume: options `type`, `device` and `o` of Docker's `local` driver.
@@ -163,6 +189,26 @@ const TMPFS_NUMERIC_OPTIONS: &[&str] = &["uid", "gid", "nr_inodes", "nr_blocks"]
 pub const TMPFS_HINT: &str = "use size=64m, mode=1777, ro, exec, suid, dev, noatime, uid=, gid= or nr_inodes=";
 
 impl MountKind {
+    /// Returns a private bind mount of a whole host path.
+    #[must_use]
+    pub const fn bind(source: String, create_host_path: bool) -> Self {
+        Self::Bind {
+            source,
+            create_host_path,
+            propagation: Propagation::Rprivate,
+            subpath: None,
+            path_type: None,
+        }
+    }
+
+    /// Returns the subpath, unless this is a tmpfs.
+    pub const fn subpath_mut(&mut self) -> Option<&mut Option<String>> {
+        match self {
+            Self::Bind { subpath, .. } | Self::Volume { subpath, .. } => Some(subpath),
+            Self::Tmpfs { .. } => None,
+        }
+    }
+
     /// Returns whether this is a named volume whose files exist on only one node.
     #[must_use]
     pub fn is_node_local_volume(&self) -> bool {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::boxed_or_default::static_default;
 use crate::net::LinkName;
 
 /// First port of the automatic allocation range, as in Swarm.
@@ -130,3 +131,18 @@ impl fmt::Display for PortSpec {
         write!(formatter, "->{}/{}", self.target, self.protocol)
     }
 }
+
+/// A port that a container declares.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ContainerPort {
+    /// The name that frontends refer to; may be empty.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// The port number.
+    pub port: u16,
+    /// TCP or UDP.
+    pub protocol: Protocol,
+}
+
+static_default!(Vec<ContainerPort>);

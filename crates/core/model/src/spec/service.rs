@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Autoscale, Balance, ContainerSpec, CronSpec, IngressRule, JobSpec, NamespaceMode, Placement, PolicyRule, PortMode,
-    PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
+    Autoscale, Balance, Behavior, ContainerSpec, CronSpec, DataKind, IngressRule, JobSpec, NamespaceMode, Placement,
+    PolicyRule, PortMode, PortSpec, ReplicaTemplate, RestartPolicy, Stateful, UpdateConfig,
 };
 use crate::boxed_or_default::static_default;
 use crate::net::Ipv4Net;
-use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap};
+use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap, Text};
 
 /// The desired configuration of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,10 +91,18 @@ pub struct ServiceSpec {
     /// Rules for the requests that every node's HTTP ingress routes to the replicas.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ingress: Vec<IngressRule>,
+    /// The rules that differ from Docker's.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub behavior: BoxedOrDefault<Behavior>,
+    /// Opaque metadata of the revision: the document that the template was translated from, if its translator must return that. Only
+    /// the translator parses it. A change replaces the replicas, and the same document keeps the digests of its images.
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub source: Text,
 }
 
 static_default!(BlockIo, JobSpec, NamespaceMode, Placement, RestartPolicy, UpdateConfig);
 static_default!(Vec<super::ProjectMount>, Vec<super::VolumePolicy>, Vec<String>);
+static_default!(BTreeMap<String, ByteSize>);
 
 // Large, rarely set fields are boxed, so that a spec with one container stays small.
 const _: () = assert!(size_of::<ServiceSpec>() + size_of::<super::Container>() <= 1472);
@@ -116,6 +124,12 @@ impl ServiceSpec {
             .containers()
             .flat_map(|container| container.configs.iter().chain(&container.secrets));
         mounts.filter_map(|mount| mount.id)
+    }
+
+    /// Iterates over the configs and secrets whose current version the replicas use, with duplicates.
+    pub fn referenced_data(&self) -> impl Iterator<Item = (DataKind, Name)> {
+        let references = self.template.references();
+        references.filter_map(|reference| Some((reference.kind, Name::long(&reference.name).ok()?)))
     }
 
     /// Returns the CPU and memory that a whole replica reserves; see [`ReplicaTemplate::peak`].
@@ -159,7 +173,7 @@ impl ServiceSpec {
 
     /// Returns the devices that the containers request by CDI name, and the Docker socket if they mount it.
     pub fn named_devices(&self) -> impl Iterator<Item = &str> {
-        let by_name = self.containers().flat_map(|container| &container.cdi_devices);
+        let by_name = self.containers().flat_map(|container| container.cdi_devices.iter());
         let socket = self.mounts_docker_socket().then_some(super::DOCKER_SOCKET);
         by_name.map(String::as_str).chain(socket)
     }
@@ -184,6 +198,8 @@ impl ServiceSpec {
                 .collect()
         };
         self.template != other.template
+            || self.source != other.source
+            || self.behavior != other.behavior
             || self.restart != other.restart
             // A container is bound to its node's lease when it starts.
             || self.is_exclusive() != other.is_exclusive()
@@ -306,8 +322,8 @@ pub struct Resources {
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub block_io: BoxedOrDefault<BlockIo>,
     /// Huge pages by size, such as `2MB`.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub hugetlb_limits: BTreeMap<String, ByteSize>,
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub hugetlb_limits: BoxedOrDefault<BTreeMap<String, ByteSize>>,
 }
 
 impl Resources {
@@ -331,7 +347,7 @@ impl Resources {
             memory_swappiness: changes.memory_swappiness.or(self.memory_swappiness),
             oom_kill_disable: override_if_set(changes.oom_kill_disable, self.oom_kill_disable),
             block_io: self.block_io.into_inner().merge(changes.block_io.into_inner()).into(),
-            hugetlb_limits: extended(self.hugetlb_limits, changes.hugetlb_limits),
+            hugetlb_limits: extended(self.hugetlb_limits.into_inner(), changes.hugetlb_limits.into_inner()).into(),
         }
     }
 }

@@ -3,13 +3,16 @@
 //! Init containers start one after the other; each must complete, or as a sidecar have started, before the next. Then
 //! the containers start. At shutdown, sidecars and containers with `start_after` stop after the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 
 use fnv::FnvHasher;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ContainerSpec, HealthTest, Hooks, Probes, Resources};
+use super::{
+    ContainerPort, ContainerSpec, DataReference, HealthTest, Hooks, Identity, Probes, ProjectedFile, Projection,
+    Protocol, Resources, TokenProjection, ValueSource,
+};
 use crate::boxed_or_default::static_default;
 use crate::{BoxedOrDefault, ByteSize, DurationMs, Name, ReplicaId, StaticDefault};
 
@@ -39,9 +42,12 @@ pub struct ReplicaTemplate {
     /// How long the stop signal waits for requests in flight. See [`Self::drain_timeout`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_timeout: Option<DurationMs>,
-    /// Set if the replicas are Kubernetes pods.
+    /// The group that owns the files of shared volumes and of node-local volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pod: Option<Box<super::PodSettings>>,
+    pub fs_group: Option<u32>,
+    /// The names and the account of the replicas.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub identity: BoxedOrDefault<Identity>,
 }
 
 /// Deserializes a list without spare capacity, which would quadruple the size of most specs.
@@ -67,6 +73,9 @@ pub struct Container {
     /// is then restarted whenever it exits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Name>,
+    /// The ports that it declares. A replica without a readiness check is ready when it listens on them.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub ports: BoxedOrDefault<Vec<ContainerPort>>,
     /// Probes. If any is set, the image's health check is not used.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub probes: BoxedOrDefault<Probes>,
@@ -93,6 +102,9 @@ pub struct SharedVolume {
     /// Maximum size of a volume in memory; half of the node's memory when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<ByteSize>,
+    /// The files that the node writes into it. Such a volume is in memory, and is mounted read-only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projection: Option<Projection>,
 }
 
 /// A mount of a [`SharedVolume`].
@@ -106,6 +118,9 @@ pub struct SharedMount {
     /// Whether the mount is read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// A part of the volume to mount instead of its root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subpath: Option<String>,
 }
 
 static_default!(Container, Hooks, Probes, Vec<SharedMount>, Vec<SharedVolume>);
@@ -125,7 +140,8 @@ impl From<Container> for ReplicaTemplate {
             containers: vec![container],
             volumes: BoxedOrDefault::default(),
             drain_timeout: None,
-            pod: None,
+            fs_group: None,
+            identity: BoxedOrDefault::default(),
         }
     }
 }
@@ -198,6 +214,56 @@ impl ReplicaTemplate {
         self.all().find(|container| container.name.as_str() == name)
     }
 
+    /// Returns the shared volume with this name.
+    #[must_use]
+    pub fn volume(&self, name: &Name) -> Option<&SharedVolume> {
+        self.volumes.iter().find(|volume| volume.name == *name)
+    }
+
+    /// Iterates over the declared ports of the containers and then of the sidecars.
+    pub fn ports(&self) -> impl Iterator<Item = &ContainerPort> {
+        self.long_running().flat_map(|container| container.ports.iter())
+    }
+
+    /// Returns the number of the first port with this name.
+    #[must_use]
+    pub fn port_named(&self, name: &str, protocol: Protocol) -> Option<u16> {
+        let found = self.ports().find(|port| port.name == name && port.protocol == protocol);
+        found.map(|port| port.port)
+    }
+
+    /// Iterates over the files of all projected volumes.
+    pub fn projected_files(&self) -> impl Iterator<Item = &ProjectedFile> {
+        let projections = self.volumes.iter().filter_map(|volume| volume.projection.as_ref());
+        projections.flat_map(|projection| &projection.files)
+    }
+
+    /// Iterates over the references to configs and secrets, with duplicates.
+    pub fn references(&self) -> impl Iterator<Item = &DataReference> {
+        let variables = self.all().flat_map(|container| {
+            let keys = container.spec.environment.sources().filter_map(|value| match value {
+                ValueSource::Key { source, .. } => Some(source),
+                ValueSource::Field(_) => None,
+            });
+            container.spec.env_from.iter().map(|all| &all.source).chain(keys)
+        });
+        variables.chain(self.projected_files().filter_map(|file| file.source.reference()))
+    }
+
+    /// Returns the different tokens of the service account in the volumes.
+    #[must_use]
+    pub fn tokens(&self) -> BTreeSet<&TokenProjection> {
+        self.projected_files().filter_map(|file| file.source.token()).collect()
+    }
+
+    /// Returns whether a variable or file may need a value that [the leader assigns](crate::assignment::PodAssignment).
+    #[must_use]
+    pub fn uses_assigned_values(&self) -> bool {
+        let mut values = self.all().flat_map(|container| container.spec.environment.sources());
+        values.any(|value| matches!(value, ValueSource::Field(_)))
+            || self.projected_files().any(|file| file.source.reference().is_none())
+    }
+
     /// Returns a container's id on the node: the replica's id for the first container, and otherwise one derived from it
     /// and the name, so that it need not be stored.
     #[must_use]
@@ -253,6 +319,7 @@ impl Container {
             resources: Resources::default(),
             sidecar: false,
             start_after: None,
+            ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),
             shared_mounts: BoxedOrDefault::default(),

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use super::Violations;
 use super::field::{Field, collect};
-use crate::limits::{ARGUMENT_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX};
+use crate::limits::{ARGUMENT_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX, RULES_MAX};
 use crate::spec::{
-    ContainerSpec, DataMount, Delivery, HOST_LENGTH_MAX, HealthCheck, HealthTest, Mount, MountKind, ProjectMount,
-    Ulimit,
+    ContainerSpec, DataMount, Delivery, EnvVar, Expansion, HOST_LENGTH_MAX, HealthCheck, HealthTest, Mount, MountKind,
+    PodField, ProjectMount, Ulimit, ValueSource,
 };
 use crate::{ImageReference, signal};
 
@@ -117,14 +117,7 @@ fn process(at: Field<'_>, container: &ContainerSpec) {
         container.entrypoint.as_deref().unwrap_or_default(),
     );
     arguments(at.key("command"), container.command.as_deref().unwrap_or_default());
-    let environment = at.key("environment");
-    for (name, value) in container.environment.iter() {
-        if name.is_empty() {
-            environment.reject("a variable name must not be empty");
-        }
-        let bytes = name.len() + 1 + value.as_ref().map_or(0, String::len);
-        environment.key(name).length(bytes, ARGUMENT_BYTES_MAX);
-    }
+    environment(at, container);
     if let Some(user) = &container.user {
         at.key("user").identifier(&user.user);
     }
@@ -142,6 +135,36 @@ fn process(at: Field<'_>, container: &ContainerSpec) {
         );
     }
     at.key("stop_grace_period").duration(container.stop_grace_period);
+}
+
+fn environment(at: Field<'_>, container: &ContainerSpec) {
+    at.key("env_from").list(&container.env_from, RULES_MAX, |at, source| {
+        if source.prefix.contains('=') {
+            at.key("prefix").reject("must not contain '='");
+        }
+    });
+    let at = at.key("environment");
+    for EnvVar { name, value } in container.environment.iter() {
+        if name.is_empty() {
+            at.reject("a variable name must not be empty");
+        }
+        if container.expansion == Expansion::Variables && name.contains('=') {
+            at.reject("a variable name must not contain '='");
+        }
+        let bytes = name.len() + 1 + value.text().map_or(0, str::len);
+        at.key(name).length(bytes, ARGUMENT_BYTES_MAX);
+    }
+    for source in container.environment.sources() {
+        if let ValueSource::Field(field) = source {
+            check_field(at, field);
+        }
+    }
+}
+
+pub(super) fn check_field(at: Field<'_>, field: &PodField) {
+    if let PodField::NodeCpu(0) | PodField::NodeMemory(0) | PodField::NodeDisk(0) = field {
+        at.reject("the divisor must not be 0");
+    }
 }
 
 /// Checks the values written to `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`.
@@ -220,8 +243,9 @@ pub(super) fn target(at: Field<'_>, target: &str) {
 
 fn mount(at: Field<'_>, mount: &Mount) {
     target(at.key("target"), &mount.target);
-    if let MountKind::Bind { source, .. } = &mount.kind {
+    if let MountKind::Bind { source, subpath, .. } = &mount.kind {
         at.key("source").absolute_path(source);
+        check_subpath(at.key("subpath"), subpath.as_deref().unwrap_or_default());
     }
     if let MountKind::Tmpfs { size, mode, .. } = &mount.kind {
         at.key("size").size(*size);

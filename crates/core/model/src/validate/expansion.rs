@@ -3,7 +3,7 @@
 
 use super::field::Field;
 use crate::limits::EXPANSION_BYTES_MAX;
-use crate::spec::{ContainerSpec, MountKind, ServiceSpec};
+use crate::spec::{ContainerSpec, Expansion, MountKind, ServiceSpec};
 
 pub(super) fn check_expansion(at: Field<'_>, spec: &ServiceSpec) {
     if spec.labels.is_empty() {
@@ -21,18 +21,16 @@ pub(super) fn check_expansion(at: Field<'_>, spec: &ServiceSpec) {
 
 /// Returns the texts in which the agent expands placeholders.
 fn templated(container: &ContainerSpec) -> impl Iterator<Item = &str> {
-    let variables = container.environment.iter().filter_map(|(_, value)| value.as_ref());
+    let variables = container.environment.literals().map(|(_, value)| value);
+    let variables = variables.filter(|_| container.expansion == Expansion::Placeholders);
     let mounts = container.mounts.iter().flat_map(|mount| match &mount.kind {
         MountKind::Bind { source, .. } => [Some(&mount.target), Some(source), None],
         MountKind::Volume { node_name, subpath, .. } => [Some(&mount.target), node_name.as_ref(), subpath.as_ref()],
         MountKind::Tmpfs { .. } => [Some(&mount.target), None, None],
     });
     let shipped = container.project_mounts.iter().filter_map(|mount| mount.target());
-    let all = variables
-        .chain(&container.hostname)
-        .chain(mounts.flatten())
-        .chain(shipped);
-    all.map(String::as_str)
+    let others = container.hostname.iter().chain(mounts.flatten()).chain(shipped);
+    variables.chain(others.map(String::as_str))
 }
 
 /// Returns the key of each `{{.Service.Labels.KEY}}` and `{{index .Service.Labels "KEY"}}`.

@@ -82,6 +82,13 @@ impl Field<'_> {
         self.report(&reason, Some(hint));
     }
 
+    /// Reports the error of a parser.
+    pub(super) fn valid<T>(&self, parsed: Result<T, impl Display>) {
+        if let Err(error) = parsed {
+            self.reject(error);
+        }
+    }
+
     fn report(&self, reason: &dyn Display, hint: Option<&'static str>) {
         let mut found = self.found.borrow_mut();
         if found.len() >= VIOLATIONS_MAX {

@@ -10,7 +10,7 @@ mod expansion;
 mod field;
 mod frontend;
 mod object;
-mod pod;
+mod projection;
 mod resource;
 mod resources;
 mod run;

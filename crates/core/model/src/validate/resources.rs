@@ -22,7 +22,7 @@ pub(super) fn check_resources(at: Field<'_>, resources: &Resources) {
     for (device, weight) in &resources.block_io.device_weight {
         block_io.key("device_weight").key(device).within(*weight, 10..=1000);
     }
-    for (page, size) in &resources.hugetlb_limits {
+    for (page, size) in resources.hugetlb_limits.iter() {
         at.key("hugetlb_limits").key(page).size(*size);
     }
 }

@@ -2,11 +2,12 @@
 
 use super::Violations;
 use super::container::check_settings;
-use super::field::collect;
+use super::field::{Field, collect};
 use super::resources::check_resources;
 use super::service::port;
 use crate::container::RunSpec;
 use crate::limits::{PORTS_PER_SERVICE_MAX, SPEC_BYTES_MAX};
+use crate::spec::{ContainerSpec, DnsPolicy, Expansion, Mount, MountKind, ServiceLinks};
 
 impl RunSpec {
     /// Checks every rule and limit. The image is left to the node, which also accepts an image ID.
@@ -24,9 +25,35 @@ impl RunSpec {
                 let reason = "only the replicas of a service can mount images";
                 root.key("container").key("image_mounts").reject(reason);
             }
+            reject_replica_settings(root.key("container"), &self.container);
             check_resources(root.key("resources"), &self.resources);
             root.key("ports").list(&self.ports, PORTS_PER_SERVICE_MAX, port);
             root.encoded(self, SPEC_BYTES_MAX);
         })
+    }
+}
+
+/// Rejects the settings that a node resolves only while it prepares a replica.
+fn reject_replica_settings(at: Field<'_>, container: &ContainerSpec) {
+    let has_host_checks = |mount: &Mount| {
+        matches!(
+            mount.kind,
+            MountKind::Bind { subpath: Some(_), .. } | MountKind::Bind { path_type: Some(_), .. }
+        )
+    };
+    for (key, is_set) in [
+        ("environment", container.environment.sources().next().is_some()),
+        ("env_from", !container.env_from.is_empty()),
+        ("service_links", container.service_links != ServiceLinks::None),
+        ("expansion", container.expansion != Expansion::Placeholders),
+        ("run_as_group", container.run_as_group.is_some()),
+        ("run_as_non_root", container.run_as_non_root),
+        ("mounts", container.mounts.iter().any(has_host_checks)),
+        ("create_subpaths", container.create_subpaths),
+        ("dns_policy", container.dns_policy != DnsPolicy::Inherit),
+    ] {
+        if is_set {
+            at.key(key).reject("only the replicas of a service support this value");
+        }
     }
 }

@@ -240,10 +240,9 @@ fn networks(at: Field<'_>, spec: &ServiceSpec) {
     let has_address = |attachment: &NetworkAttachment| {
         !attachment.aliases.is_empty() || attachment.ipv4_address.is_some() || attachment.ipv6_address.is_some()
     };
-    // The host port of a pod leads to that pod alone.
-    let is_of_frontend = |port: &PortSpec| port.is_exclusive() || spec.template.pod.is_none();
+    // A fixed host port leads to its replica alone, and needs no frontend.
     if spec.endpoint_mode == EndpointMode::None
-        && (spec.ports.iter().any(is_of_frontend)
+        && (spec.ports.iter().any(PortSpec::is_exclusive)
             || !spec.ingress.is_empty()
             || spec.networks.values().any(has_address))
     {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::container::{MountTargets, arguments, check_container, target};
+use super::container::{MountTargets, arguments, check_container, check_subpath, target};
 use super::field::Field;
 use super::object::check_labels;
+use super::projection::{check_identity, check_projection, check_references};
 use super::resources::check_resources;
 use crate::limits::{
     ARGUMENT_BYTES_MAX, CONTAINERS_MAX, DURATION_MAX, HOOKS_MAX, IDENTIFIER_BYTES_MAX, ITEMS_MAX, PATH_BYTES_MAX,
@@ -23,9 +24,8 @@ const JOINS_MAX: usize = 64;
 pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     check_labels(at.key("labels"), &template.labels);
     at.key("drain_timeout").duration(template.drain_timeout);
-    if let Some(pod) = &template.pod {
-        super::pod::check_pod(at.key("pod"), pod, template);
-    }
+    check_identity(at.key("identity"), &template.identity);
+    check_references(at, template);
     if template.containers.is_empty() {
         at.key("containers").reject("at least one container is required");
     }
@@ -65,6 +65,13 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
         if volume.size.is_some() && !volume.memory {
             at.key("size").reject("only a volume in memory can have a size");
         }
+        if let Some(projection) = &volume.projection {
+            if !volume.memory {
+                at.key("projection")
+                    .reject("only a volume in memory can have projected files");
+            }
+            check_projection(at.key("projection"), projection);
+        }
         at.key("size").size(volume.size);
         // To the kernel, 0 is unlimited.
         if volume.size == Some(ByteSize(0)) {
@@ -80,6 +87,8 @@ fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, n
     }
     check_container(at.key("spec"), &container.spec);
     check_resources(at.key("resources"), &container.resources);
+    at.key("ports")
+        .list(&container.ports, ITEMS_MAX, |at, port| at.port(port.port));
     for (kind, declared) in container.probes.iter() {
         probe(at.key("probes").key(kind), declared, kind == "readiness");
     }
@@ -147,9 +156,15 @@ fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplat
     at.list(&container.shared_mounts, ITEMS_MAX, |at, mount| {
         target(at.key("target"), &mount.target);
         targets.check(at, &mount.target);
-        if !template.volumes.iter().any(|volume| volume.name == mount.volume) {
-            at.key("volume")
-                .reject(format_args!("shared volume '{}' is not declared", mount.volume));
+        check_subpath(at.key("subpath"), mount.subpath.as_deref().unwrap_or_default());
+        match template.volume(&mount.volume) {
+            None => at
+                .key("volume")
+                .reject(format_args!("shared volume '{}' is not declared", mount.volume)),
+            Some(volume) if volume.projection.is_some() && !mount.read_only => {
+                at.reject("a volume with projected files must be mounted read-only");
+            }
+            Some(_) => {}
         }
     });
 }

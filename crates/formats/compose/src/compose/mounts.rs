@@ -194,11 +194,10 @@ pub(super) fn short(at: &Cursor<'_>, context: &Context<'_>) -> Option<Mount> {
             at.error_with("the source before ':' is empty", "check for an unset variable");
             return None;
         }
-        Some(source) if is_path(source) => MountKind::Bind {
-            source: node_path(at, source, context)?,
-            create_host_path: bind_source::may_create(source, target, short_options(&text).any(|item| item == "ro")),
-            propagation: Propagation::default(),
-        },
+        Some(source) if is_path(source) => MountKind::bind(
+            node_path(at, source, context)?,
+            bind_source::may_create(source, target, short_options(&text).any(|item| item == "ro")),
+        ),
         Some(source) => {
             let kind = named(at, source, context)?;
             if source.len() == 1 && source.bytes().all(|byte| byte.is_ascii_alphabetic()) {
@@ -415,6 +414,8 @@ fn bind(at: &Cursor<'_>, source: &Cursor<'_>, context: &Context<'_>) -> Option<M
         source: path,
         create_host_path,
         propagation,
+        subpath: None,
+        path_type: None,
     })
 }
 

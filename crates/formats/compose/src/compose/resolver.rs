@@ -18,7 +18,7 @@ pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
         container.dns = addresses.iter().filter_map(address).collect();
     }
     container.dns_search = service.read("dns_search", texts).unwrap_or_default();
-    container.dns_opt = service.read("dns_opt", texts).unwrap_or_default();
+    container.dns_opt = service.read("dns_opt", texts).unwrap_or_default().into();
     container.extra_hosts = service
         .read("extra_hosts", |at| Some(extra_hosts(at)))
         .unwrap_or_default();

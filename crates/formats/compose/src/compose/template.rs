@@ -69,6 +69,7 @@ fn shared_volume(at: &Cursor<'_>) -> Option<SharedVolume> {
         name: key_name(at)?,
         memory: at.read("memory", boolean).unwrap_or(false),
         size: at.read("size", parsed),
+        projection: None,
     })
 }
 
@@ -82,6 +83,7 @@ fn shared_mount(at: &Cursor<'_>) -> Option<SharedMount> {
             volume,
             target: target.to_string(),
             read_only: parts.get(2) == Some(&"ro"),
+            subpath: None,
         });
     }
     at.error_with(

@@ -119,8 +119,8 @@ fn service_from_another_file_is_extended_with_its_bases() {
     assert_eq!(container.image, "r");
     let variables: Vec<_> = container
         .environment
-        .iter()
-        .map(|(key, value)| format!("{key}={}", value.clone().unwrap_or_default()))
+        .literals()
+        .map(|(key, value)| format!("{key}={value}"))
         .collect();
     assert_eq!(variables, ["A=a", "B=own", "C=c"]);
 }

@@ -134,7 +134,7 @@ services:
     assert!(resources.oom_kill_disable);
     assert_eq!(resources.block_io.device_read_bps["/dev/sda"], 12 << 20);
     assert_eq!(container.devices[1].permissions, "r");
-    assert_eq!(container.cdi_devices, ["vendor.com/net=one", "nvidia.com/gpu=all"]);
+    assert_eq!(*container.cdi_devices, ["vendor.com/net=one", "nvidia.com/gpu=all"]);
     assert_eq!(*container.device_cgroup_rules, ["c 42:* rmw"]);
     assert_eq!(
         (&*container.pid, &*container.ipc),
@@ -159,7 +159,7 @@ services:
     assert!(!loaded.has_errors(), "{:?}", loaded.diagnostics);
     let application = loaded.application.expect("valid");
     let spec = &application.services[&Name::new("web").expect("a name")];
-    assert_eq!(spec.template.containers[0].spec.cdi_devices, ["nvidia.com/gpu=3"]);
+    assert_eq!(*spec.template.containers[0].spec.cdi_devices, ["nvidia.com/gpu=3"]);
     assert_eq!(spec.reserved_generic(), [("nvidia.com/gpu", 3)].into());
     assert_eq!(spec.revisions_kept, 3.try_into().ok());
     assert_eq!(spec.template.drain_timeout().to_string(), "2m");

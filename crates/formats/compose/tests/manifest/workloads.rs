@@ -128,8 +128,8 @@ fn a_job_has_limits_and_indexes() {
         (job.job.deadline, job.job.ttl),
         (Some(DurationMs::secs(3600)), Some(DurationMs::secs(5400)))
     );
-    let index = &job.template.containers[0].spec.environment["JOB_COMPLETION_INDEX"];
-    assert_eq!(index.as_deref(), Some("{{.Task.Index}}"));
+    let index = job.template.containers[0].spec.environment.text("JOB_COMPLETION_INDEX");
+    assert_eq!(index, Some("{{.Task.Index}}"));
 }
 
 #[test]

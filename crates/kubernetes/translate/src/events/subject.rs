@@ -125,7 +125,7 @@ fn of_service(
     replica: Option<&Replica>,
     message: String,
 ) -> (Value, String) {
-    let naming = service.spec.template.pod.as_ref().map(|pod| &pod.naming);
+    let naming = service.spec.template.identity.naming.as_ref();
     // The name of a pod is in its revision, which may have been deleted.
     if let Some(replica) = replica.filter(|replica| naming.is_none() || pods::spec_of(state, replica).is_some()) {
         return (pod(state, replica), message);

@@ -35,7 +35,7 @@ pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
     for container in spec.containers_mut() {
         container.dns = pod.strings("dnsConfig.nameservers");
         container.dns_search = pod.strings("dnsConfig.searches");
-        container.dns_opt.clone_from(&options);
+        container.dns_opt = options.clone().into();
         container.extra_hosts.clone_from(&aliases);
     }
     Ok(())

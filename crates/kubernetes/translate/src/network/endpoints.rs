@@ -9,7 +9,7 @@ use gantry_model::ServiceId;
 use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
-use gantry_model::spec::{PodSettings, PortMapping, Protocol};
+use gantry_model::spec::{PortMapping, Protocol};
 use gantry_state::{Backend, Change, Frontend, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
@@ -109,13 +109,13 @@ impl<'a> Backends<'a> {
             replica.node.and_then(|id| state.node(id)).map(|node| node.name.clone()),
         );
         let revision = state.revision_of(replica.service, replica.revision);
-        let pod: Option<&PodSettings> = revision.and_then(|revision| revision.spec.template.pod.as_deref());
-        if let Some(pod) = pod {
-            if pod.subdomain.as_deref() == Some(self.frontend.name.as_str()) {
-                value.set("hostname", pod.host_name(replica.id, replica.slot));
+        if let Some(identity) = revision.map(|revision| &revision.spec.template.identity)
+            && let Some(name) = identity.name(replica.id, replica.slot)
+        {
+            if identity.subdomain.as_deref() == Some(self.frontend.name.as_str()) {
+                value.set_or_omit("hostname", identity.host_name(replica.id, replica.slot));
             }
             let namespace = replica.namespace.as_str();
-            let name = pod.pod_name(replica.id, replica.slot);
             value.set(
                 "targetRef",
                 json!({"kind": "Pod", "namespace": namespace, "name": name, "uid": pods::uid_in(state, replica)}),

@@ -4,8 +4,8 @@ use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
-    Container, ContainerPort, ContainerSpec, GenericResource, HealthCheck, HealthTest, PodContainer, Protocol,
-    PullOptions, Resources,
+    Container, ContainerPort, ContainerSpec, DnsPolicy, Expansion, GenericResource, HealthCheck, HealthTest, Protocol,
+    PullOptions, Resources, ServiceLinks, WritableLayer,
 };
 use gantry_model::{ByteSize, DurationMs, ImageReference, MilliCpu};
 use serde_json::Value;
@@ -41,7 +41,7 @@ impl Translation<'_> {
                 self.warn(&format!("{path}.restartPolicy"), "the policy of the pod applies");
             }
             if !is_init || container.sidecar {
-                self.ports(source);
+                container.ports = ports(source).into();
             }
             self.complete(&path, source, &mut container);
             containers.push(container);
@@ -50,7 +50,6 @@ impl Translation<'_> {
     }
 
     fn complete(&mut self, path: &str, source: &Value, container: &mut Container) {
-        let mut settings = PodContainer::default();
         if let Err(error) = source.text("image").parse::<ImageReference>() {
             self.errors
                 .push(FieldError::invalid(format!("{path}.image"), source.at("image"), error));
@@ -59,12 +58,9 @@ impl Translation<'_> {
         container.resources = self.resources(path, source);
         container.probes = self.probes(path, source).into();
         container.hooks = self.hooks(path, source).into();
-        self.environment(path, source, &mut settings);
-        self.security(path, source, &mut container.spec, &mut settings);
-        self.mounts(path, source, container, &mut settings);
-        if settings != PodContainer::default() {
-            self.settings().containers.insert(container.name.clone(), settings);
-        }
+        self.environment(path, source, &mut container.spec);
+        self.security(path, source, &mut container.spec);
+        self.mounts(path, source, container);
     }
 
     /// An image has one policy. If containers differ, the first that is not `IfNotPresent` applies.
@@ -79,21 +75,6 @@ impl Translation<'_> {
             ..PullOptions::default()
         };
         self.spec.image_pull.images.entry(image.to_string()).or_insert(options);
-    }
-
-    fn ports(&mut self, source: &Value) {
-        let ports = source.items("ports").iter().filter_map(|port| {
-            Some(ContainerPort {
-                name: port.text("name").to_string(),
-                port: number(port, "containerPort")?,
-                protocol: match port.text("protocol") {
-                    "" | "TCP" => Protocol::Tcp,
-                    "UDP" => Protocol::Udp,
-                    _ => return None,
-                },
-            })
-        });
-        self.settings().ports.extend(ports);
     }
 
     fn resources(&mut self, path: &str, source: &Value) -> Resources {
@@ -142,8 +123,41 @@ fn process(pod: &Value, source: &Value) -> ContainerSpec {
         healthcheck: Some(Box::new(HealthCheck::with_defaults(HealthTest::Disabled))),
         stop_signal: optional_text(source, "lifecycle.stopSignal"),
         stop_grace_period: Some(seconds(pod, "terminationGracePeriodSeconds").unwrap_or(GRACE_PERIOD_DEFAULT)),
+        expansion: Expansion::Variables,
+        service_links: match pod.at("enableServiceLinks").as_bool() {
+            Some(false) => ServiceLinks::Api,
+            Some(true) | None => ServiceLinks::Namespace,
+        },
+        create_subpaths: true,
+        dns_policy: dns_policy(pod),
+        writable_layer: WritableLayer::Discard,
         writable_layer_limit: limit(source, "ephemeral-storage").map(ByteSize),
         ..ContainerSpec::default()
+    }
+}
+
+fn ports(source: &Value) -> Vec<ContainerPort> {
+    let ports = source.items("ports").iter().filter_map(|port| {
+        Some(ContainerPort {
+            name: port.text("name").to_string(),
+            port: number(port, "containerPort")?,
+            protocol: match port.text("protocol") {
+                "" | "TCP" => Protocol::Tcp,
+                "UDP" => Protocol::Udp,
+                _ => return None,
+            },
+        })
+    });
+    ports.collect()
+}
+
+fn dns_policy(pod: &Value) -> DnsPolicy {
+    match pod.text("dnsPolicy") {
+        "None" => DnsPolicy::None,
+        "Default" => DnsPolicy::Node,
+        "ClusterFirstWithHostNet" => DnsPolicy::Cluster,
+        _ if pod.is_true("hostNetwork") => DnsPolicy::Node,
+        _ => DnsPolicy::Cluster,
     }
 }
 

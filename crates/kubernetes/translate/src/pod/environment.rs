@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::spec::{DataKind, DataReference, EnvFrom, EnvValue, EnvVar, PodContainer, PodField, PodNaming};
+use gantry_model::spec::{
+    ContainerSpec, DataKind, DataReference, EnvFrom, EnvValue, EnvVar, PodField, PodNaming, ValueSource,
+};
 use serde_json::Value;
 
 use super::Translation;
@@ -13,33 +15,42 @@ use super::container::{amount, limit, request};
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 impl Translation<'_> {
-    pub(super) fn environment(&mut self, path: &str, container: &Value, settings: &mut PodContainer) {
+    pub(super) fn environment(&mut self, path: &str, container: &Value, spec: &mut ContainerSpec) {
         for all in container.items("envFrom") {
             let source = match all.has("secretRef") {
                 true => reference(DataKind::Secret, all.at("secretRef")),
                 false => reference(DataKind::Config, all.at("configMapRef")),
             };
             let prefix = all.text("prefix").to_string();
-            settings.env_from.push(EnvFrom { source, prefix });
+            spec.env_from.push(EnvFrom { source, prefix });
+        }
+        let mut variables = Vec::new();
+        let is_job = matches!(self.input.resource.kind.as_str(), "Job" | "CronJob");
+        if is_job && matches!(self.input.naming, PodNaming::Ordinal { .. }) {
+            variables.push(EnvVar {
+                name: "JOB_COMPLETION_INDEX".to_string(),
+                value: ValueSource::Field(PodField::Index).into(),
+            });
         }
         for (index, variable) in container.items("env").iter().enumerate() {
             let from = variable.at("valueFrom");
-            let key = |kind, selector: &Value| EnvValue::Key {
+            let key = |kind, selector: &Value| ValueSource::Key {
                 source: reference(kind, selector),
                 key: selector.text("key").to_string(),
             };
             let value = if from.is_null() {
                 EnvValue::Text(variable.text("value").to_string())
             } else if from.has("secretKeyRef") {
-                key(DataKind::Secret, from.at("secretKeyRef"))
+                key(DataKind::Secret, from.at("secretKeyRef")).into()
             } else if from.has("configMapKeyRef") {
-                key(DataKind::Config, from.at("configMapKeyRef"))
+                key(DataKind::Config, from.at("configMapKeyRef")).into()
             } else {
-                EnvValue::Field(self.field(&format!("{path}.env[{index}].valueFrom"), from, container))
+                ValueSource::Field(self.field(&format!("{path}.env[{index}].valueFrom"), from, container)).into()
             };
             let name = variable.text("name").to_string();
-            settings.env.push(EnvVar { name, value });
+            variables.push(EnvVar { name, value });
         }
+        spec.environment = variables.into_iter().collect();
     }
 
     /// Translates the `fieldRef` or `resourceFieldRef` of `selector`. The latter refers to `container` unless it names another.

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::limits::{DURATION_MAX, SPEC_BYTES_MAX};
-use gantry_model::spec::{DataKind, DnsPolicy, PodNaming, PodSettings, RestartCondition, RestartPolicy, ServiceSpec};
+use gantry_model::spec::{Behavior, DataKind, Identity, PodNaming, RestartCondition, RestartPolicy, ServiceSpec};
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
@@ -70,7 +70,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
         ..input.clone()
     };
     let mut translation = Translation::of(&limited, &account.unwrap_or_default());
-    translation.settings().document = input.template.to_string();
+    translation.spec.source = input.template.to_string().into();
     if !translation.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &translation.errors));
     }
@@ -98,14 +98,14 @@ pub(crate) fn references(
         name: object.text("metadata.name"),
         template: &serde_json::json!({"spec": pod}),
         path: "spec",
-        naming: PodNaming::default(),
+        naming: PodNaming::Fixed(String::new()),
         claim_templates: object.items("spec.volumeClaimTemplates"),
     };
     let translation = Translation::of(&input, &Value::Null);
     if translation.bytes_left.is_none() {
         return Err(Status::invalid(resource, input.name, &translation.errors));
     }
-    let references = translation.spec.template.pod.iter().flat_map(|pod| pod.references());
+    let references = translation.spec.template.references();
     Ok(references
         .map(|reference| (reference.kind, reference.name.clone()))
         .collect())
@@ -144,7 +144,9 @@ impl<'a> Translation<'a> {
             warnings: Vec::new(),
         };
         translation.spec.template.labels = input.template.string_map("metadata.labels");
-        translation.spec.template.pod = Some(Box::new(settings(input)));
+        translation.spec.template.identity = identity(input).into();
+        translation.spec.template.fs_group = number(pod, "securityContext.fsGroup");
+        translation.spec.behavior = behavior(input).into();
         translation.spec.restart = restart_policy(pod).into();
         translation.spec.template.containers = translation.containers("containers");
         translation.spec.template.init_containers = translation.containers("initContainers");
@@ -152,10 +154,6 @@ impl<'a> Translation<'a> {
         translation.share_namespaces();
         translation.pull_secrets(account);
         translation
-    }
-
-    fn settings(&mut self) -> &mut PodSettings {
-        self.spec.template.pod.get_or_insert_default()
     }
 
     fn drain_timeout(&mut self) -> Option<DurationMs> {
@@ -210,27 +208,33 @@ impl<'a> Translation<'a> {
     }
 }
 
-fn settings(input: &Input<'_>) -> PodSettings {
+fn identity(input: &Input<'_>) -> Identity {
     let pod = input.template.at("spec");
-    PodSettings {
-        naming: input.naming.clone(),
-        service_account: service_account(pod).to_string(),
+    Identity {
+        naming: Some(input.naming.clone()),
         hostname: optional_text(pod, "hostname"),
         subdomain: optional_text(pod, "subdomain"),
-        dns_policy: dns_policy(pod),
-        service_links: pod.at("enableServiceLinks").as_bool().unwrap_or(true),
-        fs_group: number(pod, "securityContext.fsGroup"),
-        ..PodSettings::default()
+        service_account: Some(service_account(pod).to_string()),
     }
 }
 
-fn dns_policy(pod: &Value) -> DnsPolicy {
-    match pod.text("dnsPolicy") {
-        "None" => DnsPolicy::None,
-        "Default" => DnsPolicy::Node,
-        "ClusterFirstWithHostNet" => DnsPolicy::Cluster,
-        _ if pod.is_true("hostNetwork") => DnsPolicy::Node,
-        _ => DnsPolicy::Cluster,
+/// Returns the rules of Kubernetes.
+fn behavior(input: &Input<'_>) -> Behavior {
+    Behavior {
+        unique_slots: matches!(input.resource.kind.as_str(), "Pod" | "Job" | "CronJob" | "StatefulSet"),
+        outside_project: true,
+        pod_network_member: true,
+        claimed_volumes: true,
+        temporary_anonymous_volumes: true,
+        evicts_pinned_replicas: true,
+        zero_surge_stops_first: true,
+        scale_in_waits_for_readiness: true,
+        retries_rejected_pulls: true,
+        retries_starts_in_place: true,
+        sidecars_stop_in_turn: true,
+        interruptions_count_as_failures: true,
+        resume_restarts_deadline: true,
+        ended_job_releases_quota: true,
     }
 }
 

@@ -1,19 +1,13 @@
 //! Security contexts, and the namespaces that containers share with each other or with the host.
 
 use gantry_kube_objects::{FieldError, Json};
-use gantry_model::spec::{ContainerSpec, Join, JoinKind, JoinSource, NamespaceMode, PodContainer, User, UserNamespace};
+use gantry_model::spec::{ContainerSpec, Join, JoinKind, JoinSource, NamespaceMode, User, UserNamespace};
 use serde_json::Value;
 
 use super::{Translation, number, optional_text};
 
 impl Translation<'_> {
-    pub(super) fn security(
-        &mut self,
-        path: &str,
-        source: &Value,
-        spec: &mut ContainerSpec,
-        settings: &mut PodContainer,
-    ) {
+    pub(super) fn security(&mut self, path: &str, source: &Value, spec: &mut ContainerSpec) {
         let pod = self.pod;
         let own = source.at("securityContext");
         let shared = pod.at("securityContext");
@@ -25,9 +19,9 @@ impl Translation<'_> {
                 let group = group.map(|group| group.to_string());
                 spec.user = Some(Box::new(User { user, group }));
             }
-            None => settings.run_as_group = group,
+            None => spec.run_as_group = group,
         }
-        settings.run_as_non_root = effective("runAsNonRoot").is_true("");
+        spec.run_as_non_root = effective("runAsNonRoot").is_true("");
         let groups = shared
             .get("fsGroup")
             .into_iter()

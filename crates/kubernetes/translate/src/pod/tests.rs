@@ -1,7 +1,8 @@
-//! Tests of the translation of containers and volumes. `agent/src/replica/pod` tests what nodes resolve.
+//! Tests of the translation of containers and volumes. `agent/src/replica` tests what nodes resolve.
 
 use gantry_model::spec::{
-    DataKind, EnvValue, FileSource, Hook, MountKind, PodField, ProbeAction, Protocol, RestartCondition,
+    DataKind, EnvValue, FileSource, Hook, MountKind, PodField, ProbeAction, Protocol, RestartCondition, ValueSource,
+    WritableLayer,
 };
 use gantry_model::{ByteSize, MilliCpu};
 use serde_json::json;
@@ -21,7 +22,7 @@ fn run(mut pod: Value, account: &Value) -> (ServiceSpec, Vec<String>, Vec<String
         name: "db",
         template: &json!({"metadata": {"annotations": {"b": "x\"y", "a": "1"}}, "spec": pod}),
         path: "spec",
-        naming: PodNaming::default(),
+        naming: PodNaming::Fixed("db".to_string()),
         claim_templates: &[json!({"metadata": {"name": "state"}})],
     };
     let translation = Translation::of(&input, account);
@@ -34,10 +35,6 @@ fn valid(pod: Value) -> ServiceSpec {
     assert_eq!((errors, warnings), (vec![], vec![]));
     spec.validate().unwrap();
     spec
-}
-
-fn pod_of(spec: &ServiceSpec) -> &PodSettings {
-    spec.template.pod.as_deref().unwrap()
 }
 
 #[test]
@@ -55,6 +52,7 @@ fn empty_command_runs_that_of_the_image_and_requests_default_to_limits() {
         [("disk", 1 << 30), ("example.com/gpu", 2)].into()
     );
     assert_eq!(spec.restart.condition, RestartCondition::OnFailure);
+    assert_eq!(first.spec.writable_layer, WritableLayer::Discard);
 }
 
 #[test]
@@ -67,8 +65,11 @@ fn resource_fields_round_up_and_fall_back_to_the_node() {
         variable("requests.memory", "1"),
     ];
     let spec = valid(json!({"containers": [{"name": "a", "env": env, "resources": {"limits": {"cpu": "250m"}}}]}));
-    let values: Vec<_> = pod_of(&spec).containers["a"]
-        .env
+    let values: Vec<_> = spec
+        .template
+        .first()
+        .spec
+        .environment
         .iter()
         .map(|variable| variable.value.clone())
         .collect();
@@ -79,7 +80,7 @@ fn resource_fields_round_up_and_fall_back_to_the_node() {
         PodField::NodeMemory(1 << 20),
         constant("0"),
     ];
-    assert_eq!(values, expected.map(EnvValue::Field));
+    assert_eq!(values, expected.map(|field| EnvValue::from(ValueSource::Field(field))));
 }
 
 #[test]
@@ -109,7 +110,7 @@ fn ports_of_sidecars_resolve_and_those_of_init_containers_do_not() {
         {"name": "b", "ports": [{"name": "setup", "containerPort": 1}]},
         {"name": "c", "restartPolicy": "Always", "ports": [{"name": "proxy", "containerPort": 2}]},
     ]}));
-    let ports = ["setup", "proxy"].map(|name| pod_of(&spec).port_named(name, Protocol::Tcp));
+    let ports = ["setup", "proxy"].map(|name| spec.template.port_named(name, Protocol::Tcp));
     assert_eq!(ports, [None, Some(2)]);
 }
 
@@ -123,12 +124,9 @@ fn security_context_of_a_container_overrides_that_of_the_pod() {
     let user = first.user.as_deref().unwrap();
     assert_eq!((user.user.as_str(), user.group.as_deref()), ("0", Some("3")));
     assert_eq!(first.group_add, ["4", "5"]);
-    let settings = &pod_of(&spec).containers;
-    assert!(!settings.contains_key("a"));
-    assert_eq!(
-        (settings["b"].run_as_non_root, settings["b"].run_as_group),
-        (true, Some(3))
-    );
+    assert_eq!((first.run_as_non_root, first.run_as_group), (false, None));
+    let second = &spec.template.containers[1].spec;
+    assert_eq!((second.run_as_non_root, second.run_as_group), (true, Some(3)));
 }
 
 #[test]
@@ -149,10 +147,24 @@ fn only_mounted_volumes_are_referenced_and_projections_are_read_only() {
     assert_eq!(referenced, [(DataKind::Secret, Name::new("tls").unwrap())]);
     let mount = &spec.template.first().shared_mounts[0];
     assert_eq!((mount.target.as_str(), mount.read_only), ("/tls", true));
-    let projections = &pod_of(&spec).projections;
-    assert_eq!(projections["used"].files[0].mode, 0o400);
+    let files: Vec<_> = spec.template.projected_files().collect();
+    assert_eq!(files[0].mode, 0o400);
     let annotations = PodField::Constant("a=\"1\"\nb=\"x\\\"y\"".to_string());
-    assert_eq!(projections["info"].files[0].source, FileSource::Field(annotations));
+    assert_eq!(files[1].source, FileSource::Field(annotations));
+}
+
+#[test]
+fn only_a_subpath_expression_refers_to_variables() {
+    let spec = valid(json!({
+        "volumes": [{"name": "host", "hostPath": {"path": "/srv"}}, {"name": "tmp", "emptyDir": {}}],
+        "containers": [{"name": "a", "volumeMounts": [
+            {"name": "host", "mountPath": "/a", "subPathExpr": "$(A)"},
+            {"name": "tmp", "mountPath": "/b", "subPath": "$(A)"},
+        ]}],
+    }));
+    let first = spec.template.first();
+    assert!(matches!(&first.spec.mounts[0].kind, MountKind::Bind { subpath: Some(path), .. } if path == "$(A)"));
+    assert_eq!(first.shared_mounts[0].subpath.as_deref(), Some("$$(A)"));
 }
 
 #[test]
@@ -175,7 +187,10 @@ fn service_account_supplies_defaults() {
     let account = json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "shared"}]});
     let outcome = |pod: Value| {
         let spec = run(pod, &account).0;
-        (pod_of(&spec).mounts_token(), spec.image_pull.secrets[0].to_string())
+        (
+            !spec.template.tokens().is_empty(),
+            spec.image_pull.secrets[0].to_string(),
+        )
     };
     let mut pod = json!({"containers": [{"name": "a"}]});
     assert_eq!(outcome(pod.clone()), (false, "shared".to_string()));
@@ -215,8 +230,8 @@ fn translation_stops_when_the_copies_of_values_exceed_the_size_of_a_spec() {
         volume.set("name", "v");
         json!({"containers": [{"name": "a", "volumeMounts": vec![&mount; mounts]}], "volumes": [volume]})
     };
-    let probe = json!({"exec": {"command": ["$(A)"]}});
-    let probed = json!({"name": "a", "env": [{"name": "A", "value": large}], "livenessProbe": probe});
+    let probe = json!({"exec": {"command": ["$(A)".repeat(100)]}});
+    let probed = json!({"name": "a", "env": [{"name": "A", "value": "x".repeat(1000)}], "livenessProbe": probe});
     let sysctls = json!({"sysctls": [{"name": "a", "value": large}]});
     for pod in [
         json!({"containers": [{"name": "a", "env": env}]}),
@@ -235,7 +250,7 @@ fn translation_stops_when_the_copies_of_values_exceed_the_size_of_a_spec() {
             name: "web",
             template: &json!({"metadata": {"annotations": {"a": large}}, "spec": pod}),
             path: "spec",
-            naming: PodNaming::default(),
+            naming: PodNaming::Fixed("db".to_string()),
             claim_templates: &[],
         };
         let Translation { spec, errors, .. } = Translation::of(&input, &Value::Null);
@@ -255,7 +270,7 @@ fn an_annotation_sets_the_drain_timeout() {
             name: "web",
             template: &json!({"metadata": {"annotations": annotations}, "spec": pod}),
             path: "spec.template.spec",
-            naming: PodNaming::default(),
+            naming: PodNaming::Fixed("db".to_string()),
             claim_templates: &[],
         };
         let translation = Translation::of(&input, &Value::Null);

@@ -2,8 +2,8 @@
 
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::spec::{
-    Container, HostPathType, ImageMount, Mount, MountKind, PodContainer, Projection, Propagation, SharedMount,
-    SharedVolume, SubPath, VolumeDevice,
+    Container, HostPathType, ImageMount, Mount, MountKind, Projection, Propagation, SharedMount, SharedVolume,
+    VolumeDevice,
 };
 use gantry_model::{ByteSize, Name};
 use serde_json::Value;
@@ -30,13 +30,7 @@ enum Source {
 }
 
 impl Translation<'_> {
-    pub(super) fn mounts(
-        &mut self,
-        path: &str,
-        source: &Value,
-        container: &mut Container,
-        settings: &mut PodContainer,
-    ) {
+    pub(super) fn mounts(&mut self, path: &str, source: &Value, container: &mut Container) {
         let mounts = source.items("volumeMounts");
         for (index, mount) in mounts.iter().enumerate() {
             let path = format!("{path}.volumeMounts[{index}]");
@@ -46,7 +40,7 @@ impl Translation<'_> {
             if propagation(mount) != Propagation::Rprivate && !matches!(volume, Source::Host(..)) {
                 self.warn(&format!("{path}.mountPropagation"), "applies only to hostPath volumes");
             }
-            add_mount(mount, volume, is_read_only, container, settings);
+            add_mount(mount, volume, is_read_only, container);
         }
         let is_free = |target: &str| {
             let mut targets = mounts.iter().map(|mount| absolute(mount.text("mountPath")));
@@ -57,16 +51,17 @@ impl Translation<'_> {
             volume: Name::new(name).expect("a valid name"),
             target: target.to_string(),
             read_only,
+            subpath: None,
         };
         if self.mounts_token && is_free(TOKEN_DIRECTORY) {
             let mount = shared("service.account", TOKEN_DIRECTORY, true);
-            self.project(&mount.volume, self.token_projection());
+            self.declare(&mount.volume, true, None, Some(self.token_projection()));
             container.shared_mounts.push(mount);
         }
         let has_peers = self.pod.items("containers").len() + self.pod.items("initContainers").len() > 1;
         if has_peers && !self.pod.is_true("hostIPC") && is_free("/dev/shm") {
             let mount = shared("dev.shm", "/dev/shm", false);
-            self.declare(&mount.volume, true, Some(SHM_SIZE));
+            self.declare(&mount.volume, true, Some(SHM_SIZE), None);
             container.shared_mounts.push(mount);
         }
     }
@@ -87,7 +82,7 @@ impl Translation<'_> {
         let mut fields = volume.as_object().into_iter().flatten();
         let found = fields.find(|(key, value)| *key != "name" && !value.is_null());
         let (kind, source) = found.map_or(("emptyDir", &Value::Null), |(key, value)| (key.as_str(), value));
-        if !self.settings().projections.contains_key(&name) {
+        if !self.is_projected(&name) {
             self.spend(mount_path, source.to_string().len())?;
         }
         let native = self.source(&format!("{path}.{kind}"), name, kind, source)?;
@@ -102,9 +97,9 @@ impl Translation<'_> {
                 Source::Shared { name, is_projected }
             }
             "configMap" | "secret" | "downwardAPI" | "projected" => {
-                if !self.settings().projections.contains_key(&name) {
+                if !self.is_projected(&name) {
                     let projection = self.projection(path, kind, source);
-                    self.project(&name, projection);
+                    self.declare(&name, true, None, Some(projection));
                 }
                 let is_projected = true;
                 Source::Shared { name, is_projected }
@@ -127,7 +122,7 @@ impl Translation<'_> {
     fn empty_dir(&mut self, path: &str, name: &Name, source: &Value) {
         let size = amount("memory", source.at("sizeLimit")).filter(|size| *size > 0);
         match source.text("medium") {
-            "Memory" => return self.declare(name, true, size.map(ByteSize)),
+            "Memory" => return self.declare(name, true, size.map(ByteSize), None),
             "" if size.is_some() => self.warn(&format!("{path}.sizeLimit"), "is enforced only for the medium Memory"),
             "" => {}
             _ => {
@@ -135,7 +130,7 @@ impl Translation<'_> {
                 self.errors.push(error);
             }
         }
-        self.declare(name, false, None);
+        self.declare(name, false, None, None);
     }
 
     fn nfs(&mut self, path: &str, name: Name, source: &Value) -> MountKind {
@@ -158,40 +153,38 @@ impl Translation<'_> {
         }
     }
 
-    fn project(&mut self, name: &Name, projection: Projection) {
-        self.declare(name, true, None);
-        self.settings().projections.insert(name.clone(), projection);
+    fn is_projected(&self, name: &Name) -> bool {
+        let volume = self.spec.template.volume(name);
+        volume.is_some_and(|volume| volume.projection.is_some())
     }
 
-    fn declare(&mut self, name: &Name, memory: bool, size: Option<ByteSize>) {
+    fn declare(&mut self, name: &Name, memory: bool, size: Option<ByteSize>, projection: Option<Projection>) {
         let volumes = &mut self.spec.template.volumes;
         let name = name.clone();
         if volumes.iter().all(|shared| shared.name != name) {
-            volumes.push(SharedVolume { name, memory, size });
+            volumes.push(SharedVolume {
+                name,
+                memory,
+                size,
+                projection,
+            });
         }
     }
 }
 
-fn add_mount(
-    mount: &Value,
-    source: Source,
-    is_read_only: bool,
-    container: &mut Container,
-    settings: &mut PodContainer,
-) {
+fn add_mount(mount: &Value, source: Source, is_read_only: bool, container: &mut Container) {
     let target = absolute(mount.text("mountPath"));
     let read_only = is_read_only || mount.is_true("readOnly");
-    for (key, expand) in [("subPath", false), ("subPathExpr", true)] {
-        if let Some(path) = optional_text(mount, key) {
-            settings.sub_paths.insert(target.clone(), SubPath { path, expand });
-        }
-    }
-    let kind = match source {
+    // The node expands variables in every subpath, and `$$` stands for `$`.
+    let literal = || Some(optional_text(mount, "subPath")?.replace('$', "$$"));
+    let subpath = optional_text(mount, "subPathExpr").or_else(literal);
+    let mut kind = match source {
         Source::Shared { name, is_projected } => {
             return container.shared_mounts.push(SharedMount {
                 volume: name,
                 target,
                 read_only: read_only || is_projected,
+                subpath,
             });
         }
         Source::Image(image) => {
@@ -199,21 +192,21 @@ fn add_mount(
                 image,
                 image_digest: None,
                 target,
-                subpath: None,
+                subpath,
             });
         }
-        Source::Host(source, required) => {
-            settings
-                .host_path_types
-                .extend(required.map(|path_type| (target.clone(), path_type)));
-            MountKind::Bind {
-                source,
-                create_host_path: required.is_none(),
-                propagation: propagation(mount),
-            }
-        }
+        Source::Host(source, path_type) => MountKind::Bind {
+            source,
+            create_host_path: path_type.is_none(),
+            propagation: propagation(mount),
+            subpath: None,
+            path_type,
+        },
         Source::Volume(kind) => kind,
     };
+    if let Some(part) = kind.subpath_mut() {
+        *part = subpath;
+    }
     container.spec.mounts.push(Mount {
         target,
         read_only,

@@ -68,7 +68,7 @@ pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Resu
     let state = write.state().clone();
     let service = state
         .service(replica.service)
-        .filter(|service| service.spec.template.pod.is_some());
+        .filter(|service| !service.spec.source.is_empty());
     let Some(service) = service else {
         return Ok(gantry_reconcile::eviction_blocker(&state, replica));
     };
@@ -103,7 +103,7 @@ fn is_healthy(state: &State, replica: &Replica) -> bool {
 
 fn selects(budget: &Value, spec: &ServiceSpec) -> bool {
     let selector = LabelSelector::from_json(budget.at("spec.selector"));
-    spec.template.pod.is_some() && selector.is_ok_and(|selector| selector.matches(&spec.template.labels))
+    !spec.source.is_empty() && selector.is_ok_and(|selector| selector.matches(&spec.template.labels))
 }
 
 fn to_native(budget: &Value) -> SharedBudget {

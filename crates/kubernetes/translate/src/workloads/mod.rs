@@ -72,7 +72,7 @@ fn kind_by_mode(service: &Service) -> &'static str {
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
 fn is_orphan(service: &Service) -> bool {
-    service.spec.template.pod.is_some() && service.owner.is_none() && service.kubernetes_owner().is_none()
+    !service.spec.source.is_empty() && service.owner.is_none() && service.kubernetes_owner().is_none()
 }
 
 /// Returns the entry of an object that is found by its name. It is the same whether the object is stored or a view.

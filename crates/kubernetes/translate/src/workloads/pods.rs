@@ -52,7 +52,7 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
     let candidates =
         service::named_after(state, namespace, pod_name).chain(service::named_after(state, namespace, prefix));
     let replicas = candidates.flat_map(|service| {
-        let naming = service.spec.template.pod.as_ref().map(|pod| &pod.naming);
+        let naming = service.spec.template.identity.naming.as_ref();
         let may_match = move |replica: &&Replica| match naming {
             Some(PodNaming::Fixed(_)) => true,
             Some(naming @ PodNaming::Ordinal { .. }) => naming.index(replica.slot) == ordinal,
@@ -107,7 +107,7 @@ pub(crate) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a Ser
 
 /// A shared name must lead back to the service, which it does not in a copy of the spec such as a one-off command.
 fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
-    let naming = &spec_of(state, replica)?.template.pod.as_ref()?.naming;
+    let naming = spec_of(state, replica)?.template.identity.naming.as_ref()?;
     match naming {
         PodNaming::Generated { .. } => Some(naming),
         PodNaming::Ordinal { prefix: name, .. } | PodNaming::Fixed(name) => {
@@ -188,8 +188,8 @@ impl Handler for Pods {
         match &entry.source {
             Key::Resource(key) => state.resource(key).map(|stored| &stored.metadata.labels),
             Key::Replica(id) => {
-                let template = &spec_of(state, state.replica(*id)?)?.template;
-                template.pod.as_ref().map(|_| &template.labels)
+                let spec = spec_of(state, state.replica(*id)?)?;
+                (!spec.source.is_empty()).then_some(&spec.template.labels)
             }
             _ => None,
         }
@@ -366,10 +366,9 @@ fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
             vec![document::owner_reference(kind, &name, &uid)],
         );
     }
-    if let Some(settings) = &spec.template.pod {
-        pod.set_or_omit("spec.serviceAccountName", settings.service_account.as_str());
-        pod.set_or_omit("spec.subdomain", settings.subdomain.clone());
-    }
+    let identity = &spec.template.identity;
+    pod.set_or_omit("spec.serviceAccountName", identity.service_account.clone());
+    pod.set_or_omit("spec.subdomain", identity.subdomain.clone());
     defaults::apply(ResourceType::named("Pod"), &mut pod);
     crate::policy::show_defaults(&mut pod, spec);
     pod
@@ -381,7 +380,7 @@ fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, St
     if kind == "Pod" || is_orphan(service) {
         return None;
     }
-    match template::hash_of(kind, spec).filter(|_| kind == "Deployment" && spec.template.pod.is_some()) {
+    match template::hash_of(kind, spec).filter(|_| kind == "Deployment" && !spec.source.is_empty()) {
         Some(hash) => {
             let (name, uid) = revisions::name_and_uid(service, hash);
             Some(("ReplicaSet", name, uid))

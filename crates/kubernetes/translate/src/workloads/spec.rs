@@ -61,8 +61,8 @@ impl Workload<'_> {
             claim_templates: self.object.items("spec.volumeClaimTemplates"),
         };
         let mut spec = pod::translate(write, &input)?;
-        // These pods never run twice (`gantry_reconcile::is_exclusive`). Only a lease lets them be replaced while their node is down.
-        if matches!(self.resource.kind.as_str(), "Pod" | "Job" | "CronJob" | "StatefulSet") && wants_lease(template) {
+        // These pods never run twice. Only a lease lets them be replaced while their node is down.
+        if spec.behavior.unique_slots && wants_lease(template) {
             spec.stateful = Some(Stateful {
                 start: StartOrder::Parallel,
                 exclusive: true,
@@ -136,28 +136,17 @@ impl Workload<'_> {
     fn job(&self, write: &mut Write<'_>, path: &str) -> Result<ServiceSpec, Status> {
         let settings = self.object.at(path);
         let prefix = self.name().to_string();
-        let is_indexed = settings.text("completionMode") == "Indexed";
         let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
         let is_same = |service: &&Service| {
             service.spec.cron.is_none() && template::of_spec(&service.spec).as_ref() == Some(&template)
         };
-        let mut spec = match (self.existing.filter(is_same), is_indexed) {
-            (Some(service), _) => ServiceSpec::clone(&service.spec),
-            (None, true) => {
-                let naming = PodNaming::Ordinal { prefix, start: 0 };
-                let mut spec = self.pods(write, &template, &format!("{path}.template.spec"), naming)?;
-                for container in spec.containers_mut() {
-                    let index = Some("{{.Task.Index}}".to_string());
-                    container.environment.insert("JOB_COMPLETION_INDEX".to_string(), index);
-                }
-                spec
-            }
-            (None, false) => self.pods(
-                write,
-                &template,
-                &format!("{path}.template.spec"),
-                PodNaming::Generated { prefix },
-            )?,
+        let naming = match settings.text("completionMode") {
+            "Indexed" => PodNaming::Ordinal { prefix, start: 0 },
+            _ => PodNaming::Generated { prefix },
+        };
+        let mut spec = match self.existing.filter(is_same) {
+            Some(service) => ServiceSpec::clone(&service.spec),
+            None => self.pods(write, &template, &format!("{path}.template.spec"), naming)?,
         };
         let parallelism = self.count(&format!("{path}.parallelism"), 1)?.max(1);
         let earlier = self
@@ -299,10 +288,8 @@ fn make_stateful(settings: &Value, spec: &mut ServiceSpec) {
     };
     let exclusive = spec.is_exclusive();
     spec.stateful = Some(Stateful { start, exclusive });
-    if let Some(pod) = &mut spec.template.pod {
-        pod.hostname = None;
-        pod.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
-    }
+    spec.template.identity.hostname = None;
+    spec.template.identity.subdomain = Some(settings.text("serviceName").to_string()).filter(|name| !name.is_empty());
 }
 
 fn update_config(kind: &str, settings: &Value, spec: &ServiceSpec) -> UpdateConfig {

@@ -44,7 +44,7 @@ pub(super) fn hash_of<'a>(kind: &str, spec: &'a ServiceSpec) -> Option<&'a str> 
 
 /// Returns the template that a spec was made from, with the hash label.
 pub(super) fn of_spec(spec: &ServiceSpec) -> Option<Value> {
-    let template: Value = serde_json::from_str(&spec.template.pod.as_ref()?.document).ok()?;
+    let template: Value = serde_json::from_str(&spec.source).ok()?;
     template.is_object().then_some(template)
 }
 

@@ -14,7 +14,7 @@ use crate::{Object, document};
 
 /// Whether the service appears as an object of its own name.
 pub(super) fn is_view(service: &Service) -> bool {
-    !service.deleting && (service.spec.template.pod.is_none() || service.owner.is_some())
+    !service.deleting && (service.spec.source.is_empty() || service.owner.is_some())
 }
 
 /// Returns the error for a change of a view.
@@ -51,9 +51,9 @@ pub(super) fn render(state: &State, resource: &ResourceType, service: &Service) 
 fn spec_of(service: &Service) -> Value {
     let native = &service.spec;
     let name = service.name.as_str();
-    let key = match native.template.pod {
-        Some(_) => "batch.kubernetes.io/job-name",
-        None => LABEL_SERVICE,
+    let key = match native.source.is_empty() {
+        false => "batch.kubernetes.io/job-name",
+        true => LABEL_SERVICE,
     };
     let mut spec = json!({"selector": {"matchLabels": {key: name}}, "template": pod_template(name, native)});
     if let Mode::ReplicatedJob {
@@ -74,12 +74,7 @@ fn spec_of(service: &Service) -> Value {
             spec.set(key, limit.0 / 1000);
         }
     }
-    if native
-        .template
-        .pod
-        .as_ref()
-        .is_some_and(|pod| matches!(pod.naming, PodNaming::Ordinal { .. }))
-    {
+    if matches!(native.template.identity.naming, Some(PodNaming::Ordinal { .. })) {
         spec.set("completionMode", "Indexed");
     }
     let Some(cron) = &native.cron else { return spec };

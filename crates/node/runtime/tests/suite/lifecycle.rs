@@ -212,6 +212,22 @@ fn a_restart_keeps_the_writable_layer_and_deletion_leaves_nothing() {
 }
 
 #[test]
+fn a_restart_can_discard_the_writable_layer() {
+    if !can_run() {
+        return;
+    }
+    let mut lab = Lab::script("ls /run.pid 2>/dev/null; echo $$ > /run.pid && echo started");
+    lab.container.writable_layer = gantry_model::spec::WritableLayer::Discard;
+    assert_eq!(lab.run().1, "started\n");
+    assert!(lab.bundle().join("upper/run.pid").exists());
+    assert_eq!(
+        lab.run().1,
+        "started\nstarted\n",
+        "the log has both runs, and neither finds the file"
+    );
+}
+
+#[test]
 fn a_bundle_never_runs_two_containers() {
     if !can_run() {
         return;

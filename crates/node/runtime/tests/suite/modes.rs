@@ -106,13 +106,13 @@ fn host_devices_honor_their_permissions() {
         "exec 2>&1; (: < /dev/message) && echo read; (: > /dev/message) 2>&1; stat -c '%t %T' /dev/message; \
          ls /dev/all | grep tun; mknod /tmp/tun c 10 200; (: < /tmp/tun) 2>&1",
     );
-    lab.container.devices = vec![
+    *lab.container.devices = vec![
         device("/dev/net", "/dev/all", "rwm"),
         device("/dev/net/tun", "/dev/message", "rw"),
     ];
     assert!(!lab.run().1.contains("/dev/message: "), "full access");
     assert!(lab.output().contains("\ntun\n"), "a directory expands to its devices");
-    lab.container.devices = vec![device("/dev/net/tun", "/dev/message", "r")];
+    *lab.container.devices = vec![device("/dev/net/tun", "/dev/message", "r")];
     let (_, output) = lab.run();
     assert!(output.starts_with("read\n"), "{output}");
     assert!(
@@ -120,7 +120,7 @@ fn host_devices_honor_their_permissions() {
         "{output}"
     );
     assert!(output.contains("a c8\n"), "{output}");
-    lab.container.devices = Vec::new();
+    *lab.container.devices = Vec::new();
     let denied = lab.run().1;
     assert!(denied.contains("/tmp/tun: Operation not permitted"), "{denied}");
     let mut ruled = Lab::script("mknod /tmp/tun c 10 200; (: < /tmp/tun) && echo opened");
@@ -132,7 +132,7 @@ fn host_devices_honor_their_permissions() {
         (vec![device("/dev/null", "/dev/x", "rx")], vec![], "'rx'"),
         (vec![], vec!["q 1:2 r".to_string()], "'q 1:2 r'"),
     ] {
-        lab.container.devices = devices;
+        *lab.container.devices = devices;
         *lab.container.device_cgroup_rules = rules;
         let refused = lab.try_start().map(|(launched, _)| launched);
         assert!(

@@ -51,7 +51,7 @@ fn web_service_updates_one_by_one_with_rollback() {
     let redis = web.depends_on.values().next().expect("a dependency");
     assert_eq!(redis.condition, DependencyCondition::Healthy);
     assert_eq!(
-        web.template.containers[0].spec.environment["REPLICA"].as_deref(),
+        web.template.containers[0].spec.environment.text("REPLICA"),
         Some("{{.Task.Name}}")
     );
     let check = web.template.containers[0].spec.healthcheck.as_ref().expect("a check");

@@ -89,10 +89,10 @@ impl Removal<'_> {
         }
     }
 
-    /// A project never has a Kubernetes workload, even one of the same name. The runs of a cron job are removed with it.
+    /// A service outside the project stays, even one of the same name. The runs of a cron job are removed with it.
     fn removes(&self, service: &Service) -> bool {
         let is_named = self.services.contains(&service.name) || self.orphans.contains(&service.name);
-        is_named && service.spec.template.pod.is_none()
+        is_named && !service.spec.behavior.outside_project
     }
 
     /// Returns the services whose anonymous volumes are deleted.

@@ -8,9 +8,9 @@ use gantry_model::Name;
 use gantry_model::resource::PodSecurityLevel;
 use gantry_model::spec::{
     BackupPolicy, BlockIo, Container, ContainerSpec, DataMount, Delivery, ExecHook, HealthCheck, Hook, Hooks, HttpGet,
-    Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, Placement, PodContainer, PodSettings, PortMode,
-    Probe, ProbeAction, ProjectMount, ReplicaTemplate, Resources, ServiceSpec, SharedMount, SharedVolume, Ulimit, User,
-    UserNamespace, VOLUME_SLOT, VolumePolicy,
+    Join, JoinSource, LogLimits, Mount, MountKind, NamespaceMode, Placement, PortMode, Probe, ProbeAction,
+    ProjectMount, ReplicaTemplate, Resources, ServiceSpec, SharedMount, SharedVolume, Ulimit, User, UserNamespace,
+    VOLUME_SLOT, VolumePolicy,
 };
 use gantry_state::State;
 
@@ -67,41 +67,6 @@ pub(super) fn violations(state: &State, namespace: &Name, spec: &ServiceSpec, le
     checker.found
 }
 
-/// Returns whether the node refuses to start a container as root. No setting of a pod gives access to the host.
-fn runs_as_non_root(pod: Option<&PodSettings>, container: &Name) -> bool {
-    let Some(PodSettings {
-        containers,
-        // References are resolved within the namespace.
-        projections: _,
-        service_account: _,
-        service_links: _,
-        // It is not applied to host paths or devices.
-        fs_group: _,
-        // These describe the pod.
-        document: _,
-        naming: _,
-        hostname: _,
-        subdomain: _,
-        dns_policy: _,
-        ports: _,
-    }) = pod
-    else {
-        return false;
-    };
-    containers.get(container).is_some_and(|settings| {
-        let PodContainer {
-            run_as_non_root,
-            env_from: _,
-            env: _,
-            run_as_group: _,
-            // These apply to mounts that are checked themselves, and a subpath cannot leave its volume.
-            sub_paths: _,
-            host_path_types: _,
-        } = settings;
-        *run_as_non_root
-    })
-}
-
 struct Checker<'a> {
     state: &'a State,
     namespace: &'a Name,
@@ -156,6 +121,9 @@ impl<'a> Checker<'a> {
             expose: _,
             policy: _,
             labels: _,
+            source: _,
+            // It decides when replicas start and stop, and how long their own data is kept.
+            behavior: _,
         } = spec;
         self.reject_if(*host_network, "host network");
         Self::placement(placement);
@@ -209,17 +177,21 @@ impl<'a> Checker<'a> {
             containers,
             init_containers,
             volumes,
-            pod,
             // Selectors match only within the namespace.
             labels: _,
             // It only delays the replica's own stop, as its grace period does.
             drain_timeout: _,
+            // It is not applied to host paths or devices.
+            fs_group: _,
+            // Names and accounts are those of the namespace.
+            identity: _,
         } = template;
-        // A shared volume starts empty and belongs to one replica.
+        // A shared volume starts empty and belongs to one replica. References are resolved within the namespace.
         for SharedVolume {
             name: _,
             memory: _,
             size: _,
+            projection: _,
         } in volumes.iter()
         {}
         for (index, container) in containers.iter().chain(init_containers).enumerate() {
@@ -231,16 +203,19 @@ impl<'a> Checker<'a> {
                 hooks,
                 shared_mounts,
                 joins,
+                ports: _,
                 sidecar: _,
                 start_after: _,
             } = container;
             self.container = (index > 0).then_some(name);
-            self.container(spec, runs_as_non_root(pod.as_deref(), name));
+            self.container(spec);
             self.resources(resources);
             for SharedMount {
                 volume: _,
                 target: _,
                 read_only: _,
+                // It cannot leave its volume.
+                subpath: _,
             } in shared_mounts.iter()
             {}
             for join in joins.iter() {
@@ -332,7 +307,7 @@ impl<'a> Checker<'a> {
         } = placement;
     }
 
-    fn container(&mut self, container: &ContainerSpec, node_rejects_root: bool) {
+    fn container(&mut self, container: &ContainerSpec) {
         let ContainerSpec {
             privileged,
             seccomp_unconfined,
@@ -340,6 +315,7 @@ impl<'a> Checker<'a> {
             apparmor_profile,
             system_paths_unconfined,
             user,
+            run_as_non_root,
             no_new_privileges,
             cap_add,
             cap_drop,
@@ -364,10 +340,17 @@ impl<'a> Checker<'a> {
             image: _,
             image_digest: _,
             image_mounts: _,
+            // These are resolved within the namespace.
+            environment: _,
+            env_from: _,
+            service_links: _,
+            // These apply to mounts that are checked themselves, and a subpath cannot leave its volume.
+            expansion: _,
+            create_subpaths: _,
             // These take effect only inside the container.
             entrypoint: _,
             command: _,
-            environment: _,
+            run_as_group: _,
             group_add: _,
             working_dir: _,
             hostname: _,
@@ -380,10 +363,12 @@ impl<'a> Checker<'a> {
             stop_signal: _,
             stop_grace_period: _,
             extra_hosts: _,
+            dns_policy: _,
             dns: _,
             dns_search: _,
             dns_opt: _,
             shm_size: _,
+            writable_layer: _,
             writable_layer_limit: _,
         } = container;
         let LogLimits {
@@ -404,7 +389,7 @@ impl<'a> Checker<'a> {
         self.reject_if(oom_score_adj.is_some_and(|score| score < 0), "negative OOM score");
         self.capabilities(cap_add, cap_drop);
         if self.is_restricted {
-            let is_safe = user.as_deref().map_or(node_rejects_root, is_non_root);
+            let is_safe = user.as_deref().map_or(*run_as_non_root, is_non_root);
             self.reject_if(!is_safe, "no numeric non-root user");
             self.reject_if(!no_new_privileges, "missing no-new-privileges");
         }
@@ -489,6 +474,8 @@ impl<'a> Checker<'a> {
                 source,
                 create_host_path: _,
                 propagation: _,
+                subpath: _,
+                path_type: _,
             } => self.reject(format!("bind mount of {source}")),
             MountKind::Volume {
                 name,

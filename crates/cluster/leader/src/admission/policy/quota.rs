@@ -6,7 +6,7 @@ use gantry_model::limits::MOUNTED_BYTES_MAX;
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, Spec, entries_size};
-use gantry_model::spec::{FileSource, Mode, PodField, PodSettings, Resources, ServiceSpec};
+use gantry_model::spec::{FileSource, Mode, PodField, ReplicaTemplate, Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_reconcile::resource_quotas;
 use gantry_state::{Claimant, Key, Op, State};
@@ -350,30 +350,28 @@ impl Quantity {
 
     /// Returns the sizes of the shared volumes that use this quantity. Their content outlives the limit of the container that wrote it.
     fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
-        let pod = spec.template.pod.as_deref().filter(|_| matches!(self, Self::Memory));
-        let is_projected = move |name: &Name| spec.template.pod.iter().any(|pod| pod.projections.contains_key(name));
         let volumes = spec.template.volumes.iter();
         volumes
-            .filter(move |volume| !is_projected(&volume.name))
-            .filter(move |volume| volume.memory && matches!(self, Self::Memory))
+            .filter(|volume| volume.memory && volume.projection.is_none())
             .map(|volume| volume.size.map(|size| size.0))
-            .chain(pod.map(|pod| Some(projected_bytes(pod))))
+            .chain([Some(projected_bytes(&spec.template))])
+            .filter(move |_| matches!(self, Self::Memory))
     }
 }
 
-/// Returns the size that the projected volumes of a pod can reach, since a config or secret can grow without a write of the service.
+/// Returns the size that the projected volumes of a replica can reach, since a config or secret can grow without a write of the service.
 /// The node enforces the maximum. Credentials and short fields are not counted.
-fn projected_bytes(pod: &PodSettings) -> u64 {
-    let files = pod.projections.values().flat_map(|projection| projection.files.iter());
-    let large = files
+fn projected_bytes(template: &ReplicaTemplate) -> u64 {
+    let large = template
+        .projected_files()
         .filter(|file| file.source.reference().is_some() || matches!(file.source, FileSource::Field(PodField::Labels)));
     (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64
 }
 
-/// Returns whether the service is a run of a cron job, or a Kubernetes Job or Pod, that has ended. Restarting or scaling it afterwards can reopen it.
+/// Returns whether the service has ended, and is a run of a cron job or a job that then releases its quota. Restarting or scaling it afterwards can reopen it.
 fn is_finished_run(service: &Service) -> bool {
     let ended = service.job.ended.as_ref();
-    (service.owner.is_some() || service.spec.template.pod.is_some())
+    (service.owner.is_some() || service.spec.behavior.ended_job_releases_quota)
         && service.job.revision == service.revision
         && ended.is_some_and(|end| end.at >= service.updated_at)
 }

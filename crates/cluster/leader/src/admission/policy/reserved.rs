@@ -59,11 +59,8 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
         finder.found.push(format!("priority {}", spec.placement.priority));
     }
     for container in spec.template.all() {
-        let pod = spec.template.pod.as_deref();
-        let settings = pod.and_then(|pod| pod.containers.get(&container.name));
         for mount in &container.spec.mounts {
-            let pod_subpath = settings.and_then(|settings| settings.sub_paths.get(&mount.target));
-            finder.mount(mount, pod_subpath.map(|subpath| subpath.path.as_str()));
+            finder.mount(mount);
         }
         if let Some(limit) = container
             .resources
@@ -138,7 +135,7 @@ impl<'a> Finder<'a> {
     }
 
     /// The node mounts a share from its own address, which the file server may trust.
-    fn mount(&mut self, mount: &Mount, pod_subpath: Option<&str>) {
+    fn mount(&mut self, mount: &Mount) {
         let MountKind::Volume {
             name,
             node_name,
@@ -160,7 +157,7 @@ impl<'a> Finder<'a> {
         let volume = ownership::volume_name(self.namespace, name.as_ref(), node_name.as_deref()).unwrap_or_default();
         let access = if mount.read_only { "read-only" } else { "writable" };
         let mut setting = format!("{access} {kind} share {source:?} with options {options:?} as volume {volume:?}");
-        for path in [subpath.as_deref(), pod_subpath].into_iter().flatten() {
+        if let Some(path) = subpath {
             setting = format!("{setting} at subpath {path:?}");
         }
         self.found.push(setting);

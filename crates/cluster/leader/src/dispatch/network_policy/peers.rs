@@ -137,7 +137,7 @@ impl<'a> Group<'a> {
     fn named_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let index = self.named_ports.get_or_init(|| {
             let mut index = BTreeMap::new();
-            for port in self.spec.template.pod.iter().flat_map(|pod| pod.ports.iter()) {
+            for port in self.spec.template.ports() {
                 index.entry((port.name.as_str(), port.protocol)).or_insert(port.port);
             }
             index

@@ -118,11 +118,15 @@ fn volume(text: &str) -> Result<Mount, ApiError> {
             source: path.to_string(),
             create_host_path: true,
             propagation,
+            subpath: None,
+            path_type: None,
         },
         Some(path) if is_explicitly_relative(path) => MountKind::Bind {
             source: absolute(path).map_err(to_error)?,
             create_host_path: true,
             propagation,
+            subpath: None,
+            path_type: None,
         },
         Some(name) if is_volume_name(name) => volume_kind(Some(name), no_copy, None),
         Some(name) => {
@@ -199,6 +203,8 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
             source: absolute(source).map_err(to_error)?,
             create_host_path: false,
             propagation: fields.propagation,
+            subpath: None,
+            path_type: None,
         },
         ("bind", _) => return Err(to_error("the source must start with / or ./".to_string())),
         ("volume", Some(name)) if !is_volume_name(name) => {

@@ -8,10 +8,10 @@ mod host;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use gantry_model::Timestamp;
 use gantry_model::container::{AnonymousVolume, Container, ContainerState, ContainerStatus, HealthResult, NetworkMode};
 use gantry_model::phase::Health;
-use gantry_model::spec::{Mount, MountKind, PortSpec, User};
-use gantry_model::{SmallMap, Timestamp};
+use gantry_model::spec::{Environment, Mount, MountKind, PortSpec, User};
 use serde_json::{Map, Value, json};
 
 use crate::output::age;
@@ -95,12 +95,11 @@ fn network_names(mode: &NetworkMode) -> String {
 }
 
 /// Merges the container's environment over the image's.
-fn environment(own: &SmallMap<String, Option<String>>, image: &Value) -> Vec<String> {
+fn environment(own: &Environment, image: &Value) -> Vec<String> {
     let of_image = image["Env"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_string();
-    let of_image = of_image.filter(|pair| !own.contains_key(&name(pair)));
-    let own = own.iter();
-    let own = own.filter_map(|(name, value)| Some(format!("{name}={}", value.as_ref()?)));
+    let of_image = of_image.filter(|pair| own.get(&name(pair)).is_none());
+    let own = own.literals().map(|(name, value)| format!("{name}={value}"));
     of_image.map(str::to_string).chain(own).collect()
 }
 

@@ -1,46 +1,27 @@
-//! Conversions for `pod.proto`.
+//! Conversions for `environment.proto`.
 
 use gantry_model::spec::{self, DataKind};
 
 use super::{Convert, DecodeError};
 use crate::api;
 
-message! { spec::PodSettings => api::PodSettings {
-    document, naming, service_account, hostname, subdomain, ports, service_links, fs_group, projections, containers,
-    dns_policy,
-} }
-
-enumeration! { spec::DnsPolicy => api::DnsPolicy { Cluster, Node, None } default Cluster }
-
-oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
-    Generated { prefix } in api::pod_naming::Generated,
-    Ordinal { prefix, start } in api::pod_naming::Ordinal,
-    Fixed(fixed),
-} default spec::PodNaming::default() }
-
-message! { spec::ContainerPort => api::PodPort { name, port, protocol } }
-
-message! { spec::PodContainer => api::PodContainer {
-    env_from, env, run_as_non_root, run_as_group, sub_paths, host_path_types,
-} }
-
 message! { spec::EnvFrom => api::EnvFrom { source, prefix } }
 
 message! { spec::EnvVar => api::EnvVar { name, value } }
 
-oneof! { spec::EnvValue => api::EnvValue, kind: api::env_value::Kind {
-    Text(text), Key { source, key } in api::DataKeyReference, Field(field),
+oneof! { spec::EnvValue => api::EnvValue, kind: api::env_value::Kind { Text(text), Unset, Source(source) } default Self::Unset }
+
+oneof! { spec::ValueSource => api::ValueSource, kind: api::value_source::Kind {
+    Key { source, key } in api::DataKeyReference, Field(field),
 } }
+
+enumeration! { spec::Expansion => api::Expansion { Placeholders, Variables } default Placeholders }
+
+enumeration! { spec::ServiceLinks => api::ServiceLinks { None, Api, Namespace } default None }
 
 oneof! { spec::PodField => api::PodField, kind: api::pod_field::Kind {
     Constant(constant), Name, Uid, Index, Label(label), Labels, NodeName, HostIp, PodIp,
     NodeCpu(node_cpu), NodeMemory(node_memory), NodeDisk(node_disk),
-} }
-
-message! { spec::SubPath => api::SubPath { path, expand } }
-
-enumeration! { spec::HostPathType => api::HostPathType {
-    Directory, DirectoryOrCreate, File, FileOrCreate, Socket, CharDevice, BlockDevice,
 } }
 
 message! { spec::Projection => api::Projection { files } }
@@ -52,6 +33,16 @@ oneof! { spec::FileSource => api::FileSource, kind: api::file_source::Kind {
 } }
 
 message! { spec::TokenProjection => api::TokenProjection { audience, lifetime as lifetime_ms } }
+
+impl Convert<Vec<api::EnvVar>> for spec::Environment {
+    fn to_proto(&self) -> Vec<api::EnvVar> {
+        self.iter().map(Convert::<api::EnvVar>::to_proto).collect()
+    }
+
+    fn from_proto(variables: Vec<api::EnvVar>) -> Result<Self, DecodeError> {
+        <Vec<spec::EnvVar> as Convert<Vec<api::EnvVar>>>::from_proto(variables).map(Self::from_iter)
+    }
+}
 
 impl Convert<api::DataReference> for spec::DataReference {
     fn to_proto(&self) -> api::DataReference {

@@ -1,23 +1,30 @@
-//! Resolves the variables, files and user of a pod from the node's assignments. This module is pure.
+//! Resolves the variables, subpaths, user and projected files of a replica from the node's assignments.
 //!
 //! An error is the reason why a container cannot start yet. It never quotes a value.
 
+#[cfg(test)]
+mod tests;
+
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::hash::DefaultHasher;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use gantry_model::Bytes64;
 use gantry_model::assignment::{PodAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
-use gantry_model::limits::ARGUMENT_BYTES_MAX;
+use gantry_model::limits::{ARGUMENT_BYTES_MAX, PATH_BYTES_MAX};
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{
-    ContainerSpec, DataKind, DataReference, EnvValue, FileSource, MountedSize, PodContainer, PodField, PodNaming,
-    PodSettings, PortMapping, ProjectedFile, Projection, Protocol, TokenProjection, User, expand_variables, pod_uid,
+    ContainerSpec, DataKind, DataReference, EnvValue, Expansion, FileSource, MountedSize, PodField, PodNaming,
+    PortMapping, ProjectedFile, Projection, Protocol, ServiceLinks, TokenProjection, User, ValueSource,
+    expand_variables, pod_uid,
 };
 
 use crate::node::cluster_view::ClusterView;
+use crate::node::context::Shared;
 use crate::node::pod_tokens::Tokens;
 
 /// Total size of the variables and arguments of a container: what `execve(2)` accepts with the default stack limit.
@@ -26,45 +33,40 @@ const PROCESS_BYTES_MAX: usize = 2 << 20;
 /// The files of a volume by path: mode and content.
 pub(super) type Files = BTreeMap<String, (u32, Bytes64)>;
 
-/// What a pod can refer to.
-#[derive(Clone, Copy)]
+/// What a replica can refer to, at one moment.
 pub(super) struct Values<'a> {
-    pub(super) item: &'a ReplicaAssignment,
-    pub(super) pod: &'a PodSettings,
-    pub(super) view: &'a ClusterView,
-    pub(super) tokens: &'a Tokens,
+    item: &'a ReplicaAssignment,
+    view: Arc<ClusterView>,
+    tokens: Arc<Tokens>,
     /// False between a reboot and the first session, when a secret that the node lacks may exist.
-    pub(super) knows_secrets: bool,
+    knows_secrets: bool,
 }
 
 /// The variables of a container so far.
 #[derive(Default)]
 struct Variables {
-    values: BTreeMap<String, String>,
+    expansion: Expansion,
+    /// `None` removes a variable of the image.
+    values: BTreeMap<String, Option<String>>,
     /// The size of everything that was added or expanded.
     bytes: usize,
 }
 
 impl<'a> Values<'a> {
-    /// Sets the environment of a container, and expands the variables in its command line.
-    pub(super) fn resolve_process(&self, settings: &PodContainer, spec: &mut ContainerSpec) -> Result<(), String> {
-        let mut variables = Variables::default();
-        self.service_links(&mut variables)?;
-        for (name, value) in spec.environment.iter() {
-            value.iter().try_for_each(|value| variables.set(name, value))?;
+    pub(super) fn current(shared: &Shared, item: &'a ReplicaAssignment) -> Self {
+        // Read first, because the view is stored before this is set.
+        let has_set = *shared.pod_data.borrow();
+        Self {
+            item,
+            view: shared.cluster_view.load_full(),
+            tokens: shared.pod_tokens.of(item.id),
+            knows_secrets: has_set || !shared.lease.is_first(),
         }
-        for all in &settings.env_from {
-            for (key, value) in self.record(&all.source)?.iter().flat_map(|record| record.data.iter()) {
-                if let Some(text) = as_text(value) {
-                    variables.set(&format!("{}{key}", all.prefix), text)?;
-                }
-            }
-        }
-        for variable in &settings.env {
-            if let Some(value) = self.variable(&variable.value, &variables)? {
-                variables.set(&variable.name, &value)?;
-            }
-        }
+    }
+
+    /// Gives a container an environment without references, and expands the variables in its command line and subpaths.
+    pub(super) fn resolve(&self, spec: &mut ContainerSpec) -> Result<(), String> {
+        let mut variables = self.variables(spec)?;
         for word in [&mut spec.entrypoint, &mut spec.command]
             .into_iter()
             .flatten()
@@ -73,9 +75,45 @@ impl<'a> Values<'a> {
             *word = variables.expand(word)?;
             variables.count(word.len())?;
         }
-        let resolved = variables.values.into_iter().map(|(name, value)| (name, Some(value)));
-        spec.environment.extend(resolved);
+        if spec.expansion == Expansion::Variables {
+            let of_images = spec.image_mounts.iter_mut().map(|mount| &mut mount.subpath);
+            let of_others = spec.mounts.iter_mut().filter_map(|mount| mount.kind.subpath_mut());
+            for subpath in of_images.chain(of_others).flatten() {
+                *subpath = variables.expand_subpath(subpath)?;
+            }
+        }
+        spec.environment = variables.values.into();
         Ok(())
+    }
+
+    fn variables(&self, spec: &ContainerSpec) -> Result<Variables, String> {
+        let mut variables = Variables {
+            expansion: spec.expansion,
+            ..Variables::default()
+        };
+        self.service_links(spec.service_links, &mut variables)?;
+        for all in spec.env_from.iter() {
+            for (key, value) in self.record(&all.source)?.iter().flat_map(|record| record.data.iter()) {
+                if let Some(text) = as_text(value) {
+                    variables.set(&format!("{}{key}", all.prefix), text)?;
+                }
+            }
+        }
+        for variable in spec.environment.iter() {
+            let value = match &variable.value {
+                EnvValue::Text(text) => Some(variables.expand(text)?),
+                EnvValue::Source(source) => self.look_up(source)?,
+                EnvValue::Unset => {
+                    variables.values.insert(variable.name.clone(), None);
+                    continue;
+                }
+            };
+            // A missing optional key leaves an earlier value.
+            if let Some(value) = value {
+                variables.set(&variable.name, &value)?;
+            }
+        }
+        Ok(variables)
     }
 
     /// Returns a number that changes with the result of [`Self::files`], and reveals nothing about a secret.
@@ -99,12 +137,7 @@ impl<'a> Values<'a> {
     pub(super) fn check_size(&self) -> Result<(), String> {
         let mut size = MountedSize::default();
         let empty = Bytes64::default();
-        for file in self
-            .pod
-            .projections
-            .values()
-            .flat_map(|projection| projection.files.iter())
-        {
+        for file in self.item.spec.template.projected_files() {
             for (path, content) in self.contents(file).unwrap_or_default() {
                 // A directory takes as much kernel memory as a file.
                 let mut entries = vec![(String::new(), &empty); path.matches('/').count()];
@@ -116,7 +149,7 @@ impl<'a> Values<'a> {
     }
 
     /// Returns the files of a volume. [`Self::check_size`] bounds them.
-    pub(super) fn files(&self, projection: &'a Projection) -> Result<Files, String> {
+    pub(super) fn files(&self, projection: &Projection) -> Result<Files, String> {
         let mut files = Files::new();
         for file in &projection.files {
             let contents = self.contents(file)?.into_iter();
@@ -126,7 +159,7 @@ impl<'a> Values<'a> {
     }
 
     /// Returns the paths and contents that an entry of a volume stands for.
-    fn contents(&self, file: &'a ProjectedFile) -> Result<Vec<(&'a str, Cow<'a, Bytes64>)>, String> {
+    fn contents<'s>(&'s self, file: &'s ProjectedFile) -> Result<Vec<(&'s str, Cow<'s, Bytes64>)>, String> {
         let text = |text: String| Cow::Owned(Bytes64(text.into_bytes()));
         let content = match &file.source {
             FileSource::AllKeys(source) => {
@@ -143,11 +176,10 @@ impl<'a> Values<'a> {
         Ok(Vec::from_iter(content.map(|content| (file.path.as_str(), content))))
     }
 
-    fn variable(&self, value: &EnvValue, earlier: &Variables) -> Result<Option<String>, String> {
+    fn look_up(&self, value: &ValueSource) -> Result<Option<String>, String> {
         match value {
-            EnvValue::Text(text) => earlier.expand(text).map(Some),
-            EnvValue::Field(field) => Ok(Some(self.field(field))),
-            EnvValue::Key { source, key } => {
+            ValueSource::Field(field) => Ok(Some(self.field(field))),
+            ValueSource::Key { source, key } => {
                 let not_text = || format!("key {key} of {} is not text", describe(source));
                 let text = |value: &Bytes64| as_text(value).map(str::to_string).ok_or_else(not_text);
                 self.key(source, key)?.map(text).transpose()
@@ -156,7 +188,7 @@ impl<'a> Values<'a> {
     }
 
     /// Returns the newest version of a config or secret. The node has older ones if other replicas are pinned to them.
-    fn record(&self, source: &DataReference) -> Result<Option<&'a DataRecord>, String> {
+    fn record(&self, source: &DataReference) -> Result<Option<&DataRecord>, String> {
         let versions = self.view.data.values().filter(|record| {
             record.kind == source.kind && record.name.as_str() == source.name && record.namespace == self.item.namespace
         });
@@ -169,23 +201,23 @@ impl<'a> Values<'a> {
         }
     }
 
-    fn key(&self, source: &DataReference, key: &str) -> Result<Option<&'a Bytes64>, String> {
+    fn key(&self, source: &DataReference, key: &str) -> Result<Option<&Bytes64>, String> {
         match self.record(source)?.and_then(|record| record.data.get(key)) {
             None if !source.optional => Err(format!("{} has no key {key}", describe(source))),
             found => Ok(found),
         }
     }
 
-    fn assigned(&self) -> Option<&'a PodAssignment> {
+    fn assigned(&self) -> Option<&PodAssignment> {
         let latest = self.view.pods.get(&self.item.id);
         latest.or(self.item.pod.as_ref()).map(|assigned| &**assigned)
     }
 
-    fn ca_certificate(&self) -> Option<&'a str> {
+    fn ca_certificate(&self) -> Option<&str> {
         Some(self.assigned()?.ca_certificate.as_str())
     }
 
-    fn token(&self, projection: &TokenProjection) -> Result<&'a Bytes64, String> {
+    fn token(&self, projection: &TokenProjection) -> Result<&Bytes64, String> {
         match self.tokens.get(projection) {
             Some(token) => token.content.as_ref().map_err(String::clone),
             None => Err("the service account token has not reached this node yet".to_string()),
@@ -194,6 +226,7 @@ impl<'a> Values<'a> {
 
     fn field(&self, field: &PodField) -> String {
         let item = self.item;
+        let identity = &item.spec.template.identity;
         let host_ip = || Some(self.assigned()?.host_ip?.to_string());
         let amount = |divisor: &u64, of: fn(&PodAssignment) -> u64| {
             Some(of(self.assigned()?).div_ceil((*divisor).max(1)).to_string())
@@ -201,9 +234,16 @@ impl<'a> Values<'a> {
         let line = |(key, value): (String, String)| format!("{key}={}", serde_json::Value::from(value));
         let value = match field {
             PodField::Constant(text) => Some(text.clone()),
-            PodField::Name => Some(self.pod.pod_name(item.id, item.slot)),
+            PodField::Name => identity.name(item.id, item.slot).or_else(|| Some(item.name())),
             PodField::Uid => Some(pod_uid(item.id)),
-            PodField::Index => self.pod.naming.index(item.slot).map(|index| index.to_string()),
+            PodField::Index => {
+                let first = || item.slot.index().map(u64::from);
+                let index = identity
+                    .naming
+                    .as_ref()
+                    .map_or_else(first, |naming| naming.index(item.slot));
+                index.map(|index| index.to_string())
+            }
             PodField::Label(key) => {
                 let own = self.own_labels().remove(key);
                 own.or_else(|| item.spec.template.labels.get(key).cloned())
@@ -229,7 +269,7 @@ impl<'a> Values<'a> {
     /// Returns the labels that are not those of the template.
     fn own_labels(&self) -> BTreeMap<String, String> {
         let mut labels = BTreeMap::new();
-        if let PodNaming::Ordinal { .. } = self.pod.naming {
+        if let Some(PodNaming::Ordinal { .. }) = self.item.spec.template.identity.naming {
             let own = [
                 ("statefulset.kubernetes.io/pod-name", PodField::Name),
                 ("apps.kubernetes.io/pod-index", PodField::Index),
@@ -240,7 +280,10 @@ impl<'a> Values<'a> {
     }
 
     /// A headless service has no virtual IP, and so no variables.
-    fn service_links(&self, variables: &mut Variables) -> Result<(), String> {
+    fn service_links(&self, links: ServiceLinks, variables: &mut Variables) -> Result<(), String> {
+        if links == ServiceLinks::None {
+            return Ok(());
+        }
         let api = PortMapping {
             name: Some("https".to_string()),
             protocol: Protocol::Tcp,
@@ -249,7 +292,7 @@ impl<'a> Values<'a> {
             target_name: None,
         };
         variables.link("kubernetes", API_ADDRESS, &[api])?;
-        if !self.pod.service_links {
+        if links == ServiceLinks::Api {
             return Ok(());
         }
         let frontends = self.view.services.values();
@@ -268,7 +311,7 @@ impl Variables {
         if bytes > ARGUMENT_BYTES_MAX {
             return Err(format!("variable {name} exceeds {ARGUMENT_BYTES_MAX} bytes"));
         }
-        self.values.insert(name.to_string(), value.to_string());
+        self.values.insert(name.to_string(), Some(value.to_string()));
         self.count(bytes)
     }
 
@@ -280,13 +323,33 @@ impl Variables {
         Ok(())
     }
 
+    fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name)?.as_deref()
+    }
+
     fn expand(&self, text: &str) -> Result<String, String> {
-        let expanded = expand_variables(
-            text,
-            |name| self.values.get(name).map(String::as_str),
-            ARGUMENT_BYTES_MAX,
-        );
+        let expanded = match self.expansion {
+            Expansion::Placeholders => Some(text.to_string()),
+            Expansion::Variables => expand_variables(text, |name| self.get(name), ARGUMENT_BYTES_MAX),
+        };
         expanded.ok_or_else(|| format!("a variable or argument expands to more than {ARGUMENT_BYTES_MAX} bytes"))
+    }
+
+    /// Unlike in an argument, every variable must have a value, or replicas would share a directory by accident.
+    fn expand_subpath(&self, subpath: &str) -> Result<String, String> {
+        let missing = Cell::new(None);
+        let lookup = |name: &str| {
+            let value = self.get(name).filter(|text| !text.is_empty());
+            if value.is_none() {
+                missing.set(missing.take().or_else(|| Some(name.to_string())));
+            }
+            value
+        };
+        let expanded = expand_variables(subpath, lookup, PATH_BYTES_MAX);
+        if let Some(name) = missing.take() {
+            return Err(format!("variable {name} of subPathExpr has no value"));
+        }
+        expanded.ok_or_else(|| format!("subPathExpr expands to more than {PATH_BYTES_MAX} bytes"))
     }
 
     /// Adds the variables of a service, including those of Docker's links.
@@ -315,12 +378,12 @@ impl Variables {
 }
 
 /// Applies `runAsGroup` to the image's user, and enforces `runAsNonRoot`, on which Pod Security relies.
-pub(super) fn resolve_user(settings: &PodContainer, spec: &mut ContainerSpec, image_user: &str) -> Result<(), String> {
+pub(super) fn resolve_user(spec: &mut ContainerSpec, image_user: &str) -> Result<(), String> {
     let of_image = image_user.split(':').next().filter(|user| !user.is_empty());
     let user = spec.user.as_ref().map(|own| own.user.as_str()).or(of_image);
     let user = user.unwrap_or("0").to_string();
     match user.parse::<u32>() {
-        _ if !settings.run_as_non_root => {}
+        _ if !spec.run_as_non_root => {}
         // To setresuid(2), -1 means no change.
         Ok(0 | u32::MAX) => return Err("runAsNonRoot is set, and the container would run as root".to_string()),
         Ok(_) => {}
@@ -330,7 +393,7 @@ pub(super) fn resolve_user(settings: &PodContainer, spec: &mut ContainerSpec, im
             ));
         }
     }
-    if let Some(group) = settings.run_as_group {
+    if let Some(group) = spec.run_as_group {
         let group = Some(group.to_string());
         spec.user = Some(Box::new(User { user, group }));
     }

@@ -1,4 +1,4 @@
-//! The file system operations that precede the start of a pod's container: host path types, `fsGroup`, subpaths and mount points.
+//! The file system operations that precede the start of a container: host path types, `fsGroup`, subpaths and mount points.
 //!
 //! **Invariant:** the content of a volume is accessed only through file descriptors, because other containers may be changing it.
 
@@ -71,29 +71,17 @@ fn share_with(file: &OwnedFd, group: u32) -> io::Result<()> {
     fs::set_permissions(proc_path(file), Permissions::from_mode(status.st_mode & 0o7777 | added))
 }
 
-/// Restricts a mount to a part of its source. What is missing is created as directories with the mode of the source.
-pub(super) fn select_subpath(mount: &mut ReadyMount, subpath: &Path) -> io::Result<()> {
-    let (root, mounted) = match &mount.source {
-        ReadySource::Bind { path, .. } => (path.clone(), None),
-        ReadySource::Volume { path, mounted, .. } => (path.clone(), mounted.clone()),
-        ReadySource::Tmpfs { .. } => return Ok(()),
-    };
+/// Creates what is missing of a subpath as directories with the mode of `root`.
+pub(super) fn create_subpath(root: &Path, subpath: &Path) -> io::Result<()> {
     let is_plain = |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
     let created = match subpath.components().all(is_plain) {
-        true => create_beneath(&root, subpath, Kind::Directory),
+        true => create_beneath(root, subpath, Kind::Directory),
         false => Err(Errno::EXDEV),
     };
     created.map_err(|error| match error {
         Errno::EXDEV => io::Error::other("it escapes its volume"),
         other => other.into(),
-    })?;
-    mount.source = ReadySource::Volume {
-        path: root,
-        subpath: Some(subpath.to_path_buf()),
-        no_copy: true,
-        mounted,
-    };
-    Ok(())
+    })
 }
 
 /// Creates the mount points inside `outer`, which the runtime cannot do in a read-only mount.

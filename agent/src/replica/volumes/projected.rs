@@ -20,7 +20,7 @@ use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use nix::sys::statvfs::fstatvfs;
 use nix::unistd::{Gid, fchown, symlinkat};
 
-use super::values::Files;
+use crate::replica::values::Files;
 
 const DATA: &str = "..data";
 

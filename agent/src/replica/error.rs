@@ -1,0 +1,17 @@
+//! The two ways in which the preparation of a container ends without a start.
+
+use gantry_lifecycle::Failure;
+
+/// Why a container cannot start.
+pub(super) enum PrepareError {
+    /// It counts as a failed start.
+    Failed(Failure),
+    /// The container waits for this reason, such as a missing config, for as long as it takes.
+    Blocked(String),
+}
+
+impl From<Failure> for PrepareError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}

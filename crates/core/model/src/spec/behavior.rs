@@ -1,0 +1,43 @@
+//! The rules on which Compose and Kubernetes differ, and that no other field of a spec expresses.
+//!
+//! **Invariant:** code behind the translators reads the field for the rule that it applies, and never asks which API wrote a service.
+
+use serde::{Deserialize, Serialize};
+
+use crate::boxed_or_default::static_default;
+
+/// How the cluster treats a service and its replicas. The defaults are Docker's rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Behavior {
+    /// No manifest of the namespace lists the service, so pruning or removing a project leaves it alone.
+    pub outside_project: bool,
+    /// The replicas are subject to the network policies of the pod network. On the host network, they are still its endpoints.
+    pub pod_network_member: bool,
+    /// Named volumes belong to claims instead of the project. A replica waits for its claims, and a new volume is writable for all users.
+    pub claimed_volumes: bool,
+    /// Anonymous volumes are deleted with their replica. Otherwise they pass to the slot's next replica.
+    pub temporary_anonymous_volumes: bool,
+    /// A slot never has two running replicas. Without a lease, it waits until its unreachable node returns or is removed.
+    pub unique_slots: bool,
+    /// A `NoExecute` taint also stops the replicas that are pinned to the node.
+    pub evicts_pinned_replicas: bool,
+    /// Rollout limits without a surge stop each replica before its successor starts, whatever the budgets allow.
+    pub zero_surge_stops_first: bool,
+    /// In an ordered scale-in, a ready replica stays while one that is to remain is not ready, which may preserve a quorum.
+    pub scale_in_waits_for_readiness: bool,
+    /// A pull is retried if the image is missing or access is denied, since the image or its secret may be created later.
+    pub retries_rejected_pulls: bool,
+    /// A container that fails to start is restarted on its node. Otherwise the replica is placed again.
+    pub retries_starts_in_place: bool,
+    /// Sidecars stop one after the other, the last first. Otherwise they stop together.
+    pub sidecars_stop_in_turn: bool,
+    /// A replica of a job that its node has stopped, or that was lost with it, counts against the backoff limit.
+    pub interruptions_count_as_failures: bool,
+    /// The deadline of a job begins again when the job is resumed.
+    pub resume_restarts_deadline: bool,
+    /// A job that has ended counts towards no quota.
+    pub ended_job_releases_quota: bool,
+}
+
+static_default!(Behavior);

@@ -1,0 +1,115 @@
+//! The names under which a replica is known, if they differ from `SERVICE.SLOT`, and the account that it acts as.
+
+use serde::{Deserialize, Serialize};
+
+use crate::boxed_or_default::static_default;
+use crate::object::Slot;
+use crate::{NAME_LENGTH_MAX, ReplicaId};
+
+/// The names and the account of the replicas of a template.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Identity {
+    /// How each replica is named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub naming: Option<PodNaming>,
+    /// The host name in DNS, and in containers that set none; derived from the replica's name when absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// The headless frontend under which the host name resolves.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subdomain: Option<String>,
+    /// The service account whose tokens the replicas can mount.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_account: Option<String>,
+}
+
+static_default!(Identity);
+
+impl Identity {
+    /// Returns the name of a replica, if it has a naming.
+    #[must_use]
+    pub fn name(&self, replica: ReplicaId, slot: Slot) -> Option<String> {
+        Some(self.naming.as_ref()?.pod_name(replica, slot))
+    }
+
+    /// Returns the host name of a replica: that of the template, or as much of its name as fits a DNS label.
+    #[must_use]
+    pub fn host_name(&self, replica: ReplicaId, slot: Slot) -> Option<String> {
+        self.hostname.clone().or_else(|| {
+            let name = self.name(replica, slot)?;
+            let label = crate::limits::truncate(&name, NAME_LENGTH_MAX);
+            Some(label.trim_end_matches(['-', '.']).to_string())
+        })
+    }
+}
+
+/// How the name of a pod follows from its replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum PodNaming {
+    /// `PREFIX-ID`, with the replica's id.
+    Generated {
+        /// Without the hyphen.
+        prefix: String,
+    },
+    /// `PREFIX-ORDINAL`, which the replicas of a slot share.
+    Ordinal {
+        /// Without the hyphen.
+        prefix: String,
+        /// The ordinal of the first slot.
+        start: u32,
+    },
+    /// This name.
+    Fixed(String),
+}
+
+impl PodNaming {
+    /// Returns the name of a replica's pod.
+    #[must_use]
+    pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
+        match (self, self.index(slot)) {
+            (Self::Ordinal { prefix, .. }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
+            (Self::Generated { prefix } | Self::Ordinal { prefix, .. }, _) => format!("{prefix}-{replica}"),
+            (Self::Fixed(name), _) => name.clone(),
+        }
+    }
+
+    /// Returns the ordinal or completion index of a slot; `None` for that of a node.
+    #[must_use]
+    pub fn index(&self, slot: Slot) -> Option<u64> {
+        let start = match self {
+            Self::Ordinal { start, .. } => *start,
+            Self::Generated { .. } | Self::Fixed(_) => 0,
+        };
+        Some(u64::from(start) + u64::from(slot.index()?))
+    }
+}
+
+/// Returns the `metadata.uid` of a replica's pod: its id in the form of a UUID.
+#[must_use]
+pub fn pod_uid(replica: ReplicaId) -> String {
+    let high = replica.0 >> 32;
+    let low = replica.0 & 0xffff_ffff;
+    format!("{high:08x}-0000-8000-8000-0000{low:08x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_is_a_dns_label() {
+        let host_name = |naming| {
+            let identity = Identity {
+                naming: Some(naming),
+                ..Identity::default()
+            };
+            identity.host_name(ReplicaId(1), Slot::Index(2)).expect("it has a name")
+        };
+        let prefix = "db".to_string();
+        assert_eq!(host_name(PodNaming::Ordinal { prefix, start: 5 }), "db-6");
+        let prefix = "a".repeat(62);
+        assert_eq!(host_name(PodNaming::Generated { prefix }), "a".repeat(62));
+    }
+}

@@ -5,7 +5,7 @@
 //! components follow its change feed.
 //!
 //! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`;
-//! `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`;
+//! `watch_engine`; `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`;
 //! `operations`; `grpc` and `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
@@ -52,6 +52,7 @@ mod revocation;
 mod server;
 mod session;
 mod volume_backups;
+mod watch_engine;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use grpc::run_manifest_trial_if_invoked;

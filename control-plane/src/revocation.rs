@@ -11,7 +11,7 @@ use gantry_model::object::{Revocation, RevocationList, Role};
 use gantry_model::{ApiError, ServerId};
 use gantry_proto::api::EventsRequest;
 use gantry_proto::api::cluster_client::ClusterClient;
-use gantry_raft::{FeedError, Member, Update};
+use gantry_raft::{Member, Update};
 use gantry_rpc::status::{self, Rejection};
 use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{Change, Key, Object, State};
@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
 use crate::identities;
+use crate::watch_engine::next_update;
 
 /// How often the membership is checked while a server is leaving.
 const LEAVING_POLL: Duration = Duration::from_millis(100);
@@ -33,16 +34,10 @@ pub fn follow(context: Arc<Context>, stop: CancellationToken) -> impl Future<Out
     let (leaving, to_revoke) = watch::channel(publish(&context, &state));
     async move {
         let following = async {
-            loop {
-                let state = match feed.next().await {
-                    Ok(Update::Changes { changes, .. }) if !changes.iter().any(is_relevant) => continue,
-                    Ok(Update::Changes { state, .. } | Update::Reset { state }) => state,
-                    Err(FeedError::Lagged) => {
-                        let (state, fresh) = context.raft.watch_from();
-                        feed = fresh;
-                        state
-                    }
-                    Err(FeedError::Closed) => return,
+            while let Some(update) = next_update(&context, &mut feed).await {
+                let state = match update {
+                    Update::Changes { changes, .. } if !changes.iter().any(is_relevant) => continue,
+                    Update::Changes { state, .. } | Update::Reset { state } => state,
                 };
                 leaving.send_replace(publish(&context, &state));
             }

@@ -16,6 +16,7 @@ use super::identity::{Credential, Identity};
 use super::requests::Requirement;
 use crate::context::Context;
 use crate::current_call::Authorization;
+use crate::watch_engine::Follower;
 
 /// The objects that authentication and authorization read.
 const ACCESS_TOPICS: &[Topic] = &[
@@ -101,20 +102,16 @@ pub struct OpenCall {
 impl OpenCall {
     /// Completes when the call would no longer be admitted with the same privileges, and returns the reason.
     pub async fn until_denied(self) -> Status {
-        let history = self.context.raft.resource_history();
-        let mut changed = history.subscribe(ACCESS_TOPICS);
-        let mut applied = self.context.raft.revision();
+        let mut follower = Follower::new(&self.context, ACCESS_TOPICS);
         loop {
-            let recorded = history.revision();
-            drop(applied.wait_for(|revision| *revision >= recorded).await);
-            let valid_for = match self.check(&self.context.raft.state()) {
+            let valid_for = match self.check(&follower.state().await) {
                 Ok(valid_for) if matches!(self.admission.credential, Credential::Account(_)) => {
                     valid_for.min(ACCOUNT_CHECK_INTERVAL)
                 }
                 Ok(valid_for) => valid_for,
                 Err(status) => return status,
             };
-            if matches!(tokio::time::timeout(valid_for, changed.changed()).await, Ok(Err(_))) {
+            if matches!(tokio::time::timeout(valid_for, follower.changed()).await, Ok(Err(_))) {
                 return from_error(&ApiError::new(ErrorCode::Unavailable, "server", "is shutting down"));
             }
         }

@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 use super::respond;
 use crate::backup::{self, Protection};
 use crate::context::Context;
-use crate::operations::ResponseStream;
 use crate::recovery;
+use crate::watch_engine::ResponseStream;
 
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 1 << 20;

@@ -29,10 +29,11 @@ use crate::current_call::Call;
 use crate::identities;
 use crate::lookup::{self, qualify};
 use crate::operations::{
-    ResponseStream, actions, applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs,
-    members, nodes, plan, settings, suspension, tags, tokens, volume_backups, volume_moves,
+    actions, applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes,
+    plan, settings, suspension, tags, tokens, volume_backups, volume_moves,
 };
 use crate::registry::resolve_cluster_reference;
+use crate::watch_engine::ResponseStream;
 
 /// The cluster API of one server.
 #[derive(Clone)]

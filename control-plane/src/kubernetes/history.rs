@@ -8,12 +8,11 @@ use gantry_kube_translate::{Entry, ObjectKey, Source, handler, version};
 use gantry_raft::Topic;
 use gantry_state::{Change, State};
 use serde_json::{Value, json};
-use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::request::Request;
 use super::response::append;
-use super::selection::BATCH_MAX;
 use crate::context::Context;
+use crate::watch_engine::{self, offload};
 
 /// Encoded size of the events after which [`events_after`] returns.
 const STEP_BYTES: usize = 1 << 20;
@@ -141,20 +140,14 @@ pub async fn not_older_than(request: &Request, revision: Option<u64>) -> Result<
 pub fn rewind(
     context: &Context,
     resource: &ResourceType,
-    mut state: State,
+    state: State,
     revision: u64,
 ) -> Result<(State, Vec<Change>), Status> {
-    let retained = context
-        .raft
-        .resource_history()
-        .after(&topics(resource), revision, usize::MAX);
-    let (mut changes, _) = retained.ok_or_else(|| {
+    let history = context.raft.resource_history();
+    watch_engine::rewind(&history, &topics(resource), state, revision).ok_or_else(|| {
         let message = format!("too old resource version: {}", version::encode(revision));
         Status::new(410, "Expired", message)
-    })?;
-    changes.truncate(changes.partition_point(|change| change.revision <= state.revision()));
-    offload(changes.len(), || state.rewind(&changes, revision));
-    Ok((state, changes))
+    })
 }
 
 /// Returns the first events between `mark` and `state`.
@@ -278,12 +271,4 @@ impl<'a> Comparison<'a> {
         self.bytes += event.bytes();
         self.events.push(Arc::new(event));
     }
-}
-
-/// Runs work on `count` objects. If they are many, another thread takes over the async worker.
-fn offload<T>(count: usize, work: impl FnOnce() -> T) -> T {
-    if count <= BATCH_MAX || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-        return work();
-    }
-    tokio::task::block_in_place(work)
 }

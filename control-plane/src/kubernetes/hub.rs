@@ -14,6 +14,7 @@ use super::catalog::Served;
 use super::history::{self, Event, Events, Mark};
 use super::selection::CHUNK_BYTES;
 use crate::context::Context;
+use crate::watch_engine::Follower;
 
 /// Encoded size of the events that a log keeps besides the newest ones.
 const LOG_BYTES_MAX: usize = 1 << 20;
@@ -124,21 +125,21 @@ impl Log {
 /// Follows the history until the last watcher has left or the server stops. The cluster's own events are not in the history, so
 /// a hub of events also follows those after `sequence`.
 async fn run(context: Arc<Context>, served: Arc<Served>, log: watch::Sender<Log>, mut sequence: Option<u64>) {
-    let history = context.raft.resource_history();
-    let mut changed = history.subscribe(&history::topics(&served.resource));
-    let mut applied = context.raft.revision();
+    let mut follower = Follower::new(&context, &history::topics(&served.resource));
+    if sequence.is_some() {
+        follower = follower.with_every_revision();
+    }
     loop {
-        let recorded = history.revision();
-        drop(applied.wait_for(|revision| *revision >= recorded).await);
-        if !advance(&context, &served, &context.raft.state(), &log, &mut sequence) {
-            changed.mark_changed();
-            tokio::task::yield_now().await;
+        let state = follower.state().await;
+        let is_complete = advance(&context, &served, &state, &log, &mut sequence);
+        drop(state);
+        if !is_complete {
+            follower.continue_later().await;
         }
         tokio::select! {
             biased;
             () = log.closed() => return,
-            result = changed.changed() => if result.is_err() { return },
-            result = applied.changed(), if sequence.is_some() => if result.is_err() { return },
+            result = follower.changed() => if result.is_err() { return },
         }
     }
 }

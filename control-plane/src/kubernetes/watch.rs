@@ -1,7 +1,6 @@
 //! Watches.
 //!
-//! **Invariant:** a watch is a position in the history. It sends every selected change after that position in order, or ends with an
-//! error; a client that reads too slowly falls out of the history instead of filling a queue.
+//! **Invariant:** a watch sends every selected change after its position in order, or ends with an error.
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -18,7 +17,7 @@ use gantry_kube_translate::{ObjectKey, version};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::limiter::Reservation;
 use serde_json::{Value, json};
-use tokio::time::{Interval, MissedTickBehavior, Sleep};
+use tokio::time::{Interval, Sleep};
 
 use super::format::Format;
 use super::history::{self, Encoded, Event, Mark};
@@ -28,6 +27,7 @@ use super::request::Request;
 use super::response::{self, append, cluster_error, invalid_options};
 use super::selection::{BATCH_MAX, CHUNK_BYTES, Cursor, Selection};
 use crate::context::{Context, Cost};
+use crate::watch_engine::{ticks, unchanged_until};
 
 /// Interval of bookmarks, and of the check that this server has a quorum.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,9 +89,6 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     } else {
         revision = requested.unwrap_or(revision);
     }
-    let mut bookmarks = tokio::time::interval(BOOKMARK_INTERVAL);
-    bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    bookmarks.reset();
     let mut log = hub.subscribe();
     log.mark_changed();
     let watch = Box::new(Watch {
@@ -109,7 +106,7 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         defined_at,
         log,
         _hub: hub,
-        bookmarks,
+        bookmarks: ticks(BOOKMARK_INTERVAL),
         timeout: Box::pin(tokio::time::sleep(timeout.unwrap_or(TIMEOUT_DEFAULT))),
         denied,
     });
@@ -272,18 +269,11 @@ impl Watch {
         if !state.is_ok_and(|state| served.defined_at(&state) == self.defined_at) {
             return Ok(false);
         }
-        let history = self.context.raft.resource_history();
-        // The history is written just before the state is published.
-        let published = *self.context.raft.revision().borrow();
-        let Some(mut revision) = self.sent.revision() else {
+        let Some(sent) = self.sent.revision() else {
             return Ok(true);
         };
-        if let Some((changes, reached)) = history.after(&history::topics(&served.resource), revision, 1)
-            && changes.is_empty()
-        {
-            revision = revision.max(reached.min(published));
-            self.sent = Mark::end_of(revision);
-        }
+        let revision = unchanged_until(&self.context, &history::topics(&served.resource), sent);
+        self.sent = Mark::end_of(revision);
         if self.sends_bookmarks {
             self.write_object(buffer, "BOOKMARK", self.bookmark_object(revision));
         }

@@ -21,6 +21,7 @@ use instant_acme::{
 use super::acme_client::AcmeClient;
 use crate::context::Context;
 use crate::leader_state::TermHandle;
+use crate::watch_engine::ticks;
 
 /// Interval between checks for due certificates.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -38,12 +39,10 @@ pub async fn renew_certificates(context: Arc<Context>, term: Arc<TermHandle>) {
 }
 
 async fn run(context: &Context, term: &TermHandle) {
-    // Nodes first need sessions with this leader to serve a challenge.
-    tokio::time::sleep(POLL_INTERVAL).await;
     let mut queue = OrderQueue::default();
     let mut orders = FuturesUnordered::new();
-    let mut poll = tokio::time::interval(POLL_INTERVAL);
-    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    // The first tick comes after one interval, when nodes have the sessions that they need to serve a challenge.
+    let mut poll = ticks(POLL_INTERVAL);
     loop {
         tokio::select! {
             Some(due) = orders.next() => queue.finish(&due),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gantry_leader::{Clocks, Controller, OutcomeUnknown, TermStatus, VolatileState};
 use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, DurationMs, ReplicaId};
-use gantry_raft::{ChangeFeed, FeedError, ProposeError, Proposed, Update};
+use gantry_raft::{ChangeFeed, ProposeError, Proposed, Update};
 use gantry_rpc::task;
 use gantry_state::{Op, Outcome, Transaction};
 use gantry_telemetry::SPAN_TARGET;
@@ -21,6 +21,7 @@ use super::standby::{Prepared, Standby};
 use super::usage::{USAGE_INTERVAL, record_usage};
 use crate::context::Context;
 use crate::leader_state::{EventLoopLag, ReplySender, TermHandle, WriteRequest};
+use crate::watch_engine::next_update;
 
 /// Maximum interval between checks of leases and timers.
 const TICK_MAX: DurationMs = DurationMs(100);
@@ -99,7 +100,7 @@ struct Driver {
 
 #[expect(clippy::large_enum_variant, reason = "only one event exists at a time, on the stack")]
 enum Event {
-    Feed(Result<Update, FeedError>),
+    Feed(Option<Update>),
     Reports(Option<Vec<Op>>),
     Proposed(Result<Proposed, ProposeError>),
     FastPathWrite(WriteRequest),
@@ -128,7 +129,7 @@ impl Driver {
         tokio::select! {
             biased;
             () = self.term.ended.cancelled() => Event::TermEnded,
-            event = self.feed.next() => Event::Feed(event),
+            event = next_update(&self.context, &mut self.feed) => Event::Feed(event),
             result = async { self.proposal.as_mut().expect("guarded by is_some").await }, if self.proposal.is_some() => {
                 Event::Proposed(match result {
                     Ok(outcome) => outcome,
@@ -157,14 +158,9 @@ impl Driver {
     /// Handles an event. Returns false if the term must end.
     fn apply(&mut self, event: Event) -> bool {
         match event {
-            Event::Feed(Ok(Update::Changes { state, changes })) => self.controller.changed(state, &changes),
-            Event::Feed(Ok(Update::Reset { state })) => self.controller.resync(state),
-            Event::Feed(Err(FeedError::Lagged)) => {
-                let (state, feed) = self.context.raft.watch_from();
-                self.feed = feed;
-                self.controller.resync(state);
-            }
-            Event::Feed(Err(FeedError::Closed)) | Event::TermEnded => return false,
+            Event::Feed(Some(Update::Changes { state, changes })) => self.controller.changed(state, &changes),
+            Event::Feed(Some(Update::Reset { state })) => self.controller.resync(state),
+            Event::Feed(None) | Event::TermEnded => return false,
             Event::Reports(Some(ops)) => self.controller.report(ops),
             Event::Reports(None) => return false,
             Event::Proposed(result) => {

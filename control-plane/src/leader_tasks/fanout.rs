@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_model::DurationMs;
-use gantry_raft::{FeedError, Update};
+use gantry_raft::Update;
 
 use crate::context::Context;
 use crate::leader_state::TermHandle;
+use crate::watch_engine::next_update;
 
 /// How long unused assignments stay cached. Agents that lost their leader reconnect within seconds.
 const CACHE_TTL: Duration = Duration::from_secs(3);
@@ -39,7 +40,7 @@ pub async fn fan_out_changes(context: Arc<Context>, term: Arc<TermHandle>) {
         let until_announcement = announce_at.saturating_sub(now).to_std();
         let update = tokio::select! {
             () = term.ended.cancelled() => return,
-            update = feed.next() => update,
+            update = next_update(&context, &mut feed) => update,
             () = tokio::time::sleep(until_announcement), if has_new_nodes => continue,
             _ = eviction.tick() => {
                 term.evict_unused();
@@ -47,14 +48,9 @@ pub async fn fan_out_changes(context: Arc<Context>, term: Arc<TermHandle>) {
             }
         };
         match update {
-            Ok(Update::Changes { state, changes }) => term.changed(state, &changes),
-            Ok(Update::Reset { state }) => term.resync(state),
-            Err(FeedError::Lagged) => {
-                let (state, fresh) = context.raft.watch_from();
-                feed = fresh;
-                term.resync(state);
-            }
-            Err(FeedError::Closed) => return,
+            Some(Update::Changes { state, changes }) => term.changed(state, &changes),
+            Some(Update::Reset { state }) => term.resync(state),
+            None => return,
         }
     }
 }

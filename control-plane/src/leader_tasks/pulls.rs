@@ -21,7 +21,7 @@ use gantry_proto::api::PullImageRequest;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::internal::PutManifestRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
-use gantry_raft::{FeedError, Update};
+use gantry_raft::Update;
 use gantry_registry_client::FetchedManifest;
 use gantry_rpc::status::to_error;
 use gantry_rpc::{Remote, WithLimits};
@@ -34,6 +34,7 @@ use crate::image_resolver::{self, credentials};
 use crate::leader_state::TermHandle;
 use crate::node_images;
 use crate::registry::resolve_cluster_reference;
+use crate::watch_engine::{next_update, ticks};
 
 /// Maximum concurrent pulls in the cluster.
 const PULLS_MAX: usize = 32;
@@ -68,24 +69,18 @@ async fn run(context: &Context) {
     drop(state);
     let resolutions = Semaphore::new(RESOLUTIONS_MAX);
     let mut attempts = FuturesUnordered::new();
-    let mut poll = tokio::time::interval(POLL_INTERVAL);
-    poll.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut poll = ticks(POLL_INTERVAL);
     loop {
         tokio::select! {
-            update = feed.next() => match update {
-                Ok(Update::Changes { changes, .. }) => {
+            update = next_update(context, &mut feed) => match update {
+                Some(Update::Changes { changes, .. }) => {
                     let written = changes.iter().filter_map(|change| change.after.as_deref());
                     if !queue.note(written) {
                         continue;
                     }
                 }
-                Ok(Update::Reset { state }) => queue.resync(&state),
-                Err(FeedError::Lagged) => {
-                    let (state, fresh) = context.raft.watch_from();
-                    feed = fresh;
-                    queue.resync(&state);
-                }
-                Err(FeedError::Closed) => return,
+                Some(Update::Reset { state }) => queue.resync(&state),
+                None => return,
             },
             Some(service) = attempts.next() => {
                 queue.running.remove(&service);

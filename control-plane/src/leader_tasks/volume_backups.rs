@@ -10,11 +10,11 @@ use gantry_leader::volumes::backups;
 use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::{Name, NodeId, Timestamp};
 use gantry_state::State;
-use tokio::time::MissedTickBehavior;
 
 use crate::context::Context;
 use crate::leader_state::TermHandle;
 use crate::volume_backups::{self, BackupOptions};
+use crate::watch_engine::ticks;
 
 /// Interval between checks for backups that are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,14 +34,13 @@ pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
     let work = async {
         let mut running = Running::new();
         let mut calls = FuturesUnordered::new();
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut poll = ticks(POLL_INTERVAL);
         loop {
             tokio::select! {
                 Some(key) = calls.next() => {
                     running.remove::<String>(&key);
                 }
-                _ = ticks.tick() => {
+                _ = poll.tick() => {
                     let state = context.raft.state();
                     let now = context.env.now();
                     let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));

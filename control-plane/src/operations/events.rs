@@ -5,18 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_model::ObjectRef;
 use gantry_model::event::Event;
-use gantry_model::{ApiError, ErrorCode, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, EventBatch, EventsRequest};
-use gantry_rpc::task;
 use gantry_state::State;
 use prost::Message;
-use tokio::time::MissedTickBehavior;
 
-use super::ResponseStream;
-use super::outbox::Outbox;
 use crate::context::Context;
+use crate::watch_engine::{Follower, Outbox, ResponseStream, ticks};
 
 /// A batch ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
 const BATCH_BYTES: usize = 2 << 20;
@@ -48,49 +45,23 @@ pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
     batch
 }
 
-/// Starts a watch.
-pub fn watch(context: &Arc<Context>, request: EventsRequest) -> ResponseStream<EventBatch> {
-    let (batches, response) = Outbox::<EventBatch>::new(1);
-    let context = context.clone();
-    task::spawn(async move {
-        if let Err(error) = follow(&context, request, &batches).await {
-            batches.fail(&error).await;
+/// Starts a watch. It ends when the server can no longer follow the cluster.
+pub fn watch(context: &Arc<Context>, mut request: EventsRequest) -> ResponseStream<EventBatch> {
+    let mut follower = Follower::new(context, &[]).with_every_revision();
+    Outbox::<EventBatch>::spawn(1, |batches| async move {
+        let mut heartbeats = ticks(QUORUM_CHECK_INTERVAL);
+        loop {
+            let batch = list(&follower.state().await, &request);
+            request.after_sequence = batch.last_sequence;
+            if batch.has_more {
+                follower.continue_later().await;
+            }
+            if !batch.events.is_empty() {
+                batches.send(batch).await?;
+            }
+            follower.next(&mut heartbeats).await?;
         }
-    });
-    response
-}
-
-/// Runs until the client disconnects or the server can no longer follow the cluster.
-async fn follow(context: &Context, mut request: EventsRequest, batches: &Outbox<EventBatch>) -> Result<(), ApiError> {
-    let mut applied = context.raft.revision();
-    let mut running = context.raft.resource_history().subscribe(&[]);
-    let mut checks = tokio::time::interval(QUORUM_CHECK_INTERVAL);
-    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    checks.reset();
-    loop {
-        let batch = list(&context.raft.state(), &request);
-        let has_more = batch.has_more;
-        request.after_sequence = batch.last_sequence;
-        if !batch.events.is_empty() && !batches.send(batch).await? {
-            return Ok(());
-        }
-        if has_more {
-            continue;
-        }
-        let is_running = tokio::select! {
-            () = batches.closed() => return Ok(()),
-            changed = applied.changed() => changed.is_ok(),
-            changed = running.changed() => changed.is_ok(),
-            _ = checks.tick() => context.raft.linearizable().await.map(|_| true)?,
-        };
-        if !is_running {
-            return Err(ApiError::new(
-                ErrorCode::Unavailable,
-                "watch",
-                "server is shutting down",
-            ));
-        }
-    }
+    })
 }
 
 /// Returns whether the object of an event is in the namespace. Empty means all namespaces.

@@ -13,11 +13,11 @@ use gantry_rpc::status::to_error;
 use gantry_state::State;
 use tonic::{Status, Streaming};
 
-use super::ResponseStream;
 use crate::agent_client::agent;
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::lookup;
+use crate::watch_engine::ResponseStream;
 
 pub fn agent_error(status: &Status) -> ApiError {
     to_error(status, "agent")

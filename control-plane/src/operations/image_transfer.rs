@@ -15,9 +15,10 @@ use gantry_state::State;
 use tonic::Streaming;
 
 use super::exec::{agent_error, until_disconnected};
-use super::{ResponseStream, tags};
+use super::tags;
 use crate::agent_client::agent;
 use crate::context::Context;
+use crate::watch_engine::ResponseStream;
 use crate::{lookup, node_images};
 
 /// Imports an image into a node's store. For a root filesystem import, also sets the cluster tag.

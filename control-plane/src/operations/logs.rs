@@ -14,7 +14,7 @@ use gantry_model::object::{Node, NodeStatus, Replica};
 use gantry_model::phase::Phase;
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, ServiceId};
 use gantry_proto::api::{LogRecord, LogsRequest};
-use gantry_raft::{ChangeFeed, FeedError, Update};
+use gantry_raft::{ChangeFeed, Update};
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task;
 use gantry_state::{State, Table};
@@ -23,10 +23,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use self::connections::Connections;
-use super::ResponseStream;
 use super::exec::node_of;
 use crate::context::Context;
 use crate::lookup::{self, qualify};
+use crate::watch_engine::{ResponseStream, next_update};
 
 /// Maximum number of records buffered per client. A slow client applies backpressure to the agents.
 const RECORDS_MAX: usize = 32;
@@ -438,22 +438,18 @@ impl LogFollower {
                     }
                     continue;
                 }
-                update = feed.next() => update,
+                update = next_update(&self.context, &mut feed) => update,
             };
             let replicas_changed = match update {
-                Ok(Update::Changes { state: next, changes }) => {
+                Some(Update::Changes { state: next, changes }) => {
                     state = next;
                     changes.iter().any(|change| change.key.table() == Table::Replica)
                 }
-                Ok(Update::Reset { state: next }) => {
+                Some(Update::Reset { state: next }) => {
                     state = next;
                     true
                 }
-                Err(FeedError::Lagged) => {
-                    (state, feed) = self.context.raft.watch_from();
-                    true
-                }
-                Err(FeedError::Closed) => {
+                None => {
                     let error = ApiError::new(ErrorCode::Unavailable, "logs", "server is shutting down");
                     let _ = records.send(Err(from_error(&error))).await;
                     return;

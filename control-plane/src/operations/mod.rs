@@ -22,7 +22,6 @@ pub mod logs;
 pub mod members;
 pub mod messages;
 pub mod nodes;
-pub mod outbox;
 pub mod plan;
 pub mod settings;
 pub mod suspension;
@@ -32,5 +31,3 @@ pub mod users;
 pub mod version;
 pub mod volume_backups;
 pub mod volume_moves;
-
-pub use outbox::ResponseStream;

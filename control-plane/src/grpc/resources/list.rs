@@ -1,8 +1,6 @@
 //! `Resources.Get` and `Resources.List`.
 //!
-//! **Invariant:** all pages of a list show one version. A later page undoes the changes since then, so any server can serve it.
-
-use std::collections::BTreeMap;
+//! **Invariant:** all pages of a list show one version. A later page rewinds the state to it, so any server can serve it.
 
 use gantry_leader::admission::resources;
 use gantry_leader::dispatch::EndpointStatus;
@@ -48,14 +46,19 @@ fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiE
     if name.is_empty() {
         return Err(ApiError::new(ErrorCode::Invalid, "name", "is required"));
     }
-    let fields = api::FieldSelector {
-        name: name.to_string(),
-        ..api::FieldSelector::default()
+    let query = api::ListRequest {
+        kind: request.kind,
+        namespace: namespace.to_string(),
+        field_selector: Some(api::FieldSelector {
+            name: name.to_string(),
+            ..api::FieldSelector::default()
+        }),
+        generic_type: request.generic_type.clone(),
+        include_secret_values: true,
+        ..api::ListRequest::default()
     };
-    let selection =
-        Selection::new(&view.state, (kind, namespace), "", Some(&fields))?.with_options(generic_type, true)?;
     // Cluster-scoped resources come first.
-    let page = selection.page(view, &BTreeMap::new(), &Position::default(), 1);
+    let page = Selection::new(&view.state, &query)?.page(view, &Position::default(), 1);
     let mut found = page.resources.into_iter();
     if let Some((_, resource)) = found.find(|((place, _), _)| place.namespace == namespace) {
         return Ok(with_endpoints(&view.state, resource));
@@ -77,21 +80,12 @@ pub async fn list(context: &Context, request: &api::ListRequest) -> Result<api::
 }
 
 fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api::ListResponse, Status> {
-    let scope = (request.kind(), request.namespace.as_str());
-    let selection = Selection::new(
-        &view.state,
-        scope,
-        &request.label_selector,
-        request.field_selector.as_ref(),
-    );
-    let selection = selection
-        .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
-    let selection = selection.map_err(|error| from_error(&error))?;
+    let selection = Selection::new(&view.state, request).map_err(|error| from_error(&error))?;
     let limit = match request.page_size {
         0 => PAGE_SIZE_DEFAULT,
         requested => (requested as usize).min(PAGE_SIZE_MAX),
     };
-    let page = selection.page(view, &selection.undo(view)?, after, limit);
+    let page = selection.page(&view.rewound(request.kind())?, after, limit);
     let mut response = api::ListResponse {
         resource_version: view.version,
         ..api::ListResponse::default()
@@ -111,9 +105,11 @@ fn page(view: &View, request: &api::ListRequest, after: &Position) -> Result<api
     }
     if has_more {
         let (place, name) = last;
-        let namespace = place.namespace;
-        let group = place.group;
-        let ordinal = place.ordinal;
+        let Place {
+            namespace,
+            group,
+            ordinal,
+        } = place;
         let query = query_digest(request);
         let length = group.len();
         response.next_page_token = format!("{}/{query}/{namespace}/{ordinal}/{length}/{group}{name}", view.version);

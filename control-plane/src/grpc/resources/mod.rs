@@ -27,7 +27,7 @@ use self::services::Verb;
 use super::respond;
 use crate::context::Context;
 use crate::current_call::Call;
-use crate::operations::ResponseStream;
+use crate::watch_engine::ResponseStream;
 
 /// The resources service of one server.
 pub struct ResourcesService {

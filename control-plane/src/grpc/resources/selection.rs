@@ -2,7 +2,6 @@
 //!
 //! **Invariant:** a page encodes only the objects that it may contain, so its cost does not grow with the number of replicas.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_auth::built_in_role;
@@ -12,10 +11,8 @@ use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, Namespa
 use gantry_model::{ApiError, ErrorCode, Name, NodeId};
 use gantry_proto::api;
 use gantry_raft::Topic;
-use gantry_rpc::status::version_too_old;
 use gantry_state::{Key, Object, State, Stored, Table};
 use prost::Message;
-use tonic::Status;
 
 use super::views::{self, Place, View};
 use crate::lookup;
@@ -51,15 +48,12 @@ pub struct Page {
 type Objects<'a> = Box<dyn Iterator<Item = &'a Stored> + 'a>;
 
 impl Selection {
-    /// Parses the fields of a request.
-    pub fn new(
-        state: &State,
-        (kind, namespace): (api::Kind, &str),
-        label_selector: &str,
-        fields: Option<&api::FieldSelector>,
-    ) -> Result<Self, ApiError> {
+    /// Parses the fields of a request. The caller must be authorized for its generic type, and for the values of secrets if it asks for them.
+    pub fn new(state: &State, request: &api::ListRequest) -> Result<Self, ApiError> {
+        let kind = request.kind();
+        let namespace = request.namespace.as_str();
         let invalid = |field: &str, reason: &str| ApiError::new(ErrorCode::Invalid, field, reason);
-        let fields = fields.cloned().unwrap_or_default();
+        let fields = request.field_selector.clone().unwrap_or_default();
         let sources = views::sources(kind);
         if sources.is_empty() {
             return Err(invalid("kind", "is missing or unknown"));
@@ -75,7 +69,7 @@ impl Selection {
             node if kind == api::Kind::Replica => Some(lookup::node(state, node)?.id),
             _ => return Err(invalid("field_selector.node", "only replicas have a node")),
         };
-        let labels = LabelSelector::parse(label_selector);
+        let labels = LabelSelector::parse(&request.label_selector);
         Ok(Self {
             kind,
             sources,
@@ -87,21 +81,10 @@ impl Selection {
             },
             name: fields.name,
             node,
-            generic_type: None,
-            has_secret_values: false,
+            generic_type: kind.generic_type(request.generic_type.as_ref())?,
+            has_secret_values: request.include_secret_values,
             has_implicit: true,
         })
-    }
-
-    /// Selects the type of generic objects, and whether secrets keep their values. The caller must be authorized for both.
-    pub fn with_options(
-        mut self,
-        generic_type: Option<&api::GenericType>,
-        has_secret_values: bool,
-    ) -> Result<Self, ApiError> {
-        self.generic_type = self.kind.generic_type(generic_type)?;
-        self.has_secret_values = has_secret_values;
-        Ok(self)
     }
 
     /// Omits the networks and namespaces that are not stored. The history has no record of their deletion, so a watch could not report it.
@@ -139,43 +122,17 @@ impl Selection {
             let metadata = resource.metadata.as_ref()?;
             let is_selected = allows(&self.name, &metadata.name) && self.labels.matches(&metadata.labels);
             let position = is_selected.then(|| (place.clone(), metadata.name.clone()))?;
-            Some((
-                position,
-                if self.has_secret_values {
-                    resource
-                } else {
-                    resource.redacted()
-                },
-            ))
+            match self.has_secret_values {
+                true => Some((position, resource)),
+                false => Some((position, resource.redacted())),
+            }
         };
         let resources = view.resources(self.kind, object);
         resources.into_iter().filter_map(positioned).collect()
     }
 
-    /// Returns the objects that changed after the view's version, as they were at that version.
-    pub fn undo(&self, view: &View) -> Result<BTreeMap<Key, Option<Stored>>, Status> {
-        if view.version == view.state.revision() {
-            return Ok(BTreeMap::new());
-        }
-        let retained = view.history.after(&self.topics(), view.version, usize::MAX);
-        let (changes, _) = retained.ok_or_else(|| version_too_old(view.version))?;
-        let mut earlier = BTreeMap::new();
-        for change in changes {
-            let modified = change.modified_before;
-            let before = change.before.map(|object| Stored { modified, object });
-            earlier.entry(change.key).or_insert(before);
-        }
-        Ok(earlier)
-    }
-
-    /// Returns up to `limit` resources after a position, or fewer if they are large. `earlier` is the result of [`Self::undo`].
-    pub fn page(
-        &self,
-        view: &View,
-        earlier: &BTreeMap<Key, Option<Stored>>,
-        after: &Position,
-        mut limit: usize,
-    ) -> Page {
+    /// Returns up to `limit` resources after a position, or fewer if they are large. The view must be [rewound](View::rewound).
+    pub fn page(&self, view: &View, after: &Position, mut limit: usize) -> Page {
         let selected = |stored: &Stored| {
             let resources = self.select(view, &stored.object).into_iter();
             let version = view.version_of(self.kind, stored);
@@ -188,9 +145,6 @@ impl Selection {
             let start = resources.len();
             let mut bytes = 0;
             for stored in self.objects(view, *source, &after.0) {
-                if earlier.contains_key(&stored.object.key()) {
-                    continue;
-                }
                 let before = resources.len() - start;
                 resources.extend(selected(stored).inspect(|(_, resource)| bytes += resource.encoded_len()));
                 if bytes > PAGE_BYTES && before > 0 {
@@ -202,7 +156,7 @@ impl Selection {
             }
         }
         let last = sort_and_find_end(&mut resources, limit);
-        for stored in earlier.values().flatten().chain(&unstored(&view.state, self)) {
+        for stored in &unstored(&view.state, self) {
             let is_needed = |place: Place| place >= after.0 && last.as_ref().is_none_or(|last| place <= *last);
             if view.place(&stored.object).is_some_and(is_needed) {
                 resources.extend(selected(stored));

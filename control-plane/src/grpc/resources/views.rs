@@ -8,17 +8,18 @@ use gantry_leader::admission::networks;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::Convert;
-use gantry_proto::api;
 use gantry_proto::api::resource::Spec;
+use gantry_proto::{Convert, api};
 use gantry_raft::{Replicated, ResourceHistory, Topic};
-use gantry_rpc::status::from_error;
+use gantry_rpc::status::{from_error, version_too_old};
 use gantry_state::{Key, Object, State, Stored, Table};
 use tonic::Status;
 
 use crate::current_call::Call;
+use crate::watch_engine::rewind;
 
 /// The store as one caller sees it.
+#[derive(Clone)]
 pub struct View {
     /// Lists show this version. It is not newer than `state`.
     pub version: u64,
@@ -89,6 +90,19 @@ impl View {
             history: raft.resource_history(),
             is_shared_only: Call::current().is_none_or(|call| call.is_shared_only),
         }
+    }
+
+    /// Returns a view whose state has the objects of a kind as they were at the view's version.
+    pub fn rewound(&self, kind: api::Kind) -> Result<Self, Status> {
+        let mut view = self.clone();
+        if self.version < self.state.revision() {
+            let mut topics = topics(kind);
+            // Replicas are listed by service.
+            topics.extend((kind == api::Kind::Replica).then_some(Topic::Table(Table::Service)));
+            let past = rewind(&self.history, &topics, view.state, self.version);
+            view.state = past.ok_or_else(|| version_too_old(self.version))?.0;
+        }
+        Ok(view)
     }
 
     /// Returns the position of an object; `None` if it is not served.

@@ -1,27 +1,22 @@
 //! `Resources.Watch`: streams the changes of selected resources from a version.
 //!
-//! **Invariant:** a watch is a position in the server's shared history. It sends every selected change after that position
-//! once and in order, or fails; a client that reads too slowly falls out of the history instead of filling a queue.
+//! **Invariant:** a watch sends every selected change after its version once and in order, or fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{self, EventType, WatchEvent};
-use gantry_rpc::limiter::Reservation;
+use gantry_raft::ResourceHistory;
 use gantry_rpc::status::{from_error, version_too_old};
-use gantry_rpc::task;
-use gantry_state::{Change, Key, Object};
+use gantry_state::{Change, Key, Object, State};
 use prost::Message;
-use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
 use super::selection::{Position, Selection};
 use super::views::{View, versioned};
 use crate::context::Context;
-use crate::operations::ResponseStream;
-use crate::operations::outbox::Outbox;
+use crate::watch_engine::{Follower, Outbox, ResponseStream, Wake, ticks};
 
 /// Number of changes that a watch reads from the history at once, and of events that it buffers.
 const BATCH_MAX: usize = 16;
@@ -34,115 +29,94 @@ const BOOKMARK_INTERVAL_MS_MIN: u32 = 100;
 const BOOKMARK_INTERVAL_MS_MAX: u32 = 60_000;
 
 struct Watch {
-    context: Arc<Context>,
     selection: Selection,
+    follower: Follower,
+    history: Arc<ResourceHistory>,
     /// Every selected change up to this version has been sent.
     version: u64,
     is_shared_only: bool,
-    bookmark_interval: Duration,
     events: Outbox<WatchEvent>,
 }
 
 /// Starts a watch.
 pub async fn start(context: &Arc<Context>, request: api::WatchRequest) -> Result<ResponseStream<WatchEvent>, Status> {
     let view = View::at(&context.raft, request.resource_version).await?;
-    let scope = (request.kind(), request.namespace.as_str());
-    let selection = Selection::new(
-        &view.state,
-        scope,
-        &request.label_selector,
-        request.field_selector.as_ref(),
-    );
-    let selection = selection
-        .and_then(|selection| selection.with_options(request.generic_type.as_ref(), request.include_secret_values));
-    let selection = selection.map_err(|error| from_error(&error))?;
+    let query = api::ListRequest {
+        kind: request.kind,
+        namespace: request.namespace,
+        label_selector: request.label_selector,
+        field_selector: request.field_selector,
+        generic_type: request.generic_type,
+        include_secret_values: request.include_secret_values,
+        ..api::ListRequest::default()
+    };
+    let selection = Selection::new(&view.state, &query).map_err(|error| from_error(&error))?;
     let retained = view.history.after(&selection.topics(), view.version, 1);
     retained.ok_or_else(|| version_too_old(view.version))?;
+    let initial = request
+        .send_initial_state
+        .then(|| view.rewound(query.kind()))
+        .transpose()?;
     let interval_ms = match request.bookmark_interval_ms {
         0 => BOOKMARK_INTERVAL_MS_DEFAULT,
         requested => requested.clamp(BOOKMARK_INTERVAL_MS_MIN, BOOKMARK_INTERVAL_MS_MAX),
     };
-    let (events, response) = Outbox::<WatchEvent>::new(BATCH_MAX);
-    let mut watch = Watch {
-        context: context.clone(),
-        selection: selection.without_implicit(),
-        version: view.version,
-        is_shared_only: view.is_shared_only,
-        bookmark_interval: Duration::from_millis(u64::from(interval_ms)),
-        events: events.clone(),
-    };
-    let initial = request.send_initial_state.then_some(view);
-    task::spawn(async move {
-        let ended = watch.run(initial).await;
-        drop(watch);
-        if let Err(status) = ended {
-            events.fail_with(status).await;
-        }
-    });
-    Ok(response)
+    Ok(Outbox::spawn(BATCH_MAX, |events| {
+        let watch = Watch {
+            follower: Follower::new(context, &selection.topics()),
+            selection: selection.without_implicit(),
+            history: view.history.clone(),
+            version: view.version,
+            is_shared_only: view.is_shared_only,
+            events,
+        };
+        watch.run(initial, Duration::from_millis(interval_ms.into()))
+    }))
 }
 
 impl Watch {
-    /// Runs until the client disconnects or the watch fails.
-    async fn run(&mut self, initial: Option<View>) -> Result<(), Status> {
+    /// Runs until the watch fails.
+    async fn run(mut self, initial: Option<View>, bookmark_interval: Duration) -> Result<(), Status> {
         if let Some(view) = initial {
             self.send_initial_state(&view).await?;
         }
-        let history = self.context.raft.resource_history();
-        let topics = self.selection.topics();
-        let mut changed = history.subscribe(&topics);
-        let mut applied = self.context.raft.revision();
-        let mut bookmarks = tokio::time::interval(self.bookmark_interval);
-        bookmarks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        bookmarks.reset();
         self.send_bookmark().await?;
-        let mut is_bookmark_due = false;
+        let mut bookmarks = ticks(bookmark_interval);
+        let mut wake = Wake::Changed;
         loop {
-            if changed.has_changed().is_err() {
-                let error = ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down");
-                return Err(from_error(&error));
-            }
-            changed.mark_unchanged();
-            let retained = history.after(&topics, self.version, BATCH_MAX);
-            let (changes, reached) = retained.ok_or_else(|| version_too_old(self.version))?;
-            // The history is written just before the state is published.
-            drop(applied.wait_for(|revision| *revision >= reached).await);
-            let events = self.events_of(&changes);
-            let held = self.reserve(events.iter().map(Message::encoded_len).sum())?;
-            for event in events {
-                self.send(event).await?;
-            }
-            drop(held);
-            self.version = reached;
-            if std::mem::take(&mut is_bookmark_due) {
+            self.send_changes().await?;
+            if wake == Wake::Heartbeat {
                 self.send_bookmark().await?;
             }
-            if changes.len() >= BATCH_MAX {
-                tokio::task::yield_now().await;
-                continue;
-            }
-            drop(changes);
-            is_bookmark_due = tokio::select! {
-                () = self.events.closed() => return Ok(()),
-                _ = changed.changed() => false,
-                _ = bookmarks.tick() => true,
-            };
-            if is_bookmark_due {
-                // A server that is cut off from the majority ends its watches, so that their clients move to another.
-                let confirmed = self.context.raft.linearizable().await;
-                confirmed.map_err(|error| from_error(&ApiError::from(error)))?;
-            }
+            wake = self.follower.next(&mut bookmarks).await?;
         }
     }
 
+    /// Sends the events of one batch.
+    async fn send_changes(&mut self) -> Result<(), Status> {
+        let retained = self.history.after(&self.selection.topics(), self.version, BATCH_MAX);
+        let (changes, reached) = retained.ok_or_else(|| version_too_old(self.version))?;
+        let state = self.follower.state_with(reached).await;
+        let events = self.events_of(state, &changes);
+        let _held = self.events.reserve(events.iter().map(Message::encoded_len).sum())?;
+        for event in events {
+            self.events.send(event).await?;
+        }
+        self.version = reached;
+        if changes.len() >= BATCH_MAX {
+            self.follower.continue_later().await;
+        }
+        Ok(())
+    }
+
     async fn send_initial_state(&self, view: &View) -> Result<(), Status> {
-        let earlier = self.selection.undo(view)?;
         let mut after = Position::default();
         loop {
-            let page = self.selection.page(view, &earlier, &after, INITIAL_PAGE_SIZE);
-            let _held = self.reserve(page.resources.iter().map(|(_, resource)| resource.encoded_len()).sum())?;
+            let page = self.selection.page(view, &after, INITIAL_PAGE_SIZE);
+            let bytes = page.resources.iter().map(|(_, resource)| resource.encoded_len()).sum();
+            let _held = self.events.reserve(bytes)?;
             for (position, resource) in page.resources {
-                self.send(event(EventType::Added, resource)).await?;
+                self.events.send(event(EventType::Added, resource)).await?;
                 after = position;
             }
             if !page.has_more {
@@ -152,12 +126,12 @@ impl Watch {
     }
 
     /// Returns the events of whole transactions. Only the last event of each has a version to resume from.
-    fn events_of(&self, changes: &[Change]) -> Vec<WatchEvent> {
+    fn events_of(&self, state: State, changes: &[Change]) -> Vec<WatchEvent> {
         let mut view = View {
             version: self.version,
             is_shared_only: self.is_shared_only,
-            state: self.context.raft.state(),
-            history: self.context.raft.resource_history(),
+            state,
+            history: self.history.clone(),
         };
         let mut events = Vec::new();
         for transaction in changes.chunk_by(|left, right| left.revision == right.revision) {
@@ -207,17 +181,7 @@ impl Watch {
             resource: None,
             resource_version: self.version,
         };
-        self.send(bookmark).await
-    }
-
-    async fn send(&self, event: WatchEvent) -> Result<(), Status> {
-        let is_connected = self.events.send(event).await.map_err(|error| from_error(&error))?;
-        let disconnected = || Status::cancelled("the client has disconnected");
-        is_connected.then_some(()).ok_or_else(disconnected)
-    }
-
-    fn reserve(&self, encoded_bytes: usize) -> Result<Reservation, Status> {
-        self.events.reserve(encoded_bytes).map_err(|error| from_error(&error))
+        self.events.send(bookmark).await
     }
 }
 

@@ -31,7 +31,7 @@ use tonic::{Request, Response, Status};
 
 use super::respond;
 use crate::context::Context;
-use crate::operations::ResponseStream;
+use crate::watch_engine::ResponseStream;
 use stream::Streams;
 
 /// The summaries service of one server.

@@ -11,16 +11,15 @@ use gantry_rpc::status::from_error;
 use gantry_rpc::task;
 use gantry_rpc::turns::Turns;
 use tokio::sync::Mutex;
-use tokio::time::MissedTickBehavior;
+use tokio::task::JoinError;
 use tonic::{Response, Status};
 
 use super::index::Index;
 use super::reader::Reader;
 use crate::context::Context;
 use crate::current_call::Call;
-use crate::operations::ResponseStream;
 use crate::operations::members;
-use crate::operations::outbox::Outbox;
+use crate::watch_engine::{Follower, Outbox, ResponseStream, Wake, ticks};
 
 /// Interval at which a stream checks the quorum and repeats its result.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -87,8 +86,8 @@ struct Stream<T> {
     query: Query<T>,
     has_quorum: bool,
     cluster: Option<ClusterStatusReply>,
-    /// The revision, monotonic time and duration of the last computation.
-    revision: u64,
+    follower: Follower,
+    /// The monotonic time and the duration of the last computation.
     computed_at: DurationMs,
     cost_us: u64,
     /// The monotonic time before which there is no other computation.
@@ -120,51 +119,34 @@ impl Streams {
             query: Arc::new(move |reader: &Reader<'_>| query(reader, &request)),
             has_quorum: false,
             cluster: None,
-            revision: 0,
+            follower: Follower::new(&self.context, &[]).with_every_revision(),
             computed_at: DurationMs::ZERO,
             cost_us: 0,
             paused_until: DurationMs::ZERO,
         };
         // This also waits until the server has applied the caller's earlier writes.
         stream.check_quorum().await;
-        let first = stream.compute().await.map_err(|error| from_error(&error))?;
-        let (sender, messages) = Outbox::<T>::new(1);
-        task::spawn(async move {
-            let ended = tokio::select! {
-                () = sender.closed() => Ok(()),
-                ended = stream.run(first, &sender) => ended,
-            };
-            if let Err(error) = ended {
-                sender.fail(&error).await;
-            }
-        });
-        Ok(Response::new(messages))
+        let first = stream.compute().await?;
+        Ok(Response::new(Outbox::spawn(1, |sender| stream.run(first, sender))))
     }
 }
 
 impl<T: Summary> Stream<T> {
-    /// Runs until the client disconnects, the query fails or the server stops.
-    async fn run(&mut self, mut result: T, sender: &Outbox<T>) -> Result<(), ApiError> {
-        let context = self.shared.context.clone();
-        let mut running = context.raft.resource_history().subscribe(&[]);
-        let mut heartbeats = tokio::time::interval(HEARTBEAT_INTERVAL);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        heartbeats.reset();
+    /// Runs until the query fails or the server stops.
+    async fn run(mut self, mut result: T, sender: Outbox<T>) -> Result<(), Status> {
+        let mut heartbeats = ticks(HEARTBEAT_INTERVAL);
         let mut is_due = true;
         loop {
             let _kept = sender.reserve(result.encoded_len())?;
-            if is_due && !sender.send(self.stamped(&result)).await? {
-                return Ok(());
+            if is_due {
+                sender.send(self.stamped(&result)).await?;
             }
-            let is_heartbeat = tokio::select! {
-                _ = heartbeats.tick() => true,
-                () = self.until_outdated() => false,
-                Err(_) = running.changed() => {
-                    return Err(ApiError::new(ErrorCode::Unavailable, "watch", "server is shutting down"));
-                }
+            let wake = tokio::select! {
+                _ = heartbeats.tick() => Wake::Heartbeat,
+                outdated = self.until_outdated() => outdated.map(|()| Wake::Changed)?,
             };
-            is_due = is_heartbeat;
-            if is_heartbeat {
+            is_due = wake == Wake::Heartbeat;
+            if is_due {
                 self.check_quorum().await;
             } else {
                 let next = self.compute().await?;
@@ -174,14 +156,12 @@ impl<T: Summary> Stream<T> {
         }
     }
 
-    async fn until_outdated(&self) {
-        let context = &self.shared.context;
-        let revision = self.revision;
-        let until = |time: DurationMs| time.saturating_sub(context.env.monotonic()).to_std();
-        tokio::time::sleep(until(self.paused_until)).await;
-        let mut applied = context.raft.revision();
-        let changed = async { applied.wait_for(|applied| *applied > revision).await.is_ok() };
-        let _ = tokio::time::timeout(until(self.computed_at.saturating_add(AGE_MAX)), changed).await;
+    async fn until_outdated(&mut self) -> Result<(), Status> {
+        let now = self.shared.context.env.monotonic();
+        let until = |time: DurationMs| time.saturating_sub(now).to_std();
+        let changed = self.follower.changed_after(until(self.paused_until));
+        let expiry = until(self.computed_at.saturating_add(AGE_MAX));
+        tokio::time::timeout(expiry, changed).await.unwrap_or(Ok(()))
     }
 
     async fn check_quorum(&mut self) {
@@ -195,30 +175,28 @@ impl<T: Summary> Stream<T> {
         }
     }
 
-    async fn compute(&mut self) -> Result<T, ApiError> {
+    async fn compute(&mut self) -> Result<T, Status> {
         let _turn = self.shared.computations.acquire(&self.call.authenticated).await;
         let mut index = self.shared.index.clone().lock_owned().await;
         let context = self.shared.context.clone();
         let call = self.call.clone();
         let query = self.query.clone();
+        let state = self.follower.state().await;
         let computing = task::spawn_blocking(move || {
-            let state = context.raft.shared_state();
             let env = context.env.as_ref();
             let started_us = env.monotonic_us();
             index.update(&state, &context.raft.resource_history());
             let result = query(&Reader::new(&state, &index, &call.principal_in(&state), env));
-            (result, state.revision(), env.monotonic_us().saturating_sub(started_us))
+            (result, env.monotonic_us().saturating_sub(started_us))
         });
-        let computed = computing.await;
-        let (result, revision, cost_us) =
-            computed.map_err(|error| ApiError::new(ErrorCode::Internal, "summary", error.to_string()))?;
+        let panicked = |error: JoinError| ApiError::new(ErrorCode::Internal, "summary", error.to_string());
+        let (result, cost_us) = computing.await.unwrap_or_else(|error| (Err(panicked(error)), 0));
         // One slow computation may have built the index, or have been preempted.
         let pause = DurationMs(cost_us.min(self.cost_us).saturating_mul(PAUSE_FACTOR) / 1000);
-        self.revision = revision;
         self.cost_us = cost_us;
         self.computed_at = self.shared.context.env.monotonic();
         self.paused_until = self.computed_at.saturating_add(pause.clamp(PAUSE_MIN, PAUSE_MAX));
-        result
+        result.map_err(|error| from_error(&error))
     }
 
     fn stamped(&self, result: &T) -> T {

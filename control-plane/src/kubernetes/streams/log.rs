@@ -23,8 +23,8 @@ use super::channels::CHUNK_BYTES;
 use super::{Denied, Pod, agent_failure};
 use crate::context::Context;
 use crate::kubernetes::response::unserved_type;
-use crate::operations::ResponseStream;
 use crate::operations::logs::open_log;
+use crate::watch_engine::ResponseStream;
 
 /// A container can write this many milliseconds before its reported start. It is less than the delay before a restart.
 const START_MARGIN_MS: u64 = 500;

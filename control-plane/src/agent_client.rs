@@ -4,12 +4,17 @@
 //! the flow control window of the shared connection, and so block every other call to that node.
 
 use std::task::{self, Poll};
+use std::time::Duration;
 
 use gantry_model::object::Node;
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::MethodType;
+use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
-use gantry_rpc::{Channels, REPLY_BYTES_MAX, Remote};
+use gantry_rpc::status::to_error;
+use gantry_rpc::{Channels, REPLY_BYTES_MAX, Remote, WithLimits};
 use hyper::{Request, Response};
+use tonic::Status;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::ServiceExt;
@@ -59,6 +64,27 @@ fn needs_own_connection(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or_default();
     REPOSITORY_METHODS.contains(&name)
         || MethodType::of(path).is_none_or(|method| method.has_request_stream() || method.has_response_stream())
+}
+
+/// Returns a client for the engine of a node, on the shared connection.
+pub fn engine(context: &Context, node: &Node) -> EngineClient<Channel> {
+    EngineClient::new(context.channels.channel(&node.address, Remote::Agent(node.id))).with_limits()
+}
+
+/// Waits for the reply of an agent.
+pub async fn call<T>(
+    node: &Node,
+    timeout: Duration,
+    reply: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, ApiError> {
+    let timed_out = |_| ApiError::new(ErrorCode::Timeout, format!("node {}", node.name), "did not respond");
+    let reply = tokio::time::timeout(timeout, reply).await.map_err(timed_out)?;
+    Ok(reply.map_err(|status| node_error(&status, node))?.into_inner())
+}
+
+/// Converts the status of a node's agent.
+pub fn node_error(status: &Status, node: &Node) -> ApiError {
+    to_error(status, &format!("node {}", node.name))
 }
 
 #[cfg(test)]

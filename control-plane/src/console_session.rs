@@ -111,10 +111,9 @@ impl SessionToken {
             let logout = self
                 .verify(state, now)
                 .and_then(|open| logout(state, &open, now, source));
-            Ok(Decision {
-                transaction: logout.unwrap_or_else(|| Transaction::new(now, Vec::new())),
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(
+                logout.unwrap_or_else(|| Transaction::new(now, Vec::new())),
+            ))
         };
         context.commit(decide).await.map(drop)
     }

@@ -65,7 +65,7 @@ impl Join<'_> {
                     retry_sha256: self.retry_sha256.clone(),
                     ..record.clone()
                 };
-                transaction.ops.push(Op::Put(Box::new(Object::Token(used))));
+                transaction.ops.push(Op::put(Object::Token(used)));
                 Ok(())
             }
             Some(other) if other != id && self.earlier_identity(record).is_some() => {

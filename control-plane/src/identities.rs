@@ -23,11 +23,10 @@ const PREFIX_MIN: usize = 3;
 pub async fn revoke(
     context: &Context,
     actor: &str,
-    credential: &str,
     request: &RevokeIdentityRequest,
 ) -> Result<IdentityRecord, ApiError> {
+    let call = Call::required()?;
     Call::set_target(&request.identity);
-    let mut revoked = None;
     let decide = |state: &State| {
         let now = context.env.now();
         let record = find(state, &request.identity)?;
@@ -37,7 +36,7 @@ pub async fn revoke(
             check_not_member(context, state, record)?;
             if record.role == Role::Admin && !request.force {
                 // Two admins that revoke each other at the same time must not both succeed.
-                let remaining = remaining_admin(state, credential, record, now)?;
+                let remaining = remaining_admin(state, &call.credential, record, now)?;
                 transaction
                     .require
                     .push(unchanged(state, Key::Identity(remaining.id.clone())));
@@ -50,14 +49,13 @@ pub async fn revoke(
                 message,
             )));
         }
-        revoked = Some(IdentityRecord {
+        let revoked = IdentityRecord {
             revoked_at: record.revoked_at.or(Some(now)),
             ..record.clone()
-        });
-        Ok(decision(transaction))
+        };
+        Ok((revoked, transaction.into()))
     };
-    context.commit(decide).await?;
-    Ok(revoked.expect("a successful commit called decide"))
+    context.commit_returning(decide).await
 }
 
 /// Returns how the audit log names an identity: `ID (admin laptop)`, or `ID (user alice/laptop)`. The ID comes first, because the caller
@@ -95,7 +93,7 @@ pub async fn mark_leaving(context: &Context, server: ServerId) -> Result<(), Api
         edit(&mut transaction, state, (Role::Server, &server.to_string()), |record| {
             record.leaving = true
         });
-        Ok(decision(transaction))
+        Ok(Decision::from(transaction))
     };
     context.commit(decide).await.map(drop)
 }
@@ -110,7 +108,7 @@ pub async fn revoke_removed_server(context: &Context, server: ServerId) -> Resul
         let mut transaction = Transaction::new(context.env.now(), Vec::new());
         let members = context.raft.members();
         if state.is_revoked(&id) || members.get(server).is_some() {
-            return Ok(decision(transaction));
+            return Ok(Decision::from(transaction));
         }
         add_revocation(&mut transaction, state, Role::Server, &id);
         let event = NewEvent::new(
@@ -130,7 +128,7 @@ pub async fn revoke_removed_server(context: &Context, server: ServerId) -> Resul
                 transaction.ops.push(Op::put(worker));
             }
         }
-        Ok(decision(transaction))
+        Ok(Decision::from(transaction))
     };
     context.commit(decide).await.map(drop)
 }
@@ -153,10 +151,6 @@ fn edit(
         .require
         .push(unchanged(state, Key::Identity(id.to_string())));
     transaction.ops.push(Op::put(record));
-}
-
-fn decision(transaction: Transaction) -> Decision {
-    Decision::from(transaction)
 }
 
 fn object(record: &IdentityRecord) -> String {

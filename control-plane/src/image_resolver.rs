@@ -16,12 +16,11 @@ use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{NamedImage, RegistryAccess};
 use gantry_proto::internal::FetchManifestRequest;
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_registry_client::limits::MANIFEST_BYTES_MAX;
 use gantry_registry_client::{Client, FetchedManifest, Keychain, Options};
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
 
+use crate::agent_client::agent;
 use crate::context::Context;
 use crate::current_call::Call;
 
@@ -157,9 +156,7 @@ async fn fetch_through(
         reference: reference.to_string(),
         registry_auth: credentials(pull).to_proto(),
     };
-    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
-    let mut client = NodeAgentClient::new(channel).with_limits();
-    let response = client.fetch_manifest(request).await;
+    let response = agent(context, node).fetch_manifest(request).await;
     let manifest = response.map_err(|status| to_error(&status, &object))?.into_inner();
     FetchedManifest::verify(reference, manifest.data)
 }

@@ -148,8 +148,8 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
     let (handle, reports) = TermHandle::new(term);
     let handle = Arc::new(handle);
     task::spawn(fan_out_changes(context.clone(), handle.clone()));
-    task::spawn(publish_servers(context.clone(), handle.clone()));
-    task::spawn(collect_watches(context.clone(), handle.clone()));
+    handle.spawn(publish_servers(context.clone(), handle.clone()));
+    handle.spawn(collect_watches(context.clone()));
     context.term.store(Some(handle.clone()));
     context.term_started.send_replace(term);
     let own_context = context.clone();
@@ -162,16 +162,16 @@ fn start_term(context: &Arc<Context>, term: u64, mut standby: Standby, awaited: 
         }
         lead(own_context, own_handle, reports, standby).await;
     });
-    task::spawn(pull_images(context.clone(), handle.clone()));
-    task::spawn(renew_certificates(context.clone(), handle.clone()));
-    task::spawn(collect_garbage(context.clone(), handle.clone()));
-    task::spawn(complete_deletions(context.clone(), handle.clone()));
-    task::spawn(expire_previous_lease(context.clone(), handle.clone()));
-    task::spawn(back_up_volumes(context.clone(), handle.clone()));
-    task::spawn(remove_volumes(context.clone(), handle.clone()));
-    task::spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
-    task::spawn(recovery::announce_to_absent(context.clone(), handle.clone()));
-    task::spawn(replicate_images(context.clone(), term, handle.ended.clone()));
+    handle.spawn(pull_images(context.clone()));
+    handle.spawn(renew_certificates(context.clone(), handle.clone()));
+    handle.spawn(collect_garbage(context.clone()));
+    handle.spawn(complete_deletions(context.clone()));
+    handle.spawn(expire_previous_lease(context.clone()));
+    handle.spawn(back_up_volumes(context.clone()));
+    handle.spawn(remove_volumes(context.clone()));
+    handle.spawn(rotate_tunnel_keys(context.clone(), handle.clone()));
+    handle.spawn(recovery::announce_to_absent(context.clone()));
+    handle.spawn(replicate_images(context.clone(), term));
     LeaderTerm {
         handle,
         controller,

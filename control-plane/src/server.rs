@@ -334,13 +334,8 @@ fn server_id(identity: &Identity) -> Result<ServerId, ApiError> {
 async fn bootstrap_or_join(context: &Arc<Context>, config: &ServerConfig) -> Result<(), ApiError> {
     if let Some(bootstrap) = read_bootstrap(context.raft.keys(), &config.data_dir)? {
         context.raft.bootstrap().await.map_err(ApiError::from)?;
-        let mut ops = vec![Op::Put(Box::new(Object::from(bootstrap.cluster)))];
-        ops.extend(
-            bootstrap
-                .tokens
-                .into_iter()
-                .map(|token| Op::Put(Box::new(Object::Token(token)))),
-        );
+        let mut ops = vec![Op::put(bootstrap.cluster)];
+        ops.extend(bootstrap.tokens.into_iter().map(|token| Op::put(Object::Token(token))));
         ops.extend(bootstrap.identities.into_iter().map(Op::put));
         let transaction = Transaction::new(context.env.now(), ops).requiring(Precondition::Absent(Key::Cluster));
         context.raft.propose(transaction).await.map_err(ApiError::from)?;

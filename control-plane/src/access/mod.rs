@@ -381,7 +381,7 @@ async fn requirement(
     // For a caller who is allowed everything, the message only matters to the audit record.
     let is_master = identity.principal.is_in(GROUP_MASTERS);
     let derive = match rule {
-        Rule::ByRequest(derive) if !is_master || audit != Audit::Read => *derive,
+        Rule::ByRequest(derive) if !is_master || audit != Audit::Read => derive,
         _ => return Ok((rule.requirement(), request)),
     };
     let (parts, unread) = request.into_parts();

@@ -2,15 +2,13 @@
 //!
 //! **Invariant:** an agent resolves that form to nothing but that replica, and any other request needs `nodes/proxy`.
 
-use bytes::Bytes;
 use gantry_auth::resource::{NODES_PROXY, REPLICAS, REPLICAS_EXEC};
 use gantry_auth::verb::{CREATE, GET};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::{Name, ReplicaId};
 use gantry_proto::api;
 
-use super::identity::Identity;
-use super::requests::{Derived, Requirement, decode};
+use super::requests::{Derived, Requirement};
 
 fn on_container(verb: &str, resource: &str, container: Option<&str>) -> Derived {
     let parse = |text: &str| -> Option<(Name, ReplicaId)> {
@@ -34,21 +32,20 @@ fn replica_of(text: &str) -> &str {
     text.match_indices('/').nth(1).map_or(text, |(at, _)| &text[..at])
 }
 
-pub fn attach(message: Bytes, _: &Identity) -> Derived {
-    let container = match decode::<api::AttachInput>(message)?.input {
+pub fn attach(request: api::AttachInput) -> Derived {
+    let container = match request.input {
         Some(api::attach_input::Input::Start(start)) if start.run.is_none() => Some(start.container),
         Some(_) | None => None,
     };
     on_container(CREATE, REPLICAS_EXEC, container.as_deref())
 }
 
-pub fn copy_from(message: Bytes, _: &Identity) -> Derived {
-    let request: api::CopyFromRequest = decode(message)?;
+pub fn copy_from(request: api::CopyFromRequest) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(replica_of(&request.container)))
 }
 
-pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
-    let container = match decode::<api::CopyToInput>(message)?.input {
+pub fn copy_to(request: api::CopyToInput) -> Derived {
+    let container = match request.input {
         Some(api::copy_to_input::Input::Start(start)) => Some(start.container),
         Some(_) | None => None,
     };
@@ -56,25 +53,21 @@ pub fn copy_to(message: Bytes, _: &Identity) -> Derived {
 }
 
 /// A command in the replica can do the same by ending its first process.
-pub fn restart(message: Bytes, _: &Identity) -> Derived {
-    let request: api::StopContainerRequest = decode(message)?;
+pub fn restart(request: api::StopContainerRequest) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
 }
 
-pub fn kill(message: Bytes, _: &Identity) -> Derived {
-    let request: api::KillContainerRequest = decode(message)?;
+pub fn kill(request: api::KillContainerRequest) -> Derived {
     on_container(CREATE, REPLICAS_EXEC, Some(request.container.as_str()))
 }
 
 /// Command lines may hold secrets. Options are passed to the node's `ps`.
-pub fn top(message: Bytes, _: &Identity) -> Derived {
-    let request: api::TopContainerRequest = decode(message)?;
+pub fn top(request: api::TopContainerRequest) -> Derived {
     let container = request.options.is_empty().then_some(replica_of(&request.container));
     on_container(CREATE, REPLICAS_EXEC, container)
 }
 
-pub fn stats(message: Bytes, _: &Identity) -> Derived {
-    let request: api::StatsContainersRequest = decode(message)?;
+pub fn stats(request: api::StatsContainersRequest) -> Derived {
     let only = request.containers.first().filter(|_| request.containers.len() == 1);
     on_container(GET, REPLICAS, only.map(String::as_str))
 }

@@ -1,11 +1,10 @@
 //! The permissions that depend on a call's first message.
 //!
 //! **Invariant:** each function reads the message as its handler does. In particular, `NAMESPACE/NAME` overrides the namespace field
-//! exactly where the handler looks the object up through `find`.
+//! exactly where the handler looks the object up through `lookup`.
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use gantry_auth::resource::{
     AUDIT, BINARIES, BUILDS, CONFIGS, EVENTS, HOST_ACCESS, IMAGES, METRICS, NODES, NODES_PROXY, REPLICAS,
     REPLICAS_EXEC, REPLICAS_LOG, REPLICAS_PORT_FORWARD, SECRETS, SERVICES, SERVICES_SCALE, USERS_TOKEN,
@@ -18,9 +17,7 @@ use gantry_model::object::Role;
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
 use gantry_model::spec::{DataKind, IngressRule, ReplicaTemplate, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference, Name, ReplicaId, ServiceId};
-use gantry_proto::Convert;
-use gantry_proto::api;
-use prost::Message;
+use gantry_proto::{Convert, api};
 
 use super::identity::Identity;
 use crate::lookup::qualify;
@@ -32,7 +29,7 @@ pub struct Requirement {
     pub permissions: Vec<Attributes>,
     /// The target as the caller named it, for the audit log. It may be an id or a prefix.
     pub target: String,
-    /// Whether the handler resolves the target through `find`, so that it may be in any namespace of the permission.
+    /// Whether the handler resolves the target through `lookup`, so that it may be in any namespace of the permission.
     pub is_reference: bool,
     /// Whether the call stores nothing.
     pub is_dry_run: bool,
@@ -102,10 +99,6 @@ impl Requirement {
     }
 }
 
-pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
-    T::decode(message).map_err(|error| ApiError::new(ErrorCode::Invalid, "request", error.to_string()))
-}
-
 fn missing_start(object: &str) -> ApiError {
     ApiError::new(ErrorCode::Invalid, object, "the first message must be a start message")
 }
@@ -116,8 +109,7 @@ pub fn on_service(verb: &str, resource: &str, (namespace, name): (&str, &str)) -
     Requirement::of(Attributes::new(verb, resource, Scope::of(namespace)).named(exact)).targeting(name)
 }
 
-pub fn list_namespaces(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ListNamespacesRequest = decode(message)?;
+pub fn list_namespaces(request: api::ListNamespacesRequest) -> Derived {
     Ok(Requirement::new(
         LIST,
         Kind::Namespace.plural(),
@@ -125,24 +117,20 @@ pub fn list_namespaces(message: Bytes, _: &Identity) -> Derived {
     ))
 }
 
-pub fn list_events(message: Bytes, _: &Identity) -> Derived {
-    let request: api::EventsRequest = decode(message)?;
+pub fn list_events(request: api::EventsRequest) -> Derived {
     Ok(Requirement::new(LIST, EVENTS, Scope::of(&request.namespace)))
 }
 
-pub fn watch_events(message: Bytes, _: &Identity) -> Derived {
-    let request: api::EventsRequest = decode(message)?;
+pub fn watch_events(request: api::EventsRequest) -> Derived {
     Ok(Requirement::new(WATCH, EVENTS, Scope::of(&request.namespace)))
 }
 
-pub fn find_replicas(message: Bytes, _: &Identity) -> Derived {
-    let request: api::FindReplicasRequest = decode(message)?;
+pub fn find_replicas(request: api::FindReplicasRequest) -> Derived {
     let (namespace, name) = qualify(&request.namespace, &request.name);
     Ok(Requirement::new(GET, REPLICAS, Scope::of(namespace)).targeting(name))
 }
 
-pub fn list_project_directories(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ListProjectDirectoriesRequest = decode(message)?;
+pub fn list_project_directories(request: api::ListProjectDirectoriesRequest) -> Derived {
     Ok(Requirement::new(LIST, SERVICES, Scope::of(&request.namespace)))
 }
 
@@ -183,8 +171,7 @@ fn application(application: &api::Application, prune: bool) -> Derived {
     Ok(requirement.targeting(&Vec::from_iter(services).join(",")))
 }
 
-pub fn apply(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ApplyRequest = decode(message)?;
+pub fn apply(request: api::ApplyRequest) -> Derived {
     let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
     Ok(Requirement {
         is_dry_run: request.dry_run,
@@ -192,8 +179,7 @@ pub fn apply(message: Bytes, _: &Identity) -> Derived {
     })
 }
 
-pub fn plan(message: Bytes, _: &Identity) -> Derived {
-    let request: api::PlanRequest = decode(message)?;
+pub fn plan(request: api::PlanRequest) -> Derived {
     let mut requirement = match &request.application {
         Some(message) => application(message, request.prune)?,
         None => Requirement::default(),
@@ -204,8 +190,7 @@ pub fn plan(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement)
 }
 
-pub fn delete(message: Bytes, _: &Identity) -> Derived {
-    let request: api::DeleteServicesRequest = decode(message)?;
+pub fn delete(request: api::DeleteServicesRequest) -> Derived {
     let scope = Scope::of(&request.namespace);
     let mut requirement = Requirement::new(DELETE, SERVICES, scope.clone());
     if request.of_manifest || request.services.is_empty() {
@@ -223,15 +208,13 @@ pub fn delete(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(&request.services.join(",")))
 }
 
-pub fn suspend_services(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ServicesRequest = decode(message)?;
+pub fn suspend_services(request: api::ServicesRequest) -> Derived {
     Ok(Requirement::new(UPDATE, SERVICES, Scope::of(&request.namespace)).targeting(&request.services.join(",")))
 }
 
 macro_rules! service_updates {
     ($($function:ident: $request:ident, $resource:ident;)*) => {$(
-        pub fn $function(message: Bytes, _: &Identity) -> Derived {
-            let request: api::$request = decode(message)?;
+        pub fn $function(request: api::$request) -> Derived {
             Ok(on_service(UPDATE, $resource, qualify(&request.namespace, &request.service)).by_reference())
         }
     )*};
@@ -246,8 +229,7 @@ service_updates! {
     control_cron_job: ControlCronJobRequest, SERVICES;
 }
 
-pub fn explain(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ExplainRequest = decode(message)?;
+pub fn explain(request: api::ExplainRequest) -> Derived {
     if !request.node.is_empty() {
         return Ok(Requirement::new(LIST, REPLICAS, Scope::Cluster).targeting(&request.node));
     }
@@ -260,32 +242,29 @@ pub fn explain(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(name))
 }
 
-pub fn logs(message: Bytes, _: &Identity) -> Derived {
-    let request: api::LogsRequest = decode(message)?;
+pub fn logs(request: api::LogsRequest) -> Derived {
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     Ok(Requirement::new(GET, REPLICAS_LOG, Scope::of(namespace)).targeting(name))
 }
 
-pub fn resource_history(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ResourceHistoryRequest = decode(message)?;
+pub fn resource_history(request: api::ResourceHistoryRequest) -> Derived {
     Ok(match request.node.as_str() {
         "" => Requirement::new(GET, METRICS, Scope::of(&request.namespace)).targeting(&request.service),
         node => Requirement::new(GET, METRICS, Scope::Cluster).targeting(node),
     })
 }
 
-pub fn traffic_history(message: Bytes, _: &Identity) -> Derived {
-    let request: api::TrafficHistoryRequest = decode(message)?;
+pub fn traffic_history(request: api::TrafficHistoryRequest) -> Derived {
     Ok(Requirement::new(GET, METRICS, Scope::of(&request.namespace)).targeting(&request.service))
 }
 
-pub fn start_upgrade(message: Bytes, _: &Identity) -> Derived {
-    let options = decode::<api::StartUpgradeRequest>(message)?.options.unwrap_or_default();
+pub fn start_upgrade(request: api::StartUpgradeRequest) -> Derived {
+    let options = request.options.unwrap_or_default();
     Ok(Requirement::new(UPDATE, BINARIES, Scope::Cluster).targeting(&format!("{}@{}", options.member, options.digest)))
 }
 
-pub fn exec(message: Bytes, _: &Identity) -> Derived {
-    let Some(api::exec_input::Input::Start(start)) = decode::<api::ExecInput>(message)?.input else {
+pub fn exec(request: api::ExecInput) -> Derived {
+    let Some(api::exec_input::Input::Start(start)) = request.input else {
         return Err(missing_start("exec"));
     };
     let (namespace, name) = qualify(&start.namespace, &start.replica);
@@ -294,8 +273,8 @@ pub fn exec(message: Bytes, _: &Identity) -> Derived {
         .by_reference())
 }
 
-pub fn port_forward(message: Bytes, _: &Identity) -> Derived {
-    let Some(api::port_forward_input::Input::Start(start)) = decode::<api::PortForwardInput>(message)?.input else {
+pub fn port_forward(request: api::PortForwardInput) -> Derived {
+    let Some(api::port_forward_input::Input::Start(start)) = request.input else {
         return Err(missing_start("port forward"));
     };
     let (namespace, name) = qualify(&start.namespace, &start.replica);
@@ -318,16 +297,15 @@ fn normalize(reference: &str) -> Result<String, ApiError> {
     Ok(parsed.to_string())
 }
 
-pub fn import_image(message: Bytes, _: &Identity) -> Derived {
-    let Some(api::import_image_chunk::Chunk::Start(start)) = decode::<api::ImportImageChunk>(message)?.chunk else {
+pub fn import_image(request: api::ImportImageChunk) -> Derived {
+    let Some(api::import_image_chunk::Chunk::Start(start)) = request.chunk else {
         return Err(missing_start("image"));
     };
     let is_archive = start.format() == api::import_image_start::Format::Archive;
     Ok(add_image(is_archive && start.untagged).targeting(&start.reference))
 }
 
-pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
-    let request: api::SetTagsRequest = decode(message)?;
+pub fn set_tags(request: api::SetTagsRequest) -> Derived {
     let mut namespaces = BTreeSet::<String>::new();
     let mut has_other = request.tags.is_empty();
     for tag in &request.tags {
@@ -346,20 +324,18 @@ pub fn set_tags(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(request.tags.first().map_or("", |tag| tag.reference.as_str())))
 }
 
-pub fn remove_image(message: Bytes, _: &Identity) -> Derived {
-    let request: api::RemoveImageRequest = decode(message)?;
+pub fn remove_image(request: api::RemoveImageRequest) -> Derived {
     let reference = normalize(&request.image).unwrap_or_default();
     let scope = Scope::of(image_namespace(&reference).unwrap_or_default());
     Ok(Requirement::new(DELETE, IMAGES, scope).targeting(&request.image))
 }
 
-pub fn pull_image(message: Bytes, _: &Identity) -> Derived {
-    let request: api::PullImageRequest = decode(message)?;
+pub fn pull_image(request: api::PullImageRequest) -> Derived {
     Ok(Requirement::new(UPDATE, IMAGES, Scope::Cluster).targeting(&request.reference))
 }
 
-pub fn build(message: Bytes, _: &Identity) -> Derived {
-    let Some(api::build_input::Input::Start(start)) = decode::<api::BuildInput>(message)?.input else {
+pub fn build(request: api::BuildInput) -> Derived {
+    let Some(api::build_input::Input::Start(start)) = request.input else {
         return Err(missing_start("build"));
     };
     let request = BuildRequest::from_proto(start)?;
@@ -383,16 +359,14 @@ pub fn build(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement.targeting(request.tags.first().map_or("", String::as_str)))
 }
 
-pub fn review_access(message: Bytes, identity: &Identity) -> Derived {
-    let request: api::ReviewAccessRequest = decode(message)?;
+pub fn review_access(request: api::ReviewAccessRequest, identity: &Identity) -> Derived {
     Ok(Requirement {
         is_self_service: request.user.is_empty() || request.user == identity.principal.name,
         ..on_resource(GET, Kind::User, "", &request.user)
     })
 }
 
-pub fn create_user_token(message: Bytes, identity: &Identity) -> Derived {
-    let request: api::CreateTokenRequest = decode(message)?;
+pub fn create_user_token(request: api::CreateTokenRequest, identity: &Identity) -> Derived {
     let is_own = identity.role == Some(Role::User) && request.user == identity.principal.name;
     Ok(Requirement {
         is_self_service: is_own && request.token_type() == api::TokenType::Bearer,
@@ -400,13 +374,11 @@ pub fn create_user_token(message: Bytes, identity: &Identity) -> Derived {
     })
 }
 
-pub fn list_audit_records(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ListAuditRecordsRequest = decode(message)?;
+pub fn list_audit_records(request: api::ListAuditRecordsRequest) -> Derived {
     Ok(Requirement::new(LIST, AUDIT, Scope::of(&request.namespace)))
 }
 
-pub fn list_users(message: Bytes, _: &Identity) -> Derived {
-    let _: api::ListUsersRequest = decode(message)?;
+pub fn list_users(_: api::ListUsersRequest) -> Derived {
     let mut requirement = Requirement::new(LIST, Kind::User.plural(), Scope::Cluster);
     requirement.add(LIST, Kind::RoleBinding.plural(), Scope::Cluster);
     requirement.add(LIST, gantry_auth::resource::CLUSTER_ROLE_BINDINGS, Scope::Cluster);
@@ -445,8 +417,7 @@ fn on_kind(verb: &str, kind: api::Kind, namespace: &str, (name, service): (&str,
     })
 }
 
-pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
-    let request: api::GetRequest = decode(message)?;
+pub fn get_resource(request: api::GetRequest) -> Derived {
     let (namespace, name) = match request.kind() {
         api::Kind::Service => qualify(&request.namespace, &request.name),
         api::Kind::Generic => return on_generic(GET, request.generic_type.as_ref(), &request.namespace, &request.name),
@@ -460,8 +431,7 @@ pub fn get_resource(message: Bytes, _: &Identity) -> Derived {
 
 macro_rules! collection_reads {
     ($($function:ident: $request:ident, $verb:ident;)*) => {$(
-        pub fn $function(message: Bytes, _: &Identity) -> Derived {
-            let request: api::$request = decode(message)?;
+        pub fn $function(request: api::$request) -> Derived {
             let kind = request.kind();
             let fields = request.field_selector.unwrap_or_default();
             if kind == api::Kind::Generic {
@@ -483,16 +453,15 @@ collection_reads! {
     watch_resources: WatchRequest, WATCH;
 }
 
-pub fn create_resource(message: Bytes, _: &Identity) -> Derived {
-    write_resource(CREATE, message)
+pub fn create_resource(request: api::WriteRequest) -> Derived {
+    write_resource(CREATE, request)
 }
 
-pub fn update_resource(message: Bytes, _: &Identity) -> Derived {
-    write_resource(UPDATE, message)
+pub fn update_resource(request: api::WriteRequest) -> Derived {
+    write_resource(UPDATE, request)
 }
 
-fn write_resource(verb: &str, message: Bytes) -> Derived {
-    let request: api::WriteRequest = decode(message)?;
+fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
     let resource = request.resource.unwrap_or_default();
     let metadata = resource.metadata.unwrap_or_default();
     let kind = match resource.spec {
@@ -588,8 +557,7 @@ fn add_certificates<'a>(requirement: &mut Requirement, namespace: &str, rules: i
     }
 }
 
-pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
-    let request: api::DeleteRequest = decode(message)?;
+pub fn delete_resource(request: api::DeleteRequest) -> Derived {
     let mut requirement = match request.kind() {
         api::Kind::Generic => on_generic(DELETE, request.generic_type.as_ref(), &request.namespace, &request.name)?,
         kind => on_kind(DELETE, kind, &request.namespace, (&request.name, ""))?,
@@ -604,21 +572,14 @@ pub fn delete_resource(message: Bytes, _: &Identity) -> Derived {
 
 #[cfg(test)]
 mod tests {
-    use gantry_auth::Principal;
-    use gantry_model::Timestamp;
     use gantry_model::resource::RouteRule;
     use gantry_model::spec::{Acme, HostPattern, IngressTls, PathPattern, SecretRef};
 
     use super::*;
 
     /// Returns the permissions of a request as text.
-    fn needs(derive: fn(Bytes, &Identity) -> Derived, request: &impl Message) -> Result<String, ApiError> {
-        let identity = Identity {
-            principal: Principal::anonymous(),
-            role: None,
-            expires_at: Timestamp(0),
-        };
-        let permissions = derive(request.encode_to_vec().into(), &identity)?.permissions;
+    fn needs<T: Clone>(derive: fn(T) -> Derived, request: &T) -> Result<String, ApiError> {
+        let permissions = derive(request.clone())?.permissions;
         let texts: Vec<String> = permissions.iter().map(ToString::to_string).collect();
         Ok(texts.join("; "))
     }

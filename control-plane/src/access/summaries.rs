@@ -2,20 +2,17 @@
 //!
 //! **Invariant:** a list without a namespace needs its permission in any namespace, because its handler omits the others.
 
-use bytes::Bytes;
 use gantry_auth::resource::{CONFIGS, EVENTS, REPLICAS, SECRETS, SERVICES};
 use gantry_auth::verb::{LIST, WATCH};
 use gantry_auth::{Attributes, Scope};
 use gantry_model::resource::Kind;
 use gantry_proto::api;
 
-use super::identity::Identity;
-use super::requests::{Derived, Requirement, decode, on_service};
+use super::requests::{Derived, Requirement, on_service};
 
 macro_rules! lists {
     ($($function:ident: $request:ident, $resource:expr;)*) => {$(
-        pub fn $function(message: Bytes, _: &Identity) -> Derived {
-            let request: api::$request = decode(message)?;
+        pub fn $function(request: api::$request) -> Derived {
             let scope = match request.namespace.as_str() {
                 "" => Scope::Shared,
                 namespace => Scope::of(namespace),
@@ -35,13 +32,11 @@ lists! {
     secrets: SummariesRequest, SECRETS;
 }
 
-pub fn service(message: Bytes, _: &Identity) -> Derived {
-    let request: api::ServiceDetailRequest = decode(message)?;
+pub fn service(request: api::ServiceDetailRequest) -> Derived {
     Ok(on_service(WATCH, SERVICES, (&request.namespace, &request.service)))
 }
 
 /// Like a list of the service's revisions.
-pub fn revision_text(message: Bytes, _: &Identity) -> Derived {
-    let request: api::RevisionTextRequest = decode(message)?;
+pub fn revision_text(request: api::RevisionTextRequest) -> Derived {
     Ok(on_service(LIST, SERVICES, (&request.namespace, &request.service)))
 }

@@ -9,22 +9,20 @@ use gantry_auth::resource::{
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
-use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_model::resource::Kind;
+use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::METHOD_PATHS;
+use prost::Message;
 
 use super::identity::Identity;
-use super::replicas;
-use super::requests::{self, Requirement};
-use super::summaries;
-use super::volumes;
+use super::requests::{self, Derived, Requirement};
+use super::{replicas, summaries, volumes};
 
 /// Derives the requirement of a call from its first message.
-pub type Derive = fn(Bytes, &Identity) -> Result<Requirement, ApiError>;
+pub type Derive = Box<dyn Fn(Bytes, &Identity) -> Derived + Send + Sync>;
 
 /// Who may call a method.
-#[derive(Debug, Clone)]
 pub enum Rule {
     /// Any caller. The handler runs without a call.
     Public,
@@ -54,7 +52,6 @@ pub enum Audit {
 }
 
 /// The entry of one method.
-#[derive(Debug, Clone)]
 pub struct Method {
     pub rule: Rule,
     pub audit: Audit,
@@ -106,7 +103,7 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Manifests", "Check" | "Plan" | "Apply") => unary(Rule::Authenticated, Audit::Read),
         ("gantry.api.v1.Engine", _) if METHOD_PATHS.contains(&path) => relayed(name),
         ("gantry.api.v1.Upgrade", "GetUpgradeStatus") => unary(Rule::Fixed(GET, BINARIES, Scope::Cluster), Audit::Read),
-        ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(Rule::ByRequest(requests::start_upgrade), Audit::Before),
+        ("gantry.api.v1.Upgrade", "StartUpgrade") => stream(by_request(requests::start_upgrade), Audit::Before),
         ("gantry.api.v1.Backups", "Create") => stream(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Before),
         ("gantry.api.v1.Backups", "Confirm") => unary(Rule::Fixed(CREATE, BACKUPS, Scope::Cluster), Audit::Write),
         ("gantry.api.v1.Backups", "Resume") => unary(Rule::Fixed(UPDATE, SERVERS, Scope::Cluster), Audit::Write),
@@ -114,13 +111,13 @@ pub fn method(path: &str) -> Option<Method> {
         ("gantry.api.v1.Usage", "GetTrafficHistory") => read(requests::traffic_history),
         ("gantry.api.v1.Usage", "ListNodeUsage") => unary(Rule::Fixed(GET, METRICS, Scope::Cluster), Audit::Read),
         ("gantry.api.v1.Access", "WhoAmI") => unary(Rule::Authenticated, Audit::Read),
-        ("gantry.api.v1.Access", "ReviewAccess") => read(requests::review_access),
-        ("gantry.api.v1.Access", "CreateToken") => write(requests::create_user_token),
+        ("gantry.api.v1.Access", "ReviewAccess") => unary(by_caller(requests::review_access), Audit::Read),
+        ("gantry.api.v1.Access", "CreateToken") => unary(by_caller(requests::create_user_token), Audit::Write),
         ("gantry.api.v1.Access", "ListAuditRecords") => read(requests::list_audit_records),
         ("gantry.api.v1.Access", "ListUsers") => read(requests::list_users),
-        ("gantry.api.v1.Resources", "Get") => unary(Rule::ByRequest(requests::get_resource), Audit::Secret),
-        ("gantry.api.v1.Resources", "List") => unary(Rule::ByRequest(requests::list_resources), Audit::Secret),
-        ("gantry.api.v1.Resources", "Watch") => stream(Rule::ByRequest(requests::watch_resources), Audit::Secret),
+        ("gantry.api.v1.Resources", "Get") => unary(by_request(requests::get_resource), Audit::Secret),
+        ("gantry.api.v1.Resources", "List") => unary(by_request(requests::list_resources), Audit::Secret),
+        ("gantry.api.v1.Resources", "Watch") => stream(by_request(requests::watch_resources), Audit::Secret),
         ("gantry.api.v1.Resources", "Create") => write(requests::create_resource),
         ("gantry.api.v1.Resources", "Update") => write(requests::update_resource),
         ("gantry.api.v1.Resources", "Delete") => write(requests::delete_resource),
@@ -136,7 +133,7 @@ fn cluster(name: &str) -> Option<Method> {
         "FindReplicas" => read(requests::find_replicas),
         "ListProjectDirectories" => read(requests::list_project_directories),
         "ListEvents" => read(requests::list_events),
-        "WatchEvents" => stream(Rule::ByRequest(requests::watch_events), Audit::Read),
+        "WatchEvents" => stream(by_request(requests::watch_events), Audit::Read),
         "ListImages" => unary(Rule::Fixed(LIST, IMAGES, Scope::Shared), Audit::Read),
         "ListTokens" => cluster_list(JOIN_TOKENS),
         "ListRegistryTokens" => cluster_list(REGISTRY_TOKENS),
@@ -157,7 +154,7 @@ fn cluster(name: &str) -> Option<Method> {
         "CancelVolumeMove" => write(volumes::cancel_volume_move),
         "AdoptVolume" => write(volumes::adopt_volume),
         "GetVolumeMove" => unary(Rule::Fixed(GET, Kind::Volume.plural(), Scope::Cluster), Audit::Read),
-        "BackUpVolume" => stream(Rule::ByRequest(volumes::back_up_volume), Audit::Before),
+        "BackUpVolume" => stream(by_request(volumes::back_up_volume), Audit::Before),
         "CancelVolumeBackup" => write(volumes::back_up_volume),
         "ListVolumeSnapshots" => read(volumes::list_volume_snapshots),
         "RestoreVolume" => write(volumes::restore_volume),
@@ -171,10 +168,10 @@ fn cluster(name: &str) -> Option<Method> {
         "RevokeIdentity" => cluster_write(DELETE, IDENTITIES),
         "CreateRegistryToken" => cluster_write(CREATE, REGISTRY_TOKENS),
         "RevokeRegistryToken" => cluster_write(DELETE, REGISTRY_TOKENS),
-        "Logs" => stream(Rule::ByRequest(requests::logs), Audit::Read),
-        "Exec" => stream(Rule::ByRequest(requests::exec), Audit::Before),
-        "PortForward" => stream(Rule::ByRequest(requests::port_forward), Audit::Before),
-        "ImportImage" => stream(Rule::ByRequest(requests::import_image), Audit::Write),
+        "Logs" => stream(by_request(requests::logs), Audit::Read),
+        "Exec" => stream(by_request(requests::exec), Audit::Before),
+        "PortForward" => stream(by_request(requests::port_forward), Audit::Before),
+        "ImportImage" => stream(by_request(requests::import_image), Audit::Write),
         "ExportImage" => stream(Rule::Fixed(GET, IMAGES_CONTENT, Scope::Cluster), Audit::Read),
         "RemoveImage" => write(requests::remove_image),
         "SetTags" => write(requests::set_tags),
@@ -188,14 +185,14 @@ fn summary(name: &str) -> Option<Method> {
         "WatchOverview" => Rule::Fixed(GET, CLUSTER, Scope::Shared),
         "WatchNodes" | "WatchNode" => Rule::Fixed(WATCH, NODES, Scope::Shared),
         "WatchImages" => Rule::Fixed(LIST, IMAGES, Scope::Shared),
-        "WatchApplications" | "WatchServices" => Rule::ByRequest(summaries::services),
-        "WatchService" => Rule::ByRequest(summaries::service),
-        "WatchEventSummaries" => Rule::ByRequest(summaries::events),
-        "WatchReplicas" => Rule::ByRequest(summaries::replicas),
-        "WatchVolumes" => Rule::ByRequest(summaries::volumes),
-        "WatchRoutes" => Rule::ByRequest(summaries::routes),
-        "WatchConfigs" => Rule::ByRequest(summaries::configs),
-        "WatchSecrets" => Rule::ByRequest(summaries::secrets),
+        "WatchApplications" | "WatchServices" => by_request(summaries::services),
+        "WatchService" => by_request(summaries::service),
+        "WatchEventSummaries" => by_request(summaries::events),
+        "WatchReplicas" => by_request(summaries::replicas),
+        "WatchVolumes" => by_request(summaries::volumes),
+        "WatchRoutes" => by_request(summaries::routes),
+        "WatchConfigs" => by_request(summaries::configs),
+        "WatchSecrets" => by_request(summaries::secrets),
         _ => return None,
     };
     Some(stream(rule, Audit::Read))
@@ -217,15 +214,15 @@ fn keys(name: &str) -> Option<Method> {
 fn relayed(name: &str) -> Method {
     let proxy = Rule::Fixed(CREATE, NODES_PROXY, Scope::Cluster);
     match name {
-        "PullImage" => stream(Rule::ByRequest(requests::pull_image), Audit::Before),
-        "Build" => stream(Rule::ByRequest(requests::build), Audit::Before),
-        "Attach" => stream(Rule::ByRequest(replicas::attach), Audit::Before),
-        "CopyFrom" => stream(Rule::ByRequest(replicas::copy_from), Audit::Before),
-        "CopyTo" => stream(Rule::ByRequest(replicas::copy_to), Audit::Before),
-        "RestartContainer" => stream(Rule::ByRequest(replicas::restart), Audit::Before),
-        "KillContainer" => stream(Rule::ByRequest(replicas::kill), Audit::Before),
-        "TopContainer" => stream(Rule::ByRequest(replicas::top), Audit::Read),
-        "StatsContainers" => stream(Rule::ByRequest(replicas::stats), Audit::Read),
+        "PullImage" => stream(by_request(requests::pull_image), Audit::Before),
+        "Build" => stream(by_request(requests::build), Audit::Before),
+        "Attach" => stream(by_request(replicas::attach), Audit::Before),
+        "CopyFrom" => stream(by_request(replicas::copy_from), Audit::Before),
+        "CopyTo" => stream(by_request(replicas::copy_to), Audit::Before),
+        "RestartContainer" => stream(by_request(replicas::restart), Audit::Before),
+        "KillContainer" => stream(by_request(replicas::kill), Audit::Before),
+        "TopContainer" => stream(by_request(replicas::top), Audit::Read),
+        "StatsContainers" => stream(by_request(replicas::stats), Audit::Read),
         "WaitContainer" | "ListContainers" | "InspectContainer" | "WatchEvents" | "ListVolumes" | "InspectVolume"
         | "DiffContainer" | "ExportContainer" | "ListImages" | "InspectImage" | "ImageHistory" | "DiskUsage"
         | "IngressReport" | "Logs" => stream(proxy, Audit::Read),
@@ -233,12 +230,25 @@ fn relayed(name: &str) -> Method {
     }
 }
 
-fn read(derive: Derive) -> Method {
-    unary(Rule::ByRequest(derive), Audit::Read)
+/// Returns the rule of a method whose first message and caller determine its requirement.
+fn by_caller<T: Message + Default + 'static>(derive: impl Fn(T, &Identity) -> Derived + Send + Sync + 'static) -> Rule {
+    Rule::ByRequest(Box::new(move |message: Bytes, identity: &Identity| {
+        let request =
+            T::decode(message).map_err(|error| ApiError::new(ErrorCode::Invalid, "request", error.to_string()));
+        derive(request?, identity)
+    }))
 }
 
-fn write(derive: Derive) -> Method {
-    unary(Rule::ByRequest(derive), Audit::Write)
+fn by_request<T: Message + Default + 'static>(derive: fn(T) -> Derived) -> Rule {
+    by_caller(move |request: T, _: &Identity| derive(request))
+}
+
+fn read<T: Message + Default + 'static>(derive: fn(T) -> Derived) -> Method {
+    unary(by_request(derive), Audit::Read)
+}
+
+fn write<T: Message + Default + 'static>(derive: fn(T) -> Derived) -> Method {
+    unary(by_request(derive), Audit::Write)
 }
 
 fn unary(rule: Rule, audit: Audit) -> Method {

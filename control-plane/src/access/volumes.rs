@@ -1,28 +1,23 @@
 //! The permissions of the calls that move, back up and restore volumes. The invariant of `requests` applies.
 
-use bytes::Bytes;
 use gantry_auth::Scope;
 use gantry_auth::resource::{NODES, VOLUMES_SNAPSHOTS};
 use gantry_auth::verb::{CREATE, LIST, UPDATE};
 use gantry_model::resource::Kind;
 use gantry_proto::api;
 
-use super::identity::Identity;
-use super::requests::{Derived, Requirement, decode};
+use super::requests::{Derived, Requirement};
 use crate::lookup::qualify;
 
-pub fn move_volume(message: Bytes, _: &Identity) -> Derived {
-    let request: api::MoveVolumeRequest = decode(message)?;
+pub fn move_volume(request: api::MoveVolumeRequest) -> Derived {
     Ok(on_volume_move(&request.namespace, &request.volume))
 }
 
-pub fn cancel_volume_move(message: Bytes, _: &Identity) -> Derived {
-    let request: api::CancelVolumeMoveRequest = decode(message)?;
+pub fn cancel_volume_move(request: api::CancelVolumeMoveRequest) -> Derived {
     Ok(on_volume_move(&request.namespace, &request.volume))
 }
 
-pub fn adopt_volume(message: Bytes, _: &Identity) -> Derived {
-    let request: api::AdoptVolumeRequest = decode(message)?;
+pub fn adopt_volume(request: api::AdoptVolumeRequest) -> Derived {
     let mut requirement = on_volume_move(&request.namespace, &request.volume);
     if request.force {
         requirement.add(UPDATE, NODES, Scope::Cluster);
@@ -30,22 +25,20 @@ pub fn adopt_volume(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement)
 }
 
-pub fn back_up_volume(message: Bytes, _: &Identity) -> Derived {
-    on_snapshots(CREATE, message)
+pub fn back_up_volume(request: api::VolumeBackupRequest) -> Derived {
+    on_snapshots(CREATE, request)
 }
 
-pub fn list_volume_snapshots(message: Bytes, _: &Identity) -> Derived {
-    on_snapshots(LIST, message)
+pub fn list_volume_snapshots(request: api::VolumeBackupRequest) -> Derived {
+    on_snapshots(LIST, request)
 }
 
-fn on_snapshots(verb: &str, message: Bytes) -> Derived {
-    let request: api::VolumeBackupRequest = decode(message)?;
+fn on_snapshots(verb: &str, request: api::VolumeBackupRequest) -> Derived {
     let (namespace, volume) = qualify(&request.namespace, &request.volume);
     Ok(Requirement::new(verb, VOLUMES_SNAPSHOTS, Scope::of(namespace)).targeting(volume))
 }
 
-pub fn restore_volume(message: Bytes, _: &Identity) -> Derived {
-    let request: api::RestoreVolumeRequest = decode(message)?;
+pub fn restore_volume(request: api::RestoreVolumeRequest) -> Derived {
     let mut requirement = on_volume_move(&request.namespace, &request.volume);
     if request.force || !request.node.is_empty() {
         requirement.add(UPDATE, NODES, Scope::Cluster);
@@ -53,8 +46,7 @@ pub fn restore_volume(message: Bytes, _: &Identity) -> Derived {
     Ok(requirement)
 }
 
-pub fn promote_volume(message: Bytes, _: &Identity) -> Derived {
-    let request: api::PromoteVolumeRequest = decode(message)?;
+pub fn promote_volume(request: api::PromoteVolumeRequest) -> Derived {
     let mut requirement = on_volume_move(&request.namespace, &request.volume);
     if request.force {
         requirement.add(UPDATE, NODES, Scope::Cluster);

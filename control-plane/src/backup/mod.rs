@@ -84,10 +84,9 @@ pub(crate) async fn record(context: &Context, taken_at: Timestamp) -> Result<(),
         let now = context.env.now();
         let mut cluster = context.cluster(state)?.clone();
         cluster.last_backup_at = Some(taken_at.min(now));
-        Ok(Decision {
-            transaction: Transaction::new(now, vec![Op::put(cluster)]).requiring(unchanged(state, Key::Cluster)),
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(
+            Transaction::new(now, vec![Op::put(cluster)]).requiring(unchanged(state, Key::Cluster)),
+        ))
     };
     context.commit(decide).await.map(drop)
 }

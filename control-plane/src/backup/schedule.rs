@@ -87,10 +87,10 @@ async fn report(context: &Context, error: &ApiError) {
             EventKind::Warning,
             message.as_str(),
         );
-        Ok(Decision {
-            transaction: Transaction::new(context.env.now(), Vec::from_iter(record_once(state, event))),
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(Transaction::new(
+            context.env.now(),
+            Vec::from_iter(record_once(state, event)),
+        )))
     };
     if let Err(error) = context.commit(decide).await {
         tracing::debug!(%error, "failed to record an event");

@@ -14,6 +14,7 @@ mod watches;
 use std::borrow::Borrow;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_env::Env;
@@ -119,6 +120,14 @@ impl Context {
         let advertised = addresses.filter_map(gantry_model::system_ports::port_of);
         let with_pod_port = |port| [port, gantry_model::system_ports::pod_port(port)];
         advertised.chain([self.listen_port]).flat_map(with_pod_port).collect()
+    }
+
+    /// Returns a linearizable view, or the local state if there is no quorum within `timeout`.
+    pub async fn latest_known(&self, timeout: Duration) -> State {
+        match tokio::time::timeout(timeout, self.raft.linearizable()).await {
+            Ok(Ok(state)) => state,
+            Ok(Err(_)) | Err(_) => self.raft.state(),
+        }
     }
 
     /// Returns the configured timing, or the defaults before the cluster is initialized.

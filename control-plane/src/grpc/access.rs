@@ -23,7 +23,8 @@ use crate::current_call::Call;
 use crate::operations::messages::{invalid_page_token, page_size};
 use crate::operations::users::select_users;
 
-/// How long a question about the caller waits for a quorum.
+/// How long a question about the caller waits for a quorum. The local state then answers, so that the console can still be opened to
+/// show the outage. Such a reply grants nothing.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum length of a search, as for the summaries.
@@ -64,8 +65,7 @@ impl AccessService {
 
     async fn issue_token(&self, request: api::CreateTokenRequest) -> Result<api::CreateTokenResponse, ApiError> {
         Call::required()?;
-        let mut response = api::CreateTokenResponse::default();
-        let decide = |state: &State| -> Result<Decision, ApiError> {
+        let decide = |state: &State| {
             let ttl = token_ttl(request.ttl_ms, self.context.cluster(state)?.config.max_token_ttl)?;
             let env = self.context.env.as_ref();
             let user = resources::find_user(state, &request.user)?;
@@ -93,29 +93,19 @@ impl AccessService {
                     return Err(ApiError::new(ErrorCode::Invalid, "token_type", "is missing or unknown"));
                 }
             };
-            response = api::CreateTokenResponse {
+            let response = api::CreateTokenResponse {
                 token,
                 id: id.to_string(),
                 expires_at_ms: expires_at.millis(),
             };
-            Ok(Decision::from(transaction))
+            Ok((response, Decision::from(transaction)))
         };
-        self.context.commit(decide).await?;
-        Ok(response)
-    }
-
-    /// Returns a linearizable view, or without a quorum the local state, so that the console can still be opened to show the
-    /// outage. The replies that use it grant nothing.
-    async fn latest_known(&self) -> State {
-        match tokio::time::timeout(QUORUM_TIMEOUT, self.context.raft.linearizable()).await {
-            Ok(Ok(state)) => state,
-            Ok(Err(_)) | Err(_) => self.context.raft.state(),
-        }
+        self.context.commit_returning(decide).await
     }
 
     async fn describe_caller(&self) -> Result<api::WhoAmIResponse, ApiError> {
         let call = Call::required()?;
-        let state = self.latest_known().await;
+        let state = self.context.latest_known(QUORUM_TIMEOUT).await;
         let namespaces = Authorizer::new(state.rbac()).namespaces(&call.principal);
         Ok(api::WhoAmIResponse {
             user: call.principal.name.clone(),
@@ -133,7 +123,7 @@ impl AccessService {
         let state = if is_caller && call.principal.is_in(GROUP_MASTERS) {
             self.context.raft.state()
         } else if is_caller {
-            self.latest_known().await
+            self.context.latest_known(QUORUM_TIMEOUT).await
         } else {
             self.context.raft.linearizable().await?
         };

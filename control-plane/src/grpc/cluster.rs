@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
-use gantry_leader::admission::{self, Decision, ServiceEdit};
+use gantry_leader::admission;
+use gantry_model::ApiError;
 use gantry_model::object::Role;
-use gantry_model::spec::UpdateConfig;
-use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_pki::Peer;
 use gantry_proto::Convert;
 use gantry_proto::api::cluster_server::Cluster;
@@ -26,14 +25,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::respond;
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
-use crate::identities;
-use crate::lookup::{self, qualify};
 use crate::operations::{
-    actions, applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes,
-    plan, settings, suspension, tags, tokens, volume_backups, volume_moves,
+    applications, deletion, events, exec, explain, image_removal, image_transfer, lists, logs, members, nodes, plan,
+    services, settings, suspension, tags, tokens, volume_backups, volume_moves,
 };
-use crate::registry::resolve_cluster_reference;
 use crate::watch_engine::ResponseStream;
+use crate::{identities, lookup};
 
 /// The cluster API of one server.
 #[derive(Clone)]
@@ -55,73 +52,11 @@ impl ClusterService {
         }
     }
 
-    /// Runs the dry run for a plan request: an apply, headroom, and node removal.
-    fn dry_run(&self, state: &State, request: PlanRequest) -> Result<PlanReply, ApiError> {
-        let env = self.context.env.as_ref();
-        let without = request.without_nodes.iter().map(|name| lookup::node(state, name));
-        let without: Vec<NodeId> = without.map(|node| Ok(node?.id)).collect::<Result<_, ApiError>>()?;
-        let mut dry_run = plan::DryRun::new(state, env.now());
-        if request.application.is_some() {
-            let application = applications::decode(&self.context, request.application)?;
-            let mut decision = applications::admit(&self.context, state, &application, request.prune)?;
-            admission::suspend::start_applied(state, &application, &mut decision);
-            self.context.check_policy(state, &mut decision)?;
-            dry_run.apply(env, &decision, &application.namespace);
-            if request.headroom {
-                dry_run.compute_headroom(&application.namespace);
-            }
-        }
-        if !without.is_empty() {
-            dry_run.simulate_node_removal(&without);
-        }
-        Ok(dry_run.reply())
-    }
-
-    /// Commits a decision about one service and returns the updated service.
-    async fn change_service<F>(&self, namespace: &str, name: &str, mut decide: F) -> RpcResult<ServiceReply>
-    where
-        F: FnMut(&State, &gantry_model::object::Service) -> Result<Decision, ApiError> + Send,
-    {
-        let committed = self
-            .context
-            .commit(|state| {
-                let service = lookup::service(state, namespace, name)?;
-                Call::required()?.check_audited(&service.namespace, service.object())?;
-                if service.deleting {
-                    return Err(ApiError::new(ErrorCode::Conflict, service.object(), "is being deleted"));
-                }
-                decide(state, service)
-            })
-            .await;
-        let warnings = committed.map_err(to_status)?.decision.warnings();
-        let mut reply = self.current(namespace, name).await?;
-        reply.get_mut().warnings = warnings;
-        Ok(reply)
-    }
-
-    async fn state(&self) -> Result<State, Status> {
+    /// Answers from a linearizable view.
+    async fn read<T>(&self, answer: impl FnOnce(&State) -> Result<T, ApiError> + Send) -> RpcResult<T> {
         let state = self.context.raft.linearizable().await;
-        state.map_err(|error| to_status(error.into()))
+        respond(state.map_err(ApiError::from).and_then(|state| answer(&state)))
     }
-
-    /// Returns the current state of a service.
-    async fn current(&self, namespace: &str, name: &str) -> RpcResult<ServiceReply> {
-        let state = self.state().await?;
-        let service = lookup::service(&state, namespace, name).map_err(to_status)?;
-        Ok(Response::new(ServiceReply {
-            service: Some(service.to_proto()),
-            warnings: Vec::new(),
-        }))
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "signature required by map_err")]
-fn to_status(error: ApiError) -> Status {
-    from_error(&error)
-}
-
-fn current_call() -> Result<Arc<Call>, Status> {
-    Call::required().map_err(to_status)
 }
 
 fn certificate<T>(request: &Request<T>) -> Option<&Peer> {
@@ -137,29 +72,11 @@ fn is_forwarded<T>(request: &Request<T>) -> bool {
 fn actor<T>(request: &Request<T>) -> Result<String, Status> {
     match certificate(request).filter(|peer| peer.role != Role::User) {
         Some(peer) => Ok(peer.object()),
-        None => Ok(format!("user {}", current_call()?.principal.name)),
+        None => Ok(format!(
+            "user {}",
+            Call::required().map_err(|error| from_error(&error))?.principal.name
+        )),
     }
-}
-
-fn edit(request: &UpdateServiceRequest) -> Result<ServiceEdit, ApiError> {
-    let constraints = |texts: &[String]| {
-        let parse = |text: &String| {
-            text.parse()
-                .map_err(|error| ApiError::new(ErrorCode::Invalid, format!("constraint {text}"), format!("{error}")))
-        };
-        texts.iter().map(parse).collect::<Result<Vec<_>, ApiError>>()
-    };
-    let update = request.update_config.clone().map(UpdateConfig::from_proto).transpose();
-    let update = update.map_err(|error| error.within("update_config"))?;
-    Ok(ServiceEdit {
-        image: request.image.clone(),
-        is_cluster_image: false,
-        environment: request.environment.clone(),
-        update,
-        constraints_add: constraints(&request.constraints_add)?,
-        constraints_remove: constraints(&request.constraints_remove)?,
-        restart: false,
-    })
 }
 
 #[tonic::async_trait]
@@ -174,32 +91,32 @@ impl Cluster for ClusterService {
         &self,
         request: Request<api::ListNamespacesRequest>,
     ) -> RpcResult<api::ListNamespacesReply> {
-        let state = self.state().await?;
-        Ok(Response::new(lists::namespaces(&state, &request.get_ref().namespace)))
+        let only = &request.get_ref().namespace;
+        self.read(|state| Ok(lists::namespaces(state, only))).await
     }
 
     async fn find_replicas(&self, request: Request<api::FindReplicasRequest>) -> RpcResult<api::FindReplicasReply> {
         let request = request.into_inner();
-        let state = self.state().await?;
-        let found = lookup::replicas(&state, &request.namespace, &request.name).map_err(to_status)?;
-        let replicas = found.into_iter().map(Convert::to_proto).collect();
-        Ok(Response::new(api::FindReplicasReply { replicas }))
+        self.read(|state| {
+            let found = lookup::replicas(state, &request.namespace, &request.name)?;
+            let replicas = found.into_iter().map(Convert::to_proto).collect();
+            Ok(api::FindReplicasReply { replicas })
+        })
+        .await
     }
 
     async fn list_project_directories(
         &self,
         request: Request<api::ListProjectDirectoriesRequest>,
     ) -> RpcResult<api::ListProjectDirectoriesReply> {
-        let namespace = lookup::name(&request.get_ref().namespace, "namespace").map_err(to_status)?;
-        let state = self.state().await?;
-        Ok(Response::new(lists::project_directories(&state, &namespace)))
+        let namespace = lookup::name(&request.get_ref().namespace, "namespace");
+        self.read(|state| Ok(lists::project_directories(state, &namespace?)))
+            .await
     }
 
     async fn list_events(&self, request: Request<api::EventsRequest>) -> RpcResult<api::EventBatch> {
-        Ok(Response::new(events::list(
-            &self.context.raft.state(),
-            request.get_ref(),
-        )))
+        let state = self.context.raft.state();
+        Ok(Response::new(events::list(&state, request.get_ref())))
     }
 
     async fn watch_events(&self, request: Request<api::EventsRequest>) -> RpcResult<Self::WatchEventsStream> {
@@ -207,26 +124,29 @@ impl Cluster for ClusterService {
     }
 
     async fn list_images(&self, _: Request<Empty>) -> RpcResult<api::ImageCatalog> {
-        let state = self.state().await?;
-        Ok(Response::new(lists::images(&state, &*current_call()?)))
+        self.read(|state| Ok(lists::images(state, &*Call::required()?))).await
     }
 
     async fn list_tokens(&self, _: Request<Empty>) -> RpcResult<api::ListTokensReply> {
-        let state = self.state().await?;
-        let tokens = state.tokens().map(Convert::to_proto).collect();
-        Ok(Response::new(api::ListTokensReply { tokens }))
+        let list = |state: &State| state.tokens().map(Convert::to_proto).collect();
+        self.read(|state| Ok(api::ListTokensReply { tokens: list(state) }))
+            .await
     }
 
     async fn list_registry_tokens(&self, _: Request<Empty>) -> RpcResult<api::ListRegistryTokensReply> {
-        let state = self.state().await?;
-        let tokens = state.registry_tokens().map(Convert::to_proto).collect();
-        Ok(Response::new(api::ListRegistryTokensReply { tokens }))
+        let list = |state: &State| state.registry_tokens().map(Convert::to_proto).collect();
+        self.read(|state| Ok(api::ListRegistryTokensReply { tokens: list(state) }))
+            .await
     }
 
     async fn list_identities(&self, _: Request<Empty>) -> RpcResult<api::ListIdentitiesReply> {
-        let state = self.state().await?;
-        let identities = state.identities().map(Convert::to_proto).collect();
-        Ok(Response::new(api::ListIdentitiesReply { identities }))
+        let list = |state: &State| state.identities().map(Convert::to_proto).collect();
+        self.read(|state| {
+            Ok(api::ListIdentitiesReply {
+                identities: list(state),
+            })
+        })
+        .await
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyReply> {
@@ -234,10 +154,14 @@ impl Cluster for ClusterService {
     }
 
     async fn plan(&self, request: Request<PlanRequest>) -> RpcResult<PlanReply> {
+        let context = &self.context;
+        let state = context.raft.linearizable().await;
+        let state = state.map_err(|error| from_error(&error.into()))?;
         let request = request.into_inner();
-        let state = self.state().await?;
-        let planned = self.context.isolation.run(Cost::High, || self.dry_run(&state, request));
-        planned.await.map(Response::new).map_err(to_status)
+        let planned = context
+            .isolation
+            .run(Cost::High, || plan::plan(context, &state, request));
+        respond(planned.await)
     }
 
     async fn delete(&self, request: Request<DeleteServicesRequest>) -> RpcResult<api::DeleteServicesReply> {
@@ -253,111 +177,44 @@ impl Cluster for ClusterService {
     }
 
     async fn scale_service(&self, request: Request<ScaleServiceRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let env = self.context.env.clone();
-        self.change_service(&request.namespace, &request.service, |state, service| {
-            match request.until_apply {
-                true => admission::scale_until_apply(state, env.as_ref(), service, request.replicas),
-                false => admission::scale(state, env.as_ref(), service, request.replicas),
-            }
-        })
-        .await
+        respond(services::scale(&self.context, request.get_ref()).await)
     }
 
     async fn update_service(&self, request: Request<UpdateServiceRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let mut edit = edit(&request).map_err(to_status)?;
-        if let Some(image) = &mut edit.image
-            && let Some(resolved) = resolve_cluster_reference(&self.context, image)
-        {
-            *image = resolved;
-            edit.is_cluster_image = true;
-        }
-        let env = self.context.env.clone();
-        self.change_service(&request.namespace, &request.service, |state, service| {
-            admission::edit_service(state, env.as_ref(), service, &edit)
-        })
-        .await
+        respond(services::update(&self.context, request.get_ref()).await)
     }
 
     async fn rollback_service(&self, request: Request<RollbackServiceRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let env = self.context.env.clone();
-        self.change_service(&request.namespace, &request.service, |state, service| {
-            admission::rollback(state, env.as_ref(), service, request.to_revision)
-        })
-        .await
+        respond(services::roll_back(&self.context, request.get_ref()).await)
     }
 
     async fn restart_service(&self, request: Request<ServiceRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let env = self.context.env.clone();
-        let edit = ServiceEdit {
-            restart: true,
-            ..ServiceEdit::default()
-        };
-        self.change_service(&request.namespace, &request.service, |state, service| {
-            let mut decision = admission::edit_service(state, env.as_ref(), service, &edit)?;
-            let timeout = request.stop_timeout_seconds;
-            admission::suspend::set_stop_timeout(state, &mut decision, &service.namespace, &[], timeout);
-            Ok(decision)
-        })
-        .await
+        respond(services::restart(&self.context, request.get_ref()).await)
     }
 
     async fn control_rollout(&self, request: Request<ControlRolloutRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let action = actions::rollout_action(request.action()).map_err(to_status)?;
-        let env = self.context.env.clone();
-        self.change_service(&request.namespace, &request.service, |state, service| {
-            admission::rollout_action(state, env.as_ref(), service, action)
-        })
-        .await
+        respond(services::control_rollout(&self.context, request.get_ref()).await)
     }
 
     async fn control_cron_job(&self, request: Request<ControlCronJobRequest>) -> RpcResult<ServiceReply> {
-        let request = request.into_inner();
-        let action = actions::cron_action(request.action()).map_err(to_status)?;
-        let env = self.context.env.clone();
-        let mut run = None;
-        let reply = self
-            .change_service(&request.namespace, &request.service, |state, service| {
-                let (decision, name) = admission::control_cron(state, env.as_ref(), service, action)?;
-                run = name;
-                Ok(decision)
-            })
-            .await?;
-        match run {
-            Some(name) => {
-                let (namespace, _) = qualify(&request.namespace, &request.service);
-                self.current(namespace, name.as_str()).await
-            }
-            None => Ok(reply),
-        }
+        respond(services::control_cron_job(&self.context, request.get_ref()).await)
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> RpcResult<ExplainReply> {
-        let is_forwarded = is_forwarded(&request);
-        let request = request.into_inner();
-        let explained = match is_forwarded {
-            false => explain::explain_via_leader(&self.context, request).await,
-            true => explain::explain(&self.context, &request).await,
-        };
-        explained.map(Response::new).map_err(to_status)
+        respond(match is_forwarded(&request) {
+            false => explain::explain_via_leader(&self.context, request.into_inner()).await,
+            true => explain::explain(&self.context, request.get_ref()).await,
+        })
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<api::Node> {
-        let node = nodes::update(&self.context, &request.into_inner())
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(node.to_proto()))
+        let updated = nodes::update(&self.context, request.get_ref()).await;
+        respond(updated.map(|node| node.to_proto()))
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> RpcResult<Empty> {
-        nodes::remove(&self.context, &request.into_inner())
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(Empty {}))
+        let removed = nodes::remove(&self.context, request.get_ref()).await;
+        respond(removed.map(|()| Empty {}))
     }
 
     async fn move_volume(&self, request: Request<api::MoveVolumeRequest>) -> RpcResult<api::VolumeMoveReply> {
@@ -377,7 +234,7 @@ impl Cluster for ClusterService {
 
     async fn get_volume_move(&self, request: Request<api::GetVolumeMoveRequest>) -> RpcResult<api::VolumeMoveReply> {
         let id = gantry_model::MoveId::from_proto(request.into_inner().id);
-        let id = id.map_err(|error| to_status(error.within("id").into()))?;
+        let id = id.map_err(|error| from_error(&error.within("id").into()))?;
         respond(volume_moves::get(&self.context, id).await)
     }
 
@@ -412,74 +269,52 @@ impl Cluster for ClusterService {
     }
 
     async fn get_cluster_config(&self, _: Request<Empty>) -> RpcResult<api::ClusterConfig> {
-        let state = self.state().await?;
-        respond(self.context.cluster(&state).map(|cluster| cluster.config.to_proto()))
+        self.read(|state| Ok(self.context.cluster(state)?.config.to_proto()))
+            .await
     }
 
     async fn update_cluster(&self, request: Request<UpdateClusterRequest>) -> RpcResult<api::ClusterConfig> {
-        let config = settings::update(&self.context, request.get_ref())
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(config.to_proto()))
+        let updated = settings::update(&self.context, request.get_ref()).await;
+        respond(updated.map(|config| config.to_proto()))
     }
 
     async fn change_server(&self, request: Request<ChangeServerRequest>) -> RpcResult<ClusterStatusReply> {
-        members::change(&self.context, &request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(members::change(&self.context, request.get_ref()).await)
     }
 
     async fn create_token(&self, request: Request<CreateJoinTokenRequest>) -> RpcResult<CreateTokenReply> {
-        tokens::create(&self.context, &request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(tokens::create(&self.context, request.get_ref()).await)
     }
 
     async fn revoke_tokens(&self, request: Request<RevokeTokensRequest>) -> RpcResult<RevokeTokensReply> {
-        let revoked = tokens::revoke(&self.context, &request.into_inner())
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(RevokeTokensReply { revoked }))
+        let revoked = tokens::revoke(&self.context, request.get_ref()).await;
+        respond(revoked.map(|revoked| RevokeTokensReply { revoked }))
     }
 
     async fn revoke_identity(&self, request: Request<RevokeIdentityRequest>) -> RpcResult<api::IdentityRecord> {
         let actor = actor(&request)?;
-        let call = current_call()?;
-        let revoked = identities::revoke(&self.context, &actor, &call.credential, request.get_ref()).await;
+        let revoked = identities::revoke(&self.context, &actor, request.get_ref()).await;
         respond(revoked.map(|record| record.to_proto()))
     }
 
     async fn create_registry_token(&self, request: Request<CreateRegistryTokenRequest>) -> RpcResult<CreateTokenReply> {
-        tokens::create_for_registry(&self.context, &request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(tokens::create_for_registry(&self.context, request.get_ref()).await)
     }
 
     async fn revoke_registry_token(
         &self,
         request: Request<api::RevokeRegistryTokenRequest>,
     ) -> RpcResult<RevokeTokensReply> {
-        let revoked = tokens::revoke_for_registry(&self.context, &request.into_inner().token)
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(RevokeTokensReply { revoked }))
+        let revoked = tokens::revoke_for_registry(&self.context, &request.get_ref().token).await;
+        respond(revoked.map(|revoked| RevokeTokensReply { revoked }))
     }
 
     async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
-        logs::logs(&self.context, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(logs::logs(&self.context, request.into_inner()).await)
     }
 
     async fn exec(&self, request: Request<Streaming<ExecInput>>) -> RpcResult<Self::ExecStream> {
-        exec::exec(&self.context, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(exec::exec(&self.context, request.into_inner()).await)
     }
 
     async fn port_forward(
@@ -487,38 +322,26 @@ impl Cluster for ClusterService {
         request: Request<Streaming<api::PortForwardInput>>,
     ) -> RpcResult<Self::PortForwardStream> {
         let output = exec::port_forward(&self.context, request.into_inner()).await;
-        output.map(Response::new).map_err(to_status)
+        respond(output)
     }
 
     async fn import_image(&self, request: Request<Streaming<ImportImageChunk>>) -> RpcResult<ImportImageReply> {
         let actor = actor(&request)?;
         let caller = request.extensions().get::<Caller>();
         let caller = caller.map(|caller| caller.remote.ip().to_canonical());
-        image_transfer::import_image(&self.context, caller, &actor, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(image_transfer::import_image(&self.context, caller, &actor, request.into_inner()).await)
     }
 
     async fn export_image(&self, request: Request<ExportImageRequest>) -> RpcResult<Self::ExportImageStream> {
-        image_transfer::export_image(&self.context, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(image_transfer::export_image(&self.context, request.into_inner()).await)
     }
 
     async fn set_tags(&self, request: Request<SetTagsRequest>) -> RpcResult<Empty> {
-        let actor = actor(&request)?;
-        tags::set(&self.context, request.get_ref(), &actor)
-            .await
-            .map_err(to_status)?;
-        Ok(Response::new(Empty {}))
+        let tagged = tags::set(&self.context, request.get_ref(), &actor(&request)?).await;
+        respond(tagged.map(|()| Empty {}))
     }
 
     async fn remove_image(&self, request: Request<RemoveImageRequest>) -> RpcResult<RemoveImageReply> {
-        image_removal::remove_image(&self.context, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(to_status)
+        respond(image_removal::remove_image(&self.context, request.into_inner()).await)
     }
 }

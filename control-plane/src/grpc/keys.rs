@@ -118,10 +118,9 @@ impl KeysService {
                     )),
                 ];
             }
-            Ok(Decision {
-                transaction: Transaction::new(self.context.env.now(), ops).requiring(unchanged(state, Key::Cluster)),
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(
+                Transaction::new(self.context.env.now(), ops).requiring(unchanged(state, Key::Cluster)),
+            ))
         };
         self.context.commit(decide).await.map(|_| Empty {})
     }

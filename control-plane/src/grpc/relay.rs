@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as TaskContext, Poll};
 
-use gantry_leader::admission::policy::{ExecOptions, check_exec};
+use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
 use gantry_proto::MethodType;
@@ -64,7 +64,7 @@ impl EngineRelay {
             .map_err(|error| from_error(&error.into()))?;
         let call = Call::required().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
-            Some(replica) => node_of_replica(&state, replica, &method, call.has_host_access),
+            Some(replica) => node_of_replica(&state, replica, &method, &call),
             None => select_node(&state, &requested, &method),
         };
         let node = node.map_err(|error| from_error(&error))?;
@@ -92,20 +92,20 @@ fn node_of_replica<'a>(
     state: &'a State,
     (namespace, id): &(Name, ReplicaId),
     method: &str,
-    has_host_access: bool,
+    call: &Call,
 ) -> Result<&'a Node, ApiError> {
     let replica = state.replica(*id).filter(|replica| replica.namespace == *namespace);
     let missing = || ApiError::new(ErrorCode::NotFound, format!("replica {namespace}/{id}"), "not found");
     let replica = replica.ok_or_else(missing)?;
-    if method != "StatsContainers" {
-        let options = ExecOptions {
-            privileged: false,
-            // Files are read and written as the container's root user.
-            sets_user: matches!(method, "CopyFrom" | "CopyTo"),
-        };
-        check_exec(state, replica, options, has_host_access)?;
+    if method == "StatsContainers" {
+        return exec::node_of(state, replica);
     }
-    exec::node_of(state, replica)
+    let options = ExecOptions {
+        privileged: false,
+        // Files are read and written as the container's root user.
+        sets_user: matches!(method, "CopyFrom" | "CopyTo"),
+    };
+    exec::enter(state, replica, options, call)
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {

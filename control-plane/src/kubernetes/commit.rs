@@ -90,8 +90,7 @@ impl Commit<'_> {
                 Some(Ok(object)) => {
                     let (transaction, warnings) = write.finish();
                     decided = Decided::Accepted(object, state.revision(), warnings);
-                    let changes = Vec::new();
-                    return Ok(Decision { transaction, changes });
+                    return Ok(Decision::from(transaction));
                 }
             };
             Err(declined.clone())

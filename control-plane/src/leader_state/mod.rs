@@ -15,7 +15,7 @@ use gantry_leader::dispatch::{Acknowledgements, Subscriptions};
 use gantry_leader::{Leases, MetricSample, Session};
 use gantry_model::id_map::IdMap;
 use gantry_model::{ApiError, NodeId};
-use gantry_rpc::reverse_tunnel;
+use gantry_rpc::{reverse_tunnel, task};
 use gantry_state::{Change, Object, Op, State};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -270,6 +270,11 @@ impl TermHandle {
             () = self.ended.cancelled() => false,
             wait_for_revision = now.wait_for(|now| *now >= revision) => wait_for_revision.is_ok(),
         }
+    }
+
+    /// Runs a task until it ends or the term does.
+    pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        task::spawn(self.ended.clone().run_until_cancelled_owned(work));
     }
 
     /// Locks the session subscriptions. Never hold the guard across an await.

@@ -23,22 +23,19 @@ pub async fn announce_leader(context: Arc<Context>, term: Arc<TermHandle>) {
         .into_iter()
         .filter_map(|local| UdpSocket::bind(local).ok())
         .collect();
-    let work = async {
-        loop {
-            let missing = term.leases().missing();
-            if missing.is_empty() {
-                return;
-            }
-            let state = context.raft.state();
-            let nodes = missing.into_iter().filter_map(|id| state.node(id));
-            for address in nodes.filter_map(|node| node.address.parse::<SocketAddr>().ok()) {
-                // One of the two sockets matches the address family. Failed sends are retried in the next round.
-                let _ = sockets
-                    .iter()
-                    .any(|socket| socket.send_to(LEADER_ANNOUNCEMENT, address).is_ok());
-            }
-            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+    loop {
+        let missing = term.leases().missing();
+        if missing.is_empty() {
+            return;
         }
-    };
-    term.ended.run_until_cancelled(work).await;
+        let state = context.raft.state();
+        let nodes = missing.into_iter().filter_map(|id| state.node(id));
+        for address in nodes.filter_map(|node| node.address.parse::<SocketAddr>().ok()) {
+            // One of the two sockets matches the address family. Failed sends are retried in the next round.
+            let _ = sockets
+                .iter()
+                .any(|socket| socket.send_to(LEADER_ANNOUNCEMENT, address).is_ok());
+        }
+        tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+    }
 }

@@ -35,10 +35,6 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Issues and renews certificates until the term ends.
 pub async fn renew_certificates(context: Arc<Context>, term: Arc<TermHandle>) {
-    term.ended.run_until_cancelled(run(&context, &term)).await;
-}
-
-async fn run(context: &Context, term: &TermHandle) {
     let mut queue = OrderQueue::default();
     let mut orders = FuturesUnordered::new();
     // The first tick comes after one interval, when nodes have the sessions that they need to serve a challenge.
@@ -48,7 +44,7 @@ async fn run(context: &Context, term: &TermHandle) {
             Some(due) = orders.next() => queue.finish(&due),
             _ = poll.tick() => {
                 let started = queue.start(&context.raft.state(), context.env.now());
-                orders.extend(started.into_iter().map(|due| place_order(context, term, due)));
+                orders.extend(started.into_iter().map(|due| place_order(&context, &term, due)));
             }
         }
     }

@@ -9,7 +9,6 @@ use gantry_leader::tasks::garbage;
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
 
 /// Interval between checks for missing owners. A check reads one index entry unless there are any.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -18,34 +17,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(10));
 
 /// Deletes objects whose owners are gone, until the term ends.
-pub async fn collect_garbage(context: Arc<Context>, term: Arc<TermHandle>) {
+pub async fn collect_garbage(context: Arc<Context>) {
     let env = context.env.as_ref();
-    let work = async {
-        let mut cursor = garbage::Cursor::default();
-        let mut retry = RETRY;
+    let mut cursor = garbage::Cursor::default();
+    let mut retry = RETRY;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            loop {
-                let (found, next) = garbage::collect_garbage(&context.raft.state(), env, &cursor);
-                // The cursor advances even if the commit fails, so that one batch cannot block the others.
-                let start = std::mem::replace(&mut cursor, next);
-                if found.ops.is_empty() {
-                    break;
-                }
-                let decide = |state: &State| {
-                    Ok(Decision {
-                        transaction: garbage::collect_garbage(state, env, &start).0,
-                        changes: Vec::new(),
-                    })
-                };
-                if let Err(error) = context.commit_unchecked(decide).await {
-                    tracing::warn!(%error, "failed to delete objects without owners; retrying");
-                    tokio::time::sleep(retry.next_delay(env)).await;
-                    break;
-                }
-                retry.reset();
+            let (found, next) = garbage::collect_garbage(&context.raft.state(), env, &cursor);
+            // The cursor advances even if the commit fails, so that one batch cannot block the others.
+            let start = std::mem::replace(&mut cursor, next);
+            if found.ops.is_empty() {
+                break;
             }
+            let decide = |state: &State| Ok(Decision::from(garbage::collect_garbage(state, env, &start).0));
+            if let Err(error) = context.commit_unchecked(decide).await {
+                tracing::warn!(%error, "failed to delete objects without owners; retrying");
+                tokio::time::sleep(retry.next_delay(env)).await;
+                break;
+            }
+            retry.reset();
         }
-    };
-    term.ended.run_until_cancelled(work).await;
+    }
 }

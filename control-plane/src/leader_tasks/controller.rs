@@ -55,7 +55,7 @@ pub async fn lead(context: Arc<Context>, term: Arc<TermHandle>, reports: mpsc::R
             leases.extend(node.id, deadline);
         }
     }
-    task::spawn(announce_leader(context.clone(), term.clone()));
+    term.spawn(announce_leader(context.clone(), term.clone()));
     let nodes = term.leases().node_count().saturating_sub(POSTPONE_NODES_MIN);
     let resume_at = (nodes > 0).then(|| context.env.monotonic() + DurationMs(nodes as u64).min(POSTPONE_MAX));
     let mut driver = Driver {

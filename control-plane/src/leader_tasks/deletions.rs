@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_leader::admission::Decision;
-use gantry_model::ApiError;
 use gantry_model::resource::Kind;
 use gantry_raft::Topic;
-use gantry_state::{State, Table};
+use gantry_state::Table;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
+use crate::watch_engine::Follower;
 
 /// Minimum time between two passes that find nothing to do.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -21,43 +19,29 @@ const PAUSE_FACTOR: u64 = 50;
 /// A deletion can also wait for something that causes no notification, such as the end of a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-/// Takes the next steps of the deletions in progress whenever resources or services change, until the term ends.
-pub async fn complete_deletions(context: Arc<Context>, term: Arc<TermHandle>) {
+/// Takes the next steps of the deletions in progress whenever resources or services change.
+pub async fn complete_deletions(context: Arc<Context>) {
     let resources = Kind::ALL.into_iter().map(Topic::Resources);
     // A status changes when a replica exits, which may free a claim.
     let tables = [Table::Service, Table::Status].map(Topic::Table);
     let topics: Vec<Topic> = resources.chain(tables).collect();
-    let mut changed = context.raft.resource_history().subscribe(&topics);
-    let work = async {
-        loop {
-            let started_us = context.env.monotonic_us();
-            match step(&context).await {
-                Ok(true) => continue,
-                Ok(false) => {}
-                Err(error) => tracing::warn!(%error, "failed to complete deletions; retrying"),
-            }
-            let elapsed_us = context.env.monotonic_us().saturating_sub(started_us);
-            let pause = Duration::from_micros(elapsed_us.saturating_mul(PAUSE_FACTOR));
-            if matches!(tokio::time::timeout(PAUSE_MAX, changed.changed()).await, Ok(Err(_))) {
-                return;
-            }
-            tokio::time::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
+    let mut follower = Follower::new(&context, &topics);
+    let env = context.env.as_ref();
+    loop {
+        let started_us = env.monotonic_us();
+        match context
+            .commit_step(|state| gantry_kube_translate::collect(state, env))
+            .await
+        {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to complete deletions; retrying"),
         }
-    };
-    term.ended.run_until_cancelled(work).await;
-}
-
-/// Returns whether there was something to do.
-async fn step(context: &Context) -> Result<bool, ApiError> {
-    let decide = |state: &State| -> Result<Decision, ApiError> {
-        Ok(Decision {
-            transaction: gantry_kube_translate::collect(state, context.env.as_ref()),
-            changes: Vec::new(),
-        })
-    };
-    if decide(&context.raft.state())?.transaction.ops.is_empty() {
-        return Ok(false);
+        let elapsed_us = env.monotonic_us().saturating_sub(started_us);
+        let pause = Duration::from_micros(elapsed_us.saturating_mul(PAUSE_FACTOR));
+        if matches!(tokio::time::timeout(PAUSE_MAX, follower.changed()).await, Ok(Err(_))) {
+            return;
+        }
+        tokio::time::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX)).await;
     }
-    let committed = context.commit_unchecked(decide).await?;
-    Ok(!committed.decision.transaction.ops.is_empty())
 }

@@ -18,20 +18,17 @@ use gantry_model::object::{Node, Service};
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, ServiceId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::PullImageRequest;
-use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::internal::PutManifestRequest;
-use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_raft::Update;
 use gantry_registry_client::FetchedManifest;
 use gantry_rpc::status::to_error;
-use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{Object, State};
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use crate::agent_client::{agent, engine};
 use crate::context::Context;
 use crate::image_resolver::{self, credentials};
-use crate::leader_state::TermHandle;
 use crate::node_images;
 use crate::registry::resolve_cluster_reference;
 use crate::watch_engine::{next_update, ticks};
@@ -58,11 +55,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const STORE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Pulls images until the term ends.
-pub async fn pull_images(context: Arc<Context>, term: Arc<TermHandle>) {
-    term.ended.run_until_cancelled(run(&context)).await;
-}
-
-async fn run(context: &Context) {
+pub async fn pull_images(context: Arc<Context>) {
+    let context: &Context = &context;
     let (state, mut feed) = context.raft.watch_from();
     let mut queue = Queue::default();
     queue.resync(&state);
@@ -267,8 +261,7 @@ async fn store_index(context: &Context, node: &Node, index: FetchedManifest) -> 
         manifest: index.bytes,
         ..PutManifestRequest::default()
     };
-    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
-    let mut client = NodeAgentClient::new(channel).with_limits();
+    let mut client = agent(context, node);
     let response = tokio::time::timeout(STALL_TIMEOUT, client.put_manifest(request)).await;
     let response = response.map_err(|_| node_failure(node, "did not respond"))?;
     let stored = response.map_err(|status| node_failure(node, &to_error(&status, "").reason))?;
@@ -285,8 +278,7 @@ async fn transfer(context: &Context, pull: &Pull, node: &Node, digest: Digest) -
         registry_auth: credentials(pull).to_proto(),
         ..PullImageRequest::default()
     };
-    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
-    let mut client = EngineClient::new(channel).with_limits();
+    let mut client = engine(context, node);
     let stalled = |_| unavailable("the pull made no progress");
     let response = tokio::time::timeout(STALL_TIMEOUT, client.pull_image(request)).await;
     let response = response.map_err(stalled)?;

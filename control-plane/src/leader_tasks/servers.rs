@@ -12,13 +12,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Keeps [`TermHandle::servers`] up to date until the term ends.
 pub async fn publish_servers(context: Arc<Context>, term: Arc<TermHandle>) {
-    while !term.ended.is_cancelled() {
+    loop {
         let servers = context.raft.members().servers;
         let addresses: Vec<String> = servers.into_iter().map(|server| server.address).collect();
         let has_changed = *term.servers.borrow() != addresses;
         if has_changed {
             term.servers.send_replace(addresses);
         }
-        term.ended.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

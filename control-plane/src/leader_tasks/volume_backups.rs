@@ -12,7 +12,6 @@ use gantry_model::{Name, NodeId, Timestamp};
 use gantry_state::State;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
 use crate::volume_backups::{self, BackupOptions};
 use crate::watch_engine::ticks;
 
@@ -29,29 +28,26 @@ const RUNNING_PER_NAMESPACE_MAX: usize = 48;
 type Running = BTreeMap<String, (NodeId, Name)>;
 
 /// Runs backups until the term ends.
-pub async fn back_up_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
+pub async fn back_up_volumes(context: Arc<Context>) {
     let context: &Context = &context;
-    let work = async {
-        let mut running = Running::new();
-        let mut calls = FuturesUnordered::new();
-        let mut poll = ticks(POLL_INTERVAL);
-        loop {
-            tokio::select! {
-                Some(key) = calls.next() => {
-                    running.remove::<String>(&key);
-                }
-                _ = poll.tick() => {
-                    let state = context.raft.state();
-                    let now = context.env.now();
-                    let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));
-                    let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
-                    let admitted = due.chain(checks).filter(|(key, _)| admit(&state, &mut running, key));
-                    calls.extend(admitted.map(|(key, due_at)| run(context, key, due_at)));
-                }
+    let mut running = Running::new();
+    let mut calls = FuturesUnordered::new();
+    let mut poll = ticks(POLL_INTERVAL);
+    loop {
+        tokio::select! {
+            Some(key) = calls.next() => {
+                running.remove::<String>(&key);
+            }
+            _ = poll.tick() => {
+                let state = context.raft.state();
+                let now = context.env.now();
+                let due = backups::due(&state, now).into_iter().map(|due| (due.key, Some(due.due_at)));
+                let checks = backups::due_checks(&state, now).into_iter().map(|key| (key, None));
+                let admitted = due.chain(checks).filter(|(key, _)| admit(&state, &mut running, key));
+                calls.extend(admitted.map(|(key, due_at)| run(context, key, due_at)));
             }
         }
-    };
-    term.ended.run_until_cancelled(work).await;
+    }
 }
 
 /// Adds a backup to the running ones, and returns whether the limits allowed that.

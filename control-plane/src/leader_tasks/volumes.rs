@@ -17,7 +17,6 @@ use gantry_proto::internal::RenameVolumeRequest;
 use gantry_state::{NewEvent, State, Transaction};
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
 use crate::node_volumes::{self, CONCURRENT_NODES_MAX};
 use crate::retries::Retries;
 
@@ -34,25 +33,29 @@ const PURGE_BATCH: usize = 32;
 const REPORT_POLLS_MAX: usize = 50;
 
 /// Carries out deletions until the term ends.
-pub async fn remove_volumes(context: Arc<Context>, term: Arc<TermHandle>) {
-    let context: &Context = &context;
-    let work = async {
-        let mut retries = Retries::new();
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let needed = due_deletions(&context.raft.state());
-            let due = retries.due(needed, record_key, context.env.as_ref());
-            let results = futures::stream::iter(by_node(due))
-                .map(|(_, records)| advance_all(context, records))
-                .buffer_unordered(CONCURRENT_NODES_MAX);
-            let failed: Vec<Vec<String>> = results.collect().await;
-            for key in failed.concat() {
-                retries.postpone(key, context.env.as_ref());
-            }
+pub async fn remove_volumes(context: Arc<Context>) {
+    tokio::join!(
+        delete_volumes(&context),
+        rename_volumes(&context),
+        purge_copies(&context)
+    );
+}
+
+/// Never returns.
+async fn delete_volumes(context: &Context) {
+    let mut retries = Retries::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let needed = due_deletions(&context.raft.state());
+        let due = retries.due(needed, record_key, context.env.as_ref());
+        let results = futures::stream::iter(by_node(due))
+            .map(|(_, records)| advance_all(context, records))
+            .buffer_unordered(CONCURRENT_NODES_MAX);
+        let failed: Vec<Vec<String>> = results.collect().await;
+        for key in failed.concat() {
+            retries.postpone(key, context.env.as_ref());
         }
-    };
-    let all = futures::future::join3(work, rename_volumes(context), purge_copies(context));
-    term.ended.run_until_cancelled(all).await;
+    }
 }
 
 /// Never returns.
@@ -138,7 +141,7 @@ async fn purge(context: &Context, copy: &Expendable) -> Result<(), ApiError> {
     };
     // The node with the newer copy may have failed within its lease.
     node_volumes::list(context, &successor).await?;
-    node_volumes::purge(context, &node, copy.name.clone()).await?;
+    node_volumes::remove(context, &node, copy.name.clone(), true).await?;
     if copy.is_early {
         let message = format!(
             "removed {} before the end of its retention period, because of disk pressure",
@@ -198,7 +201,7 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
                 return commit(context, record, deletion::cancel).await;
             }
             for volume in volumes {
-                node_volumes::delete(context, &node, volume.name).await?;
+                node_volumes::remove(context, &node, volume.name, false).await?;
             }
             if record.is_released() {
                 await_report(context, record).await;
@@ -226,11 +229,6 @@ async fn commit(
     record: &VolumeRecord,
     end: fn(&State, Timestamp, &VolumeRecord) -> Transaction,
 ) -> Result<(), ApiError> {
-    let decide = |state: &State| {
-        Ok(Decision {
-            transaction: end(state, context.env.now(), record),
-            changes: Vec::new(),
-        })
-    };
+    let decide = |state: &State| Ok(Decision::from(end(state, context.env.now(), record)));
     context.commit_unchecked(decide).await.map(drop)
 }

@@ -11,7 +11,6 @@ use gantry_proto::internal::raft_client::RaftClient;
 use gantry_rpc::Remote;
 
 use crate::context::{Context, Watches};
-use crate::leader_state::TermHandle;
 
 /// Interval between rounds. A watched drain takes up to this much longer, and a watch that is younger may be missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,14 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps [`Watches::cluster`] up to date on all servers until the term ends.
-pub async fn collect_watches(context: Arc<Context>, term: Arc<TermHandle>) {
-    let rounds = async {
-        loop {
-            collect(&context).await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    term.ended.run_until_cancelled(rounds).await;
+pub async fn collect_watches(context: Arc<Context>) {
+    loop {
+        collect(&context).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn collect(context: &Context) {

@@ -15,8 +15,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ObjectRef, ServerId,
 use gantry_pki::{CertificateAuthority, Subject, Validity};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
 use gantry_raft::{Options, Peer, Replicated, Transport, TransportError};
-use gantry_rpc::task;
-use gantry_rpc::{Caller, Channels, Credentials};
+use gantry_rpc::{Caller, Channels, Credentials, task};
 use gantry_state::{NewEvent, Object, Op, Outcome, Precondition, State, Transaction};
 use hyper::HeaderMap;
 use tempfile::TempDir;
@@ -299,10 +298,7 @@ async fn with_leader<T>(operation: impl AsyncFn() -> Result<T, ApiError>) -> Res
 /// Commits one operation.
 async fn commit(context: &Context, op: &Op) -> Result<(), ApiError> {
     let decide = |_: &State| -> Result<Decision, ApiError> {
-        Ok(Decision {
-            transaction: Transaction::new(System.now(), vec![op.clone()]),
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(Transaction::new(System.now(), vec![op.clone()])))
     };
     with_leader(async || context.commit(decide).await.map(drop)).await
 }

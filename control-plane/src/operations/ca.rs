@@ -62,10 +62,9 @@ pub async fn rotate(context: &Context, request: &RotateCaRequest) -> Result<CaSt
             );
             ops.extend([Op::put(cluster), Op::Record(event)]);
         }
-        Ok(Decision {
-            transaction: Transaction::new(context.env.now(), ops).requiring(unchanged(state, Key::Cluster)),
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(
+            Transaction::new(context.env.now(), ops).requiring(unchanged(state, Key::Cluster)),
+        ))
     };
     context.commit(decide).await?;
     status(context).await

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use gantry_leader::admission::{Decision, policy};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State};
+use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
@@ -40,6 +40,21 @@ impl Context {
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
         self.commit_checked(Cost::of_caller(), &mut decide).await
+    }
+
+    /// Like [`Self::commit`], and returns the value that came with the committed decision.
+    pub async fn commit_returning<T: Send, F>(&self, mut decide: F) -> Result<T, ApiError>
+    where
+        F: FnMut(&State) -> Result<(T, Decision), ApiError> + Send,
+    {
+        let mut returned = None;
+        let committing = self.commit(|state| {
+            let (value, decision) = decide(state)?;
+            returned = Some(value);
+            Ok(decision)
+        });
+        committing.await?;
+        Ok(returned.expect("a successful commit has decided"))
     }
 
     async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
@@ -128,6 +143,18 @@ impl Context {
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
         self.commit_with_retries(Cost::Low, &mut decide).await
+    }
+
+    /// Commits the next step of a leader's task like [`Self::commit_unchecked`], if the local state has one. Returns whether it wrote.
+    pub(crate) async fn commit_step<F>(&self, step: F) -> Result<bool, ApiError>
+    where
+        F: Fn(&State) -> Transaction + Send + Sync,
+    {
+        if step(&self.raft.state()).ops.is_empty() {
+            return Ok(false);
+        }
+        let committed = self.commit_unchecked(|state| Ok(step(state).into())).await?;
+        Ok(!committed.decision.transaction.ops.is_empty())
     }
 
     async fn commit_with_retries(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {

@@ -234,10 +234,7 @@ mod tests {
     use super::*;
 
     fn checked(state: &State, resource: &Resource) -> Result<Transaction, ApiError> {
-        let mut decision = Decision {
-            transaction: Transaction::new(Timestamp(1), vec![Op::put(resource.clone())]),
-            changes: Vec::new(),
-        };
+        let mut decision = Decision::from(Transaction::new(Timestamp(1), vec![Op::put(resource.clone())]));
         check(state, &mut decision).map(|()| decision.transaction)
     }
 

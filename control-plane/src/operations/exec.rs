@@ -48,7 +48,7 @@ pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Nod
 /// # Errors
 /// Fails if the first message is not a start message, no replica matches, Pod Security forbids it, or the node is unreachable.
 pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<ResponseStream<ExecOutput>, ApiError> {
-    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let first = first_message(&mut input).await?;
     let Some(exec_input::Input::Start(start)) = first.and_then(|message| message.input) else {
         return Err(ApiError::new(
             ErrorCode::Invalid,
@@ -61,17 +61,15 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         privileged: start.privileged,
         sets_user: !start.user.is_empty(),
     };
-    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
-    let mut client = agent(context, node_of(&state, replica)?);
+    let (replica, node) = entered_replica(&state, &start.namespace, &start.replica, options)?;
+    let mut client = agent(context, node);
     let start = ExecStart {
         replica: replica.id.to_string(),
         ..start
     };
-    let first = stream::once(async {
-        ExecInput {
-            input: Some(exec_input::Input::Start(start)),
-        }
-    });
+    let first = stream::iter([ExecInput {
+        input: Some(exec_input::Input::Start(start)),
+    }]);
     // A client disconnect closes the input, and the agent then terminates the process.
     let rest = until_disconnected(input);
     let output = client
@@ -81,20 +79,19 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
     Ok(Box::pin(output.into_inner()))
 }
 
-/// Returns the replica that a name denotes, if Pod Security lets the caller enter it.
+/// Returns the replica that a name denotes, with its node, if Pod Security lets the caller enter it.
 fn entered_replica<'a>(
     state: &'a State,
     namespace: &str,
     name: &str,
     options: ExecOptions,
-) -> Result<&'a Replica, ApiError> {
+) -> Result<(&'a Replica, &'a Node), ApiError> {
     let replicas = lookup::replicas(state, namespace, name)?;
     let replica = lookup::current(&replicas)
         .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("replica {name}"), "not found"))?;
     let call = Call::required()?;
     call.check_audited(&replica.namespace, replica.object())?;
-    check_exec(state, replica, options, call.has_host_access)?;
-    Ok(replica)
+    Ok((replica, enter(state, replica, options, &call)?))
 }
 
 /// Connects to a port of a replica and proxies the connection.
@@ -105,18 +102,13 @@ pub async fn port_forward(
     context: &Context,
     mut input: Streaming<PortForwardInput>,
 ) -> Result<ResponseStream<PortForwardOutput>, ApiError> {
-    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let first = first_message(&mut input).await?;
     let Some(port_forward_input::Input::Start(mut start)) = first.and_then(|message| message.input) else {
         let reason = "the first message must be a start message";
         return Err(ApiError::new(ErrorCode::Invalid, "port forward", reason));
     };
     let state = context.raft.linearizable().await?;
-    let options = ExecOptions {
-        privileged: false,
-        sets_user: false,
-    };
-    let replica = entered_replica(&state, &start.namespace, &start.replica, options)?;
-    let node = node_of(&state, replica)?;
+    let (replica, node) = entered_replica(&state, &start.namespace, &start.replica, ExecOptions::default())?;
     start.replica = replica.id.to_string();
     let mut client = agent(context, node);
     let first = stream::iter([PortForwardInput {
@@ -131,4 +123,15 @@ pub fn until_disconnected<T: Send + 'static>(input: Streaming<T>) -> impl Stream
     input
         .take_while(|message| std::future::ready(message.is_ok()))
         .filter_map(|message| std::future::ready(message.ok()))
+}
+
+/// Returns the node of a replica, if Pod Security lets the caller enter the replica.
+pub fn enter<'a>(state: &'a State, replica: &Replica, options: ExecOptions, call: &Call) -> Result<&'a Node, ApiError> {
+    check_exec(state, replica, options, call.has_host_access)?;
+    node_of(state, replica)
+}
+
+/// Returns the first message of a client's stream.
+pub async fn first_message<T>(input: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
+    input.message().await.map_err(|status| agent_error(&status))
 }

@@ -21,10 +21,8 @@ use gantry_leader::catalog::{Removal, is_on_ready_node};
 use gantry_model::object::Node;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{RemoveImageReply, RemoveImageRequest};
-use gantry_rpc::status::to_error;
-use gantry_state::Transaction;
 
-use crate::agent_client::agent;
+use crate::agent_client::{self, agent};
 use crate::context::Context;
 use crate::current_call::Call;
 
@@ -53,7 +51,7 @@ pub async fn remove_image(context: &Context, request: RemoveImageRequest) -> Res
         };
         let transaction = removal.begin(state, context.env.now());
         decided = Some((removal.holders(state), removal));
-        Ok(decision(transaction))
+        Ok(Decision::from(transaction))
     });
     let revision = committed.await?.revision;
     let (holders, removal) = decided.expect("a successful commit called decide");
@@ -82,19 +80,12 @@ fn requests(removal: &Removal) -> Vec<RemoveImageRequest> {
     }
 }
 
-fn decision(transaction: Transaction) -> Decision {
-    Decision::from(transaction)
-}
-
 async fn roll_back(context: &Context, removal: &Removal, api_error: ApiError) -> ApiError {
-    let undone = context.commit(|state| Ok(decision(removal.undo(state, context.env.now()))));
-    match undone.await {
-        Ok(_) => api_error,
-        Err(error) => {
-            tracing::warn!(%error, image = removal.digest, "failed to restore tags after a failed image removal");
-            api_error
-        }
+    let undone = context.commit(|state| Ok(Decision::from(removal.undo(state, context.env.now()))));
+    if let Err(error) = undone.await {
+        tracing::warn!(%error, image = removal.digest, "failed to restore tags after a failed image removal");
     }
+    api_error
 }
 
 /// Removes the image from all holders. Returns everything that was deleted, or the first error.
@@ -117,14 +108,11 @@ async fn remove_from_node(
     node: &Node,
     requests: &[RemoveImageRequest],
 ) -> Result<Vec<String>, ApiError> {
-    let object = format!("node {}", node.name);
     let mut deleted = Vec::new();
     for request in requests {
         let mut agent = agent(context, node);
-        let requested = tokio::time::timeout(NODE_TIMEOUT, agent.remove_image(request.clone())).await;
-        let requested = requested.map_err(|_| ApiError::new(ErrorCode::Timeout, object.clone(), "did not respond"))?;
-        match requested.map_err(|status| to_error(&status, &object)) {
-            Ok(reply) => deleted.extend(reply.into_inner().deleted),
+        match agent_client::call(node, NODE_TIMEOUT, agent.remove_image(request.clone())).await {
+            Ok(reply) => deleted.extend(reply.deleted),
             // Already deleted, or the node never had this tag.
             Err(error) if error.code == ErrorCode::NotFound => {}
             Err(error) => return Err(error),

@@ -14,7 +14,7 @@ use gantry_proto::api::{
 use gantry_state::State;
 use tonic::Streaming;
 
-use super::exec::{agent_error, until_disconnected};
+use super::exec::{agent_error, first_message, until_disconnected};
 use super::tags;
 use crate::agent_client::agent;
 use crate::context::Context;
@@ -31,7 +31,7 @@ pub async fn import_image(
     actor: &str,
     mut input: Streaming<ImportImageChunk>,
 ) -> Result<ImportImageReply, ApiError> {
-    let first = input.next().await.transpose().map_err(|status| agent_error(&status))?;
+    let first = first_message(&mut input).await?;
     let Some(import_image_chunk::Chunk::Start(start)) = first.and_then(|message| message.chunk) else {
         return Err(ApiError::new(
             ErrorCode::Invalid,
@@ -45,11 +45,9 @@ pub async fn import_image(
     // The node is not trusted for the names in an archive: the caller reads them and sets the tags.
     let sets_tag = start.format() != Format::Archive && !start.untagged;
     let named = start.reference.parse::<ImageReference>().map(|named| named.to_string());
-    let first = stream::once(async {
-        ImportImageChunk {
-            chunk: Some(import_image_chunk::Chunk::Start(start)),
-        }
-    });
+    let first = stream::iter([ImportImageChunk {
+        chunk: Some(import_image_chunk::Chunk::Start(start)),
+    }]);
     let rest = until_disconnected(input);
     let reply = client
         .import_image(first.chain(rest))

@@ -23,6 +23,7 @@ pub mod members;
 pub mod messages;
 pub mod nodes;
 pub mod plan;
+pub mod services;
 pub mod settings;
 pub mod suspension;
 pub mod tags;

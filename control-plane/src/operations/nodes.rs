@@ -1,5 +1,6 @@
 //! Node updates and removal.
 
+use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
@@ -7,49 +8,26 @@ use gantry_model::{ApiError, ErrorCode, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
-use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use crate::context::Context;
 use crate::current_call::Call;
-use crate::identities;
-use crate::lookup;
-use crate::volume_backups;
-use gantry_leader::admission::Decision;
+use crate::{identities, lookup, volume_backups};
 
 /// Sets a node's availability and labels, and returns the updated node.
 ///
 /// # Errors
 /// Fails on an unknown node, an unknown availability or a malformed label.
 pub async fn update(context: &Context, request: &UpdateNodeRequest) -> Result<Node, ApiError> {
-    let mut updated = None;
-    context
-        .commit(|state| {
-            let node = lookup::node(state, &request.node)?;
-            let mut edited = node.clone();
-            edit(&mut edited, request)?;
-            let unchanged = edited == *node;
-            let ops = if unchanged {
-                Vec::new()
-            } else {
-                vec![Op::put(edited.clone())]
-            };
-            let key = Key::Node(edited.id);
-            let modified = state.modified(&key);
-            updated = Some(edited);
-            Ok(Decision {
-                transaction: Transaction::new(context.env.now(), ops)
-                    .requiring(Precondition::Unchanged { key, modified }),
-                changes: Vec::new(),
-            })
-        })
-        .await?;
-    updated.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Internal,
-            format!("node {}", request.node),
-            "update produced no result",
-        )
-    })
+    let decide = |state: &State| {
+        let node = lookup::node(state, &request.node)?;
+        let mut edited = node.clone();
+        edit(&mut edited, request)?;
+        let ops = Vec::from_iter((edited != *node).then(|| Op::put(edited.clone())));
+        let transaction = Transaction::new(context.env.now(), ops).requiring(unchanged(state, Key::Node(node.id)));
+        Ok((edited, transaction.into()))
+    };
+    context.commit_returning(decide).await
 }
 
 fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
@@ -135,9 +113,8 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
         EventKind::Removed,
         "removed from the cluster",
     )));
-    let key = Key::Node(node.id);
-    let modified = state.modified(&key);
-    let mut transaction = Transaction::new(context.env.now(), ops).requiring(Precondition::Unchanged { key, modified });
+
+    let mut transaction = Transaction::new(context.env.now(), ops).requiring(unchanged(state, Key::Node(node.id)));
     identities::add_revocation(&mut transaction, state, Role::Agent, &node.id.to_string());
     Ok(Decision::from(transaction))
 }

@@ -4,18 +4,20 @@
 use std::collections::BTreeMap;
 
 use gantry_env::{Env, FreshIds};
-use gantry_leader::admission::Decision;
 use gantry_leader::admission::empty_volumes::left_by_drain;
+use gantry_leader::admission::{self, Decision};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::spec::Mode;
-use gantry_model::{Name, NodeId, ServiceId, Timestamp};
-use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlannedPlacement, PlannedVolumeMove};
+use gantry_model::{ApiError, Name, NodeId, ServiceId, Timestamp};
+use gantry_proto::api::{Headroom, NodeRemovalImpact, PlanReply, PlanRequest, PlannedPlacement, PlannedVolumeMove};
 use gantry_reconcile::{Acks, View, reconcile};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Object, Op, State, Transaction};
 
-use super::{explain, messages, volume_moves};
+use super::{applications, explain, messages, volume_moves};
+use crate::context::Context;
+use crate::lookup;
 
 /// Treats every replica as drained, so that a plan shows everything that can be placed at once.
 struct AllDrained;
@@ -27,7 +29,7 @@ impl Acks for AllDrained {
 }
 
 /// A simulated copy of the cluster.
-pub struct DryRun {
+struct DryRun {
     state: State,
     fleet: SchedulerCache,
     now: Timestamp,
@@ -184,4 +186,26 @@ fn is_new(replica: &Replica) -> bool {
         ..Observed::default()
     };
     replica.observed == initial
+}
+
+/// Runs the dry run for a plan request: an apply, headroom, and node removal.
+pub fn plan(context: &Context, state: &State, request: PlanRequest) -> Result<PlanReply, ApiError> {
+    let env = context.env.as_ref();
+    let without = request.without_nodes.iter().map(|name| lookup::node(state, name));
+    let without: Vec<NodeId> = without.map(|node| Ok(node?.id)).collect::<Result<_, ApiError>>()?;
+    let mut dry_run = DryRun::new(state, env.now());
+    if request.application.is_some() {
+        let application = applications::decode(context, request.application)?;
+        let mut decision = applications::admit(context, state, &application, request.prune)?;
+        admission::suspend::start_applied(state, &application, &mut decision);
+        context.check_policy(state, &mut decision)?;
+        dry_run.apply(env, &decision, &application.namespace);
+        if request.headroom {
+            dry_run.compute_headroom(&application.namespace);
+        }
+    }
+    if !without.is_empty() {
+        dry_run.simulate_node_removal(&without);
+    }
+    Ok(dry_run.reply())
 }

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use gantry_leader::admission::pools::PoolChanges;
-use gantry_leader::admission::{Decision, unchanged};
+use gantry_leader::admission::unchanged;
 use gantry_model::event::EventKind;
 use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, ClusterRecord};
@@ -14,7 +14,7 @@ use gantry_model::version::ClusterVersion;
 use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectKind, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
-use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use super::{members, version};
 use crate::context::Context;
@@ -59,15 +59,14 @@ async fn change(
     context: &Context,
     edit: impl Fn(&mut ClusterRecord, &State) -> Result<(), ApiError> + Sync,
 ) -> Result<ClusterRecord, ApiError> {
-    let mut edited = None;
     let decide = |state: &State| {
         let before = context.cluster(state)?;
-        let after = edited.insert(before.clone());
-        edit(after, state)?;
+        let mut after = before.clone();
+        edit(&mut after, state)?;
         after
             .validate()
             .map_err(|violations| violations.into_error("cluster settings"))?;
-        let put = (after != before).then(|| Op::Put(Box::new(Object::from(after.clone()))));
+        let put = (after != *before).then(|| Op::put(after.clone()));
         let event = |text| {
             Op::Record(NewEvent::new(
                 ObjectRef::new(ObjectKind::Cluster, &after.name),
@@ -77,13 +76,9 @@ async fn change(
         };
         let events = differences(&before.config, &after.config).map(event);
         let write = Transaction::new(context.env.now(), put.into_iter().chain(events).collect());
-        Ok(Decision {
-            transaction: write.requiring(unchanged(state, Key::Cluster)),
-            changes: Vec::new(),
-        })
+        Ok((after, write.requiring(unchanged(state, Key::Cluster)).into()))
     };
-    context.commit(decide).await?;
-    edited.ok_or_else(|| ApiError::new(ErrorCode::Internal, "cluster", "update produced no result"))
+    context.commit_returning(decide).await
 }
 
 fn edit(config: &mut ClusterConfig, request: &UpdateClusterRequest) -> Result<(), ApiError> {

@@ -14,12 +14,11 @@ use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::image_namespace;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name};
-use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
-use gantry_rpc::{Remote, WithLimits};
 use gantry_state::{State, Transaction};
 
 use super::exec::agent_error;
+use crate::agent_client::engine;
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::image_resolver;
@@ -167,8 +166,7 @@ async fn require_node_name(context: &Context, state: &State, reference: &str, di
 }
 
 async fn has_name(context: &Context, node: &Node, reference: &str, digest: &str) -> Result<bool, ApiError> {
-    let channel = context.channels.channel(&node.address, Remote::Agent(node.id));
-    let mut client = EngineClient::new(channel).with_limits();
+    let mut client = engine(context, node);
     let Ok(reply) = tokio::time::timeout(LIST_TIMEOUT, client.list_images(Empty {})).await else {
         return Err(ApiError::new(
             ErrorCode::Unavailable,
@@ -176,12 +174,10 @@ async fn has_name(context: &Context, node: &Node, reference: &str, digest: &str)
             "timed out listing its images",
         ));
     };
-    for image in reply.map_err(|status| agent_error(&status))?.into_inner().items {
-        if image.digest == digest && image.references.iter().any(|name| name == reference) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    let images = reply.map_err(|status| agent_error(&status))?.into_inner().items;
+    Ok(images
+        .iter()
+        .any(|image| image.digest == digest && image.references.iter().any(|name| name == reference)))
 }
 
 #[cfg(test)]

@@ -8,12 +8,11 @@ use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{CertificateAuthority, RegistrySecret, Token};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
-use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, Transaction};
+use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, State, Transaction};
 
 use crate::config::TOKEN_TTL_DEFAULT;
 use crate::context::Context;
 use crate::current_call::Call;
-use gantry_leader::admission::Decision;
 
 /// Creates a join token. The secret is returned only in this response.
 ///
@@ -36,19 +35,7 @@ pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Resu
     record.single_use = request.single_use;
     let expires_at_ms = record.expires_at.0;
     Call::set_target(&format!("{} ({role})", record.id));
-    let stored = record.clone();
-    context
-        .commit(|_| {
-            Ok(Decision {
-                transaction: Transaction::new(
-                    context.env.now(),
-                    vec![Op::Put(Box::new(Object::Token(stored.clone())))],
-                )
-                .requiring(Precondition::Absent(Key::Token(stored.id))),
-                changes: Vec::new(),
-            })
-        })
-        .await?;
+    store(context, Object::Token(record)).await?;
     Ok(CreateTokenReply {
         token: token.to_string(),
         expires_at_ms,
@@ -69,30 +56,18 @@ pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<
         Some(role) if request.id.is_empty() => role.as_str(),
         Some(_) | None => request.id.as_str(),
     });
-    let mut revoked = 0;
-    context
-        .commit(|state| {
-            let is_match = |token: &&TokenRecord| {
-                role.is_none_or(|role| role == token.role)
-                    && (request.id.is_empty() || token.id.to_string() == request.id)
-            };
-            let ops: Vec<Op> = state
-                .tokens()
-                .filter(is_match)
-                .map(|token| Op::Delete(Key::Token(token.id)))
-                .collect();
-            revoked = u32::try_from(ops.len()).unwrap_or(u32::MAX);
-            if ops.is_empty() {
-                let object = format!("token {}{}", role.map_or("", Role::as_str), request.id);
-                return Err(ApiError::new(ErrorCode::NotFound, object, "not found"));
-            }
-            Ok(Decision {
-                transaction: Transaction::new(context.env.now(), ops),
-                changes: Vec::new(),
-            })
-        })
-        .await?;
-    Ok(revoked)
+    let is_match = |token: &&TokenRecord| {
+        role.is_none_or(|role| role == token.role) && (request.id.is_empty() || token.id.to_string() == request.id)
+    };
+    let select = |state: &State| {
+        state
+            .tokens()
+            .filter(is_match)
+            .map(|token| Key::Token(token.id))
+            .collect()
+    };
+    let object = format!("token {}{}", role.map_or("", Role::as_str), request.id);
+    delete(context, select, ApiError::new(ErrorCode::NotFound, object, "not found")).await
 }
 
 /// Creates a registry token. The secret is returned only in this response.
@@ -129,17 +104,7 @@ pub async fn create_for_registry(
         expires_at: (request.ttl_ms > 0).then(|| now.after(DurationMs(request.ttl_ms))),
     };
     let expires_at_ms = token.expires_at.map_or(0, |end| end.0);
-    let key = Key::Registry(RegistryKey::Token(token.id));
-    let object = Object::Registry(RegistryObject::Token(token));
-    context
-        .commit(|_| {
-            let put = Op::Put(Box::new(object.clone()));
-            Ok(Decision {
-                transaction: Transaction::new(now, vec![put]).requiring(Precondition::Absent(key.clone())),
-                changes: Vec::new(),
-            })
-        })
-        .await?;
+    store(context, Object::Registry(RegistryObject::Token(token))).await?;
     Ok(CreateTokenReply {
         token: secret.to_string(),
         expires_at_ms,
@@ -152,26 +117,37 @@ pub async fn create_for_registry(
 /// Fails if no token matches or the write fails.
 pub async fn revoke_for_registry(context: &Context, id_or_name: &str) -> Result<u32, ApiError> {
     Call::set_target(id_or_name);
-    let mut revoked = 0;
-    context
-        .commit(|state| {
-            let is_match = |token: &&RegistryToken| token.id.to_string() == id_or_name || token.name == id_or_name;
-            let keys = state
-                .registry_tokens()
-                .filter(is_match)
-                .map(|token| RegistryKey::Token(token.id));
-            let ops: Vec<Op> = keys.map(|key| Op::Delete(Key::Registry(key))).collect();
-            revoked = u32::try_from(ops.len()).unwrap_or(u32::MAX);
-            if ops.is_empty() || id_or_name.is_empty() {
-                let object = format!("registry token {id_or_name}");
-                return Err(ApiError::new(ErrorCode::NotFound, object, "not found")
-                    .hint("run `gantry registry token ls` to list tokens"));
-            }
-            Ok(Decision {
-                transaction: Transaction::new(context.env.now(), ops),
-                changes: Vec::new(),
-            })
-        })
-        .await?;
-    Ok(revoked)
+    let is_match = |token: &&RegistryToken| {
+        !id_or_name.is_empty() && (token.id.to_string() == id_or_name || token.name == id_or_name)
+    };
+    let select = |state: &State| {
+        let tokens = state.registry_tokens().filter(is_match);
+        tokens
+            .map(|token| Key::Registry(RegistryKey::Token(token.id)))
+            .collect()
+    };
+    let missing = ApiError::new(ErrorCode::NotFound, format!("registry token {id_or_name}"), "not found");
+    let missing = missing.hint("run `gantry registry token ls` to list tokens");
+    delete(context, select, missing).await
+}
+
+async fn store(context: &Context, token: Object) -> Result<(), ApiError> {
+    let absent = Precondition::Absent(token.key());
+    let transaction = Transaction::new(context.env.now(), vec![Op::put(token)]).requiring(absent);
+    context.commit(|_| Ok(transaction.clone().into())).await.map(drop)
+}
+
+/// Deletes the selected tokens and returns their number, or fails with `missing` if there is none.
+async fn delete<F>(context: &Context, select: F, missing: ApiError) -> Result<u32, ApiError>
+where
+    F: Fn(&State) -> Vec<Key> + Send + Sync,
+{
+    let decide = |state: &State| {
+        let ops: Vec<Op> = select(state).into_iter().map(Op::Delete).collect();
+        match u32::try_from(ops.len()).unwrap_or(u32::MAX) {
+            0 => Err(missing.clone()),
+            count => Ok((count, Transaction::new(context.env.now(), ops).into())),
+        }
+    };
+    context.commit_returning(decide).await
 }

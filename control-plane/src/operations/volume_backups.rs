@@ -208,15 +208,12 @@ fn is_same(first: &RestorePlan, other: &RestorePlan) -> bool {
 
 /// Serves `Cluster.PromoteVolume`.
 pub async fn promote(context: &Context, request: &api::PromoteVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
-    let mut id = MoveId(context.env.random_u64());
+    let id = MoveId(context.env.random_u64());
     let decide = |state: &State| {
         let record = find_volume(state, &request.namespace, &request.volume)?;
-        let (promoted, decision) = admission::promote(state, context.env.now(), id, &record.key, request.force)?;
-        id = promoted;
-        Ok(decision)
+        admission::promote(state, context.env.now(), id, &record.key, request.force)
     };
-    context.commit(decide).await?;
-    volume_moves::get(context, id).await
+    volume_moves::get(context, context.commit_returning(decide).await?).await
 }
 
 #[cfg(test)]

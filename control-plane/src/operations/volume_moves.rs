@@ -28,19 +28,15 @@ pub async fn start(context: &Context, request: &api::MoveVolumeRequest) -> Resul
         return Err(error.hint("omit it to copy without a limit"));
     }
     let fresh = MoveId(context.env.random_u64());
-    let mut id = fresh;
     let decide = |state: &State| {
         let request = MoveRequest {
             key: find_volume(state, &request.namespace, &request.volume)?.key.clone(),
             target: lookup::node(state, &request.node)?.id,
             rate_limit: request.rate_limit_bytes.map(ByteSize),
         };
-        let (started, decision) = volume_moves::start(state, context.env.now(), fresh, &request)?;
-        id = started;
-        Ok(decision)
+        volume_moves::start(state, context.env.now(), fresh, &request)
     };
-    context.commit(decide).await?;
-    get(context, id).await
+    get(context, context.commit_returning(decide).await?).await
 }
 
 /// Serves `Cluster.CancelVolumeMove`.
@@ -48,18 +44,16 @@ pub async fn cancel(
     context: &Context,
     request: &api::CancelVolumeMoveRequest,
 ) -> Result<api::VolumeMoveReply, ApiError> {
-    let mut id = MoveId(0);
     let decide = |state: &State| {
         let record = find_volume(state, &request.namespace, &request.volume)?;
         let unfinished = state
             .move_of(&record.key)
             .filter(|volume_move| !volume_move.phase.has_outcome());
         let idle = || ApiError::new(ErrorCode::Conflict, record.describe(), "is not moving");
-        id = unfinished.ok_or_else(idle)?.id();
-        volume_moves::cancel(state, context.env.now(), id)
+        let id = unfinished.ok_or_else(idle)?.id();
+        Ok((id, volume_moves::cancel(state, context.env.now(), id)?))
     };
-    context.commit(decide).await?;
-    get(context, id).await
+    get(context, context.commit_returning(decide).await?).await
 }
 
 /// Serves `Cluster.AdoptVolume`.
@@ -106,10 +100,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
             return volume_adoption::start_empty(state, now, &record.key);
         }
         if !is_choice {
-            return Ok(Decision {
-                transaction: Transaction::new(now, Vec::new()),
-                changes: Vec::new(),
-            });
+            return Ok(Decision::from(Transaction::new(now, Vec::new())));
         }
         let node = (!request.node.is_empty()).then(|| lookup::node(state, &request.node));
         let choice = AdoptRequest {

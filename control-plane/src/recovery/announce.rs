@@ -15,7 +15,6 @@ use gantry_state::State;
 use tonic::transport::Channel;
 
 use crate::context::Context;
-use crate::leader_state::TermHandle;
 
 /// Timeout of one announcement, including its connection.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,24 +34,21 @@ pub(crate) fn is_recent(state: &State, now: Timestamp) -> bool {
 }
 
 /// Announces a recent recovery to the former servers and to the nodes that are down, until the term ends.
-pub(crate) async fn announce_to_absent(context: Arc<Context>, term: Arc<TermHandle>) {
-    let work = async {
-        loop {
-            let state = context.raft.state();
-            if !is_recent(&state, context.env.now()) {
-                return;
-            }
-            let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
-            let down: Vec<NodeId> = down.map(|node| node.id).collect();
-            tokio::join!(
-                to_former_servers(&context, &state),
-                to_nodes(&context, &state, down, false)
-            );
-            drop(state);
-            tokio::time::sleep(INTERVAL).await;
+pub(crate) async fn announce_to_absent(context: Arc<Context>) {
+    loop {
+        let state = context.raft.state();
+        if !is_recent(&state, context.env.now()) {
+            return;
         }
-    };
-    term.ended.run_until_cancelled(work).await;
+        let down = state.nodes().filter(|node| node.status == NodeStatus::Down);
+        let down: Vec<NodeId> = down.map(|node| node.id).collect();
+        tokio::join!(
+            to_former_servers(&context, &state),
+            to_nodes(&context, &state, down, false)
+        );
+        drop(state);
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 pub(super) async fn to_former_servers(context: &Context, state: &State) {

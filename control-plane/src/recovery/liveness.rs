@@ -48,12 +48,7 @@ pub(crate) fn reset(state: &mut State, term: u64, nodes: &BTreeSet<NodeId>) {
 
 /// Stores what the replies of one comparison show.
 pub(super) async fn publish(context: &Context, replies: &[(NodeId, AnnounceRecoveryReply)]) -> Result<(), ApiError> {
-    let decide = |state: &State| -> Result<Decision, ApiError> {
-        Ok(Decision {
-            transaction: next_write(state, replies, context.env.now()),
-            changes: Vec::new(),
-        })
-    };
+    let decide = |state: &State| Ok(Decision::from(next_write(state, replies, context.env.now())));
     while !context
         .commit_unchecked(decide)
         .await?

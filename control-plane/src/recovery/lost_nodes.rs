@@ -18,10 +18,10 @@ use crate::context::Context;
 pub(crate) async fn report(context: &Context, id: &str, source: IpAddr) {
     let decide = |state: &State| -> Result<Decision, ApiError> {
         let event = record_once(state, refusal(id, source));
-        Ok(Decision {
-            transaction: Transaction::new(context.env.now(), event.into_iter().collect()),
-            changes: Vec::new(),
-        })
+        Ok(Decision::from(Transaction::new(
+            context.env.now(),
+            event.into_iter().collect(),
+        )))
     };
     if let Err(error) = context.commit(decide).await {
         tracing::warn!(%error, "failed to record that a node was refused");

@@ -68,10 +68,8 @@ pub(crate) async fn locate_image(
     if is_final {
         return Ok(reply);
     }
-    match tokio::time::timeout(CATCH_UP_TIMEOUT, context.raft.linearizable()).await {
-        Ok(Ok(state)) => locate_in(context, &state, node, request),
-        Ok(Err(_)) | Err(_) => Ok(reply),
-    }
+    let state = context.latest_known(CATCH_UP_TIMEOUT).await;
+    locate_in(context, &state, node, request)
 }
 
 fn locate_in(

@@ -19,10 +19,10 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use super::contents::{Contents, holders};
-use super::nodes::{holder, no_ready_node, storage_candidates, to_api_error};
+use super::nodes::{holder, no_ready_node, storage_candidates};
 use super::uploads::{put, unchanged, unlink_blob};
 use super::{Registry, grants, transfer, unknown_manifest};
-use crate::agent_client::agent;
+use crate::agent_client::{agent, node_error};
 use crate::node_images::record_of;
 
 /// Size limit of the manifest cache. Manifests are immutable, so entries never become stale.
@@ -300,7 +300,7 @@ impl Registry {
             match agent(&self.context, node).put_manifest(request).await {
                 Ok(info) => return Ok((node.clone(), info.into_inner())),
                 Err(status) => {
-                    let error = to_api_error(&status, node);
+                    let error = node_error(&status, node);
                     if error.code == ErrorCode::Invalid {
                         return Err(RegistryError::new(Code::ManifestInvalid, error.reason));
                     }

@@ -96,11 +96,7 @@ impl Registry {
 
     /// Returns a linearizable view of the state, or the local state on timeout.
     async fn latest_state(&self) -> State {
-        let latest_state = tokio::time::timeout(LINEARIZABLE_READ_TIMEOUT, self.context.raft.linearizable()).await;
-        match latest_state {
-            Ok(Ok(state)) => state,
-            Ok(Err(_)) | Err(_) => self.context.raft.state(),
-        }
+        self.context.latest_known(LINEARIZABLE_READ_TIMEOUT).await
     }
 }
 

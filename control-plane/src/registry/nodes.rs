@@ -4,15 +4,9 @@ use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::internal::Holder;
 use gantry_registry_server::{Code, RegistryError};
-use gantry_rpc::status::to_error;
 use gantry_state::State;
-use tonic::Status;
 
 use super::contents::rendezvous_order;
-
-pub(super) fn to_api_error(status: &Status, node: &Node) -> ApiError {
-    to_error(status, &format!("node {}", node.name))
-}
 
 pub(crate) fn holder(node: &Node) -> Holder {
     Holder {

@@ -19,14 +19,12 @@ use gantry_proto::api::RemoveImageRequest;
 use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
 use gantry_state::{Key, Op, Precondition, RegistryKey, State, Transaction};
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::contents::rendezvous_order;
 use super::grants;
-use super::nodes::to_api_error;
 use super::uploads::UPLOAD_RETENTION;
-use crate::agent_client::{AgentChannel, agent};
+use crate::agent_client::{AgentChannel, agent, node_error};
 use crate::context::Context;
 use crate::retries::Retries;
 
@@ -220,20 +218,17 @@ fn expired(state: &State, now: Timestamp, retained: &BTreeMap<Digest, String>) -
 }
 
 /// Replicates images until the term ends.
-pub(crate) async fn replicate_images(context: Arc<Context>, term: u64, ended: CancellationToken) {
+pub(crate) async fn replicate_images(context: Arc<Context>, term: u64) {
     let mut replicator = ImageReplicator {
         context,
         term,
         retries: Retries::new(),
         planned_revision: 0,
     };
-    let replicating = async {
-        loop {
-            replicator.reconcile().await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    };
-    ended.run_until_cancelled(replicating).await;
+    loop {
+        replicator.reconcile().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 struct ImageReplicator {
@@ -313,7 +308,7 @@ async fn perform(context: &Context, state: &State, action: &ReplicationAction) {
     match tokio::time::timeout(PIN_TIMEOUT, call).await {
         Ok(Ok(())) => tracing::debug!(?action, "image replication action completed"),
         Ok(Err(status)) => {
-            let error = to_api_error(&status, node);
+            let error = node_error(&status, node);
             if matches!(action, ReplicationAction::Unpin(..)) && error.code == ErrorCode::Conflict {
                 tracing::debug!(%error, ?action, "image replication action deferred");
             } else {

@@ -14,8 +14,7 @@ use gantry_registry_server::{ByteStream, RegistryError};
 use tonic::{Status, Streaming};
 
 use super::contents::holders;
-use super::nodes::to_api_error;
-use crate::agent_client::agent;
+use crate::agent_client::{agent, call, node_error};
 use crate::context::Context;
 
 /// Time without data after which a transfer switches to another node.
@@ -87,7 +86,7 @@ impl Transfer {
                     self.source = Some((node, chunks));
                     return Ok(Some(bytes));
                 }
-                Err(status) => self.mark_failed(&node, &to_api_error(&status, &node).to_string()),
+                Err(status) => self.mark_failed(&node, &node_error(&status, &node).to_string()),
             }
         }
         Ok(None)
@@ -138,12 +137,7 @@ impl Transfer {
             grant: String::new(),
         };
         let mut agent = agent(&self.context, node).max_decoding_message_size(CHUNK_BYTES_MAX);
-        let opened = tokio::time::timeout(STALL_TIMEOUT, agent.get_blob(request)).await;
-        let opened =
-            opened.map_err(|_| ApiError::new(ErrorCode::Timeout, format!("node {}", node.name), "did not respond"))?;
-        opened
-            .map(tonic::Response::into_inner)
-            .map_err(|status| to_api_error(&status, node))
+        call(node, STALL_TIMEOUT, agent.get_blob(request)).await
     }
 }
 

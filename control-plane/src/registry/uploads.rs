@@ -14,9 +14,9 @@ use gantry_state::{Key, Object, Op, Precondition, RegistryKey, RegistryObject, S
 use tokio::sync::Notify;
 
 use super::contents::{Contents, holders};
-use super::nodes::{no_ready_node, ready, storage_candidates, to_api_error};
+use super::nodes::{no_ready_node, ready, storage_candidates};
 use super::{Registry, unknown_blob};
-use crate::agent_client::agent;
+use crate::agent_client::{agent, node_error};
 
 /// How long an uploaded blob is retained without a manifest that references it. Agents use the same period.
 pub(super) const UPLOAD_RETENTION: DurationMs = DurationMs::secs(24 * 3600);
@@ -34,7 +34,7 @@ impl Registry {
         for node in storage_candidates(&state, &repository.name) {
             match agent(&self.context, node).begin_upload(Empty {}).await {
                 Ok(begun) => return Ok(format!("{}.{}", node.id, begun.into_inner().upload)),
-                Err(status) => last_error = to_api_error(&status, node).into(),
+                Err(status) => last_error = node_error(&status, node).into(),
             }
         }
         Err(last_error)
@@ -43,7 +43,7 @@ impl Registry {
     pub(super) async fn size_of_upload(&self, upload: &str) -> Result<u64, RegistryError> {
         let (node, request) = self.locate(upload)?;
         let status = agent(&self.context, &node).upload_status(request).await;
-        let reply = status.map_err(|status| upload_error(to_api_error(&status, &node), upload))?;
+        let reply = status.map_err(|status| upload_error(node_error(&status, &node), upload))?;
         Ok(reply.into_inner().size)
     }
 
@@ -52,7 +52,7 @@ impl Registry {
         let cancelled = agent(&self.context, &node).cancel_upload(request).await;
         cancelled
             .map(drop)
-            .map_err(|status| upload_error(to_api_error(&status, &node), upload))
+            .map_err(|status| upload_error(node_error(&status, &node), upload))
     }
 
     fn locate(&self, upload: &str) -> Result<(Node, UploadRequest), RegistryError> {
@@ -106,7 +106,7 @@ impl Registry {
                     return Err(ApiError::new(ErrorCode::Unavailable, "upload", aborted.reason()));
                 }
                 reply = &mut call => {
-                    return reply.map(tonic::Response::into_inner).map_err(|status| to_api_error(&status, node));
+                    return reply.map(tonic::Response::into_inner).map_err(|status| node_error(&status, node));
                 }
                 () = &mut feeding, if !fed => fed = true,
             }
@@ -199,7 +199,7 @@ pub(super) fn unlink_blob(blob: &UploadedBlob, repository: &str) -> Op {
 }
 
 pub(super) fn put(object: RegistryObject) -> Op {
-    Op::Put(Box::new(Object::Registry(object)))
+    Op::put(Object::Registry(object))
 }
 
 pub(super) fn unchanged(state: &State, key: RegistryKey) -> Precondition {

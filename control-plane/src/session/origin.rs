@@ -118,10 +118,10 @@ async fn record_duplicate(context: &Context, node: &Node, message: &str) {
             state,
             NewEvent::new(ObjectRef::node(&node.name), EventKind::Duplicate, message),
         );
-        Ok(admission::Decision {
-            transaction: Transaction::new(context.env.now(), event.into_iter().collect()),
-            changes: Vec::new(),
-        })
+        Ok(admission::Decision::from(Transaction::new(
+            context.env.now(),
+            event.into_iter().collect(),
+        )))
     };
     if let Err(error) = context.commit(decide).await {
         tracing::warn!(%error, "failed to record an event");

@@ -22,14 +22,12 @@ use gantry_proto::internal::{
     BackUpVolumeReply, BackUpVolumeRequest, CancelBackupRequest, CheckBackupsRequest, PrepareRestoreRequest,
     RestoredVolume, SnapshotList, VolumeRepository,
 };
-use gantry_rpc::status::to_error;
 use gantry_state::{NewEvent, Op, State, Transaction};
 use tonic::{Response, Status};
 
-use crate::agent_client::agent;
+use crate::agent_client::{self, agent, node_error};
 use crate::context::Context;
 use crate::current_call::Call;
-use crate::node_volumes;
 
 /// Time for opening a repository and reading its snapshot files.
 const LIST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -161,7 +159,7 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
     let result = match request {
         Ok(request) => {
             let reply = agent(context, &node).check_backups(request).await;
-            let failed = |status| to_error(&status, &format!("node {}", node.name));
+            let failed = |status| node_error(&status, &node);
             reply.map(Response::into_inner).map_err(failed)
         }
         Err(error) => Err(error),
@@ -173,7 +171,7 @@ pub async fn check(context: &Context, key: &str) -> Result<(), ApiError> {
 pub async fn cancel(context: &Context, node: &Node, volume: String) -> Result<(), ApiError> {
     let mut agent = agent(context, node);
     let reply = agent.cancel_backup(CancelBackupRequest { volume });
-    node_volumes::call(node, CANCEL_TIMEOUT, reply).await.map(drop)
+    agent_client::call(node, CANCEL_TIMEOUT, reply).await.map(drop)
 }
 
 fn find<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
@@ -222,7 +220,7 @@ async fn until_saved(
         };
         // Only the status of a broken connection has a source.
         if status.source().is_none() || reconnects == RECONNECTS_MAX {
-            return Err(to_error(&status, &format!("node {}", node.name)));
+            return Err(node_error(&status, node));
         }
         reconnects += 1;
         request.due_at_ms.get_or_insert(started_at.0);
@@ -328,7 +326,7 @@ async fn snapshots(
     node: &Node,
     reply: impl Future<Output = Result<Response<SnapshotList>, Status>>,
 ) -> Result<Vec<VolumeSnapshot>, ApiError> {
-    Ok(node_volumes::call(node, LIST_TIMEOUT, reply).await?.snapshots)
+    Ok(agent_client::call(node, LIST_TIMEOUT, reply).await?.snapshots)
 }
 
 /// Returns a node, unless it is down or was removed.

@@ -103,10 +103,7 @@ impl ResourcesService {
             let admitted = admit(state)?;
             reject_document(state, &admitted.resource.key())?;
             response = encode(state, &admitted.resource);
-            Ok(Decision {
-                transaction: admitted.transaction,
-                changes: Vec::new(),
-            })
+            Ok(Decision::from(admitted.transaction))
         };
         let committed = self.context.commit_unless(dry_run, decide).await?;
         let is_written = !dry_run && !committed.decision.transaction.ops.is_empty();

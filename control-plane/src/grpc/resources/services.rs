@@ -71,10 +71,7 @@ pub async fn write(context: &Context, verb: Verb, request: api::WriteRequest) ->
         }
         // The spec of a deleted service cannot change, but its finalizers can be removed.
         let mut decision = if existing.is_some_and(|service| service.deleting && *service.spec == requested) {
-            Decision {
-                transaction: Transaction::new(context.env.now(), Vec::new()),
-                changes: Vec::new(),
-            }
+            Decision::from(Transaction::new(context.env.now(), Vec::new()))
         } else {
             let application = admission::application_of(&view.state, namespace, name, &spec);
             admission::require_project_files(&view.state, &application)?;

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::workloads::pods::replica_named;
-use gantry_leader::admission::policy::{ExecOptions, check_exec};
+use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica};
 use gantry_rpc::Remote;
@@ -28,7 +28,7 @@ pub use self::upgrade::Sessions;
 use super::admission::Admission;
 use super::request::Request;
 use super::response::cluster_error;
-use crate::operations::exec::node_of;
+use crate::operations::exec::{enter, node_of};
 
 /// Completes when the caller loses access or the server stops.
 type Denied = BoxFuture<'static, ApiError>;
@@ -134,12 +134,7 @@ impl<'a> Pod<'a> {
     fn enter(&self) -> Result<Entrance, Status> {
         let unassigned = || Status::bad_request(format!("pod {} does not have a host assigned", self.name()));
         let replica = self.replica().ok_or_else(unassigned)?;
-        let options = ExecOptions {
-            privileged: false,
-            sets_user: false,
-        };
-        check_exec(&self.state, replica, options, self.request.call.has_host_access).map_err(cluster_error)?;
-        let node = self.node(replica)?;
+        let node = enter(&self.state, replica, ExecOptions::default(), &self.request.call).map_err(agent_failure)?;
         let channels = &self.request.context.channels;
         Ok(Entrance {
             channel: channels.user_channel(&node.address, Remote::Agent(node.id)),

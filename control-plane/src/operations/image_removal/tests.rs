@@ -280,7 +280,7 @@ fn removing_one_of_several_tags_keeps_the_others() {
 fn re_adding_an_image_clears_the_removal_mark() {
     let mut state = cluster();
     let _ = begin(&mut state, "web:1");
-    let mut transaction = Transaction::new(NOW, vec![Op::Put(Box::new(Object::Tag(tag(WEB, 1))))]);
+    let mut transaction = Transaction::new(NOW, vec![Op::put(Object::Tag(tag(WEB, 1)))]);
     add_location(&state, image(&[1]), NodeId(1), &mut transaction);
     commit(&mut state, &transaction);
     let later = NOW.after(DurationMs::secs(600));

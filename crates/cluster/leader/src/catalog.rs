@@ -130,7 +130,7 @@ pub fn point_tag(state: &State, reference: &str, digest: &str, actor: &str, tran
     transaction
         .require
         .push(unchanged(state, Key::Tag(tag.reference.clone())));
-    transaction.ops.push(Op::Put(Box::new(Object::Tag(tag))));
+    transaction.ops.push(Op::put(Object::Tag(tag)));
     transaction.ops.push(event(reference, EventKind::Tagged, message));
 }
 

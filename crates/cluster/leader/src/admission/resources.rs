@@ -234,7 +234,7 @@ pub fn create_join_token(state: &State, user: UserRef, mut token: TokenRecord) -
     let key = Key::Token(token.id);
     token.user = Some(user);
     token.single_use = true;
-    transaction.ops.push(Op::Put(Box::new(Object::Token(token))));
+    transaction.ops.push(Op::put(Object::Token(token)));
     Ok(transaction.requiring(Precondition::Absent(key)))
 }
 

@@ -128,7 +128,7 @@ fn create_service(
     if let Some(owner) = builder.owner {
         service.metadata.owners.push(owner.clone());
     }
-    builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
+    builder.ops.push(Op::put(Object::Revision(revision)));
     builder.ops.push(Op::put(service));
     Ok(())
 }
@@ -244,7 +244,7 @@ pub(crate) fn update_service(
         created_at: earlier.map_or(service.updated_at, |revision| revision.created_at),
         cause: earlier.map_or_else(|| cause.to_string(), |revision| revision.cause.clone()),
     };
-    builder.ops.push(Op::Put(Box::new(Object::Revision(revision))));
+    builder.ops.push(Op::put(Object::Revision(revision)));
     builder.ops.push(Op::put(service));
     Ok(())
 }

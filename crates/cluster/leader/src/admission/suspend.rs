@@ -116,10 +116,7 @@ fn resume(service: &mut Service, now: Timestamp) {
 }
 
 fn empty(env: &dyn Env) -> Decision {
-    Decision {
-        transaction: Transaction::new(env.now(), Vec::new()),
-        changes: Vec::new(),
-    }
+    Decision::from(Transaction::new(env.now(), Vec::new()))
 }
 
 fn named<'a>(state: &'a State, namespace: &Name, names: &[Name]) -> Result<Vec<&'a Service>, ApiError> {

@@ -275,8 +275,8 @@ fn record_is_written_once_per_pass() {
                 service: ServiceId(owner),
                 ..revision.clone()
             })),
-            Op::Put(Box::new(Object::Revision(revision))),
-            Op::Put(Box::new(Object::Replica(replica))),
+            Op::put(Object::Revision(revision)),
+            Op::put(Object::Replica(replica)),
             Op::Observe {
                 replica: replica_id,
                 observed,

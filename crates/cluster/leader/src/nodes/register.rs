@@ -8,7 +8,7 @@ use gantry_model::event::EventKind;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
 use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef, Timestamp, pools};
-use gantry_state::{Claimant, Key, NewEvent, Object, Op, Precondition, State, Transaction};
+use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::duplicate::is_unconfirmed_move;
 use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
@@ -226,7 +226,7 @@ impl<'a> Registration<'a> {
                 key: Key::Cluster,
                 modified,
             });
-            self.transaction.ops.push(Op::Put(Box::new(Object::from(counted))));
+            self.transaction.ops.push(Op::put(counted));
         }
         self.transaction
     }
@@ -280,6 +280,8 @@ fn free_subnet(
 
 #[cfg(test)]
 mod tests {
+    use gantry_state::Object;
+
     use gantry_model::object::NodeFacts;
 
     use super::*;

@@ -217,7 +217,7 @@ fn ops(state: &State, service: &Service, scaling: &Scaling, moment: Clocks) -> (
             spec: spec.clone(),
             ..record.clone()
         };
-        ops.push(Op::Put(Box::new(Object::Revision(record))));
+        ops.push(Op::put(Object::Revision(record)));
     }
     let mut scaled = service.clone();
     scaled.set_spec(spec);

@@ -16,7 +16,7 @@ use gantry_lifecycle::{
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
-use gantry_model::spec::{CONFIG_ERROR, RestartCondition};
+use gantry_model::spec::RestartCondition;
 use gantry_model::{ApiError, ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
@@ -297,7 +297,7 @@ impl Worker {
     }
 
     fn on_blocked(&mut self, index: usize, reason: &str, mut changes: watch::Receiver<bool>) {
-        let event = ContainerEvent::PrepareBlocked(format!("{CONFIG_ERROR}{reason}"));
+        let event = ContainerEvent::PrepareBlocked(reason.to_string());
         self.step(Event::Container(index, event));
         self.tasks.spawn_boxed(async move {
             let _ = tokio::time::timeout(RETRY_INTERVAL.to_std(), changes.changed()).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::object::DataRecord;
-use gantry_model::phase::{Desired, Phase};
+use gantry_model::phase::{Desired, Phase, StateReason};
 use gantry_model::resource::single_entry;
 use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Timestamp};
@@ -23,7 +23,7 @@ fn pod(slot: u32) -> ReplicaAssignment {
 
 #[tokio::test]
 async fn container_waits_for_its_secret_across_an_agent_restart() {
-    const MESSAGE: &str = "CreateContainerConfigError: secret \"key\" not found";
+    const MESSAGE: &str = "secret \"key\" not found";
     let fixture = Fixture::new();
     let set = || vec![Assignment::Replica(pod(1)), Assignment::Replica(pod(2))];
     let mut agent = fixture.start();
@@ -31,6 +31,7 @@ async fn container_waits_for_its_secret_across_an_agent_restart() {
     agent.send_full(set()).await;
     agent.until_phase(1, Phase::Preparing).await;
     until("it says why", || *agent.observed(1).message == *MESSAGE).await;
+    assert_eq!(agent.observed(1).reason, Some(StateReason::ConfigError));
     agent.stop().await;
 
     let mut agent = fixture.start();

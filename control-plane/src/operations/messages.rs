@@ -30,12 +30,17 @@ pub fn invalid_page_token() -> ApiError {
 pub fn changes(changes: &[Change]) -> Vec<api::Change> {
     changes
         .iter()
-        .map(|change| api::Change {
-            action: action(change.action).into(),
-            kind: kind(change.kind).into(),
-            name: change.name.clone(),
-            details: change.details.clone(),
-            rollout: change.rollout,
+        .map(|change| {
+            let warnings: Vec<String> = change.warnings.iter().map(ToString::to_string).collect();
+            let lines = warnings.iter().map(|warning| format!("warning: {warning}"));
+            api::Change {
+                action: action(change.action).into(),
+                kind: kind(change.kind).into(),
+                name: change.name.clone(),
+                details: change.details.iter().cloned().chain(lines).collect(),
+                rollout: change.rollout,
+                warnings,
+            }
         })
         .collect()
 }

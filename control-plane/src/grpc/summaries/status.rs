@@ -5,7 +5,7 @@
 use std::borrow::Cow;
 
 use gantry_model::object::{
-    Availability, ConditionKind, ConditionReason, Node, NodeCondition, NodeStatus, Replica, Service,
+    Availability, ConditionKind, ConditionReason, Node, NodeCondition, NodeStatus, Replica, ReplicaStatus, Service,
 };
 use gantry_model::object::{ServiceCondition, ServiceStatus};
 use gantry_model::phase::{Desired, Phase};
@@ -78,38 +78,40 @@ impl<'a> Status<'a> {
     }
 
     pub fn of_replica(state: &State, replica: &'a Replica) -> Self {
-        let observed = &replica.observed;
         let is_wanted = replica.desired == Desired::Run;
-        let message = observed.message.as_str();
-        let failure = |label| Self::new(if is_wanted { Failed } else { Inactive }, label, message);
-        let stop_reason = || replica.desired_reason.to_string();
-        match observed.phase {
-            Phase::Failed => failure("failed"),
-            Phase::Rejected => failure("rejected"),
-            Phase::Lost => failure("lost"),
-            Phase::Completed => Self::new(Inactive, "completed", message),
-            Phase::Stopped if is_wanted => Self::new(Inactive, "stopped", message),
-            Phase::Stopped => Self::new(Inactive, "stopped", stop_reason()),
-            _ if replica.node.is_some_and(|node| !state.is_ready(node)) => {
-                Self::new(Degraded, "unreachable", "its node is down")
+        let failed = if is_wanted { Failed } else { Inactive };
+        let status = replica.status(replica.node.is_some_and(|node| !state.is_ready(node)));
+        let (condition, label) = match status {
+            ReplicaStatus::Pending => (Progressing, "pending"),
+            ReplicaStatus::Unschedulable => (Degraded, "unschedulable"),
+            ReplicaStatus::Preparing => (Progressing, "preparing"),
+            ReplicaStatus::Starting => (Progressing, "starting"),
+            ReplicaStatus::Held => (Progressing, "held"),
+            ReplicaStatus::Ready => (Healthy, "ready"),
+            ReplicaStatus::NotReady => (Degraded, "not ready"),
+            ReplicaStatus::Unhealthy => (Degraded, "unhealthy"),
+            ReplicaStatus::Restarting(_) => (Degraded, "restarting"),
+            ReplicaStatus::Draining => (Progressing, "draining"),
+            ReplicaStatus::Stopping => (Progressing, "stopping"),
+            ReplicaStatus::Unreachable => (Degraded, "unreachable"),
+            ReplicaStatus::Ended(Phase::Completed) => (Inactive, "completed"),
+            ReplicaStatus::Ended(Phase::Stopped) => (Inactive, "stopped"),
+            ReplicaStatus::Ended(Phase::Rejected) => (failed, "rejected"),
+            ReplicaStatus::Ended(Phase::Lost) => (failed, "lost"),
+            ReplicaStatus::Ended(_) => (failed, "failed"),
+        };
+        let reason = match status {
+            ReplicaStatus::Unreachable => "its node is down".into(),
+            ReplicaStatus::Held => "it gets traffic when the rollout switches over".into(),
+            ReplicaStatus::Draining | ReplicaStatus::Stopping | ReplicaStatus::Ended(Phase::Stopped) if !is_wanted => {
+                replica.desired_reason.to_string().into()
             }
-            _ if replica.desired == Desired::Drain => Self::new(Progressing, "draining", stop_reason()),
-            _ if !is_wanted => Self::new(Progressing, "stopping", stop_reason()),
-            Phase::Pending => match replica.explanation.as_deref() {
-                Some(why) if !why.rejections.is_empty() || state.counts().nodes_ready == 0 => {
-                    Self::new(Degraded, "unschedulable", why.summary.as_str())
-                }
-                why => Self::new(Progressing, "pending", why.map_or("", |why| why.summary.as_str())),
-            },
-            Phase::Assigned | Phase::Preparing => Self::new(Progressing, "preparing", message),
-            Phase::Running if observed.ready && replica.held => {
-                Self::new(Progressing, "held", "it gets traffic when the rollout switches over")
-            }
-            Phase::Running if observed.ready => Self::new(Healthy, "ready", message),
-            _ if observed.is_unhealthy() => Self::new(Degraded, "unhealthy", message),
-            _ if observed.total_restarts() > 0 => Self::new(Degraded, "restarting", message),
-            _ if observed.ready_since.is_some() => Self::new(Degraded, "not ready", message),
-            Phase::Starting | Phase::Running => Self::new(Progressing, "starting", message),
+            _ => replica.status_message(),
+        };
+        Self {
+            condition,
+            label,
+            reason,
         }
     }
 

@@ -75,7 +75,7 @@ fn cluster() -> State {
         ..Default::default()
     };
     let rejection = json!({ "filter": "memory", "reason": "full", "nodes": [], "count": 1 });
-    let why = json!({ "summary": "no suitable node", "hint": "add a node", "rejections": [rejection] });
+    let why = json!({ "summary": "no suitable node", "hint": "add a node", "rejections": [rejection], "reason": "unschedulable" });
     let mut ops = vec![node(1, "alpha", "ready"), node(2, "beta", "down")];
     ops.extend(service(
         WEB,

@@ -1,14 +1,14 @@
 //! The only conversion between API errors and gRPC statuses.
 //!
 //! An error is sent as a `google.rpc.Status`. Its message is `OBJECT: REASON`, and its `ErrorInfo` has the error code, the
-//! object and the hint. An invalid field also has a `BadRequest`.
+//! object and the hint, and as JSON the typed cause and reference. An invalid field also has a `BadRequest`.
 
 use std::collections::HashMap;
 use std::error::Error;
 use std::time::Duration;
 
 use gantry_model::object::Role;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, Cause, ErrorCode};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -31,15 +31,6 @@ const REASONS: [(ErrorCode, &str); 9] = [
     (ErrorCode::Timeout, "TIMEOUT"),
     (ErrorCode::Internal, "INTERNAL"),
 ];
-
-/// The reason of [`version_too_old`].
-const TOO_OLD: &str = "is too old";
-
-/// The reason of [`overloaded`].
-const OVERLOADED: &str = "has too many requests or too much data in flight";
-
-/// The reason of [`lost_identity`].
-const LOST_IDENTITY: &str = "joined after the state that the cluster was recovered from";
 
 /// The trailer that carries a [`Rejection`].
 const REJECTION_TRAILER: &str = "gantry-rejection";
@@ -137,27 +128,35 @@ pub fn unauthenticated(error: &ApiError) -> Status {
 /// Returns the status for a resource version that the server's history no longer reaches.
 #[must_use]
 pub fn version_too_old(version: u64) -> Status {
-    let error = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), TOO_OLD);
-    let error = error.hint("list again from the first page, and watch from the version of that list");
+    let error = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), "is too old");
+    let error = error
+        .caused_by(Cause::VersionTooOld)
+        .hint("list again from the first page, and watch from the version of that list");
     with_reason(Code::OutOfRange, "VERSION_TOO_OLD", &error)
 }
 
 /// Returns whether an error was made by [`version_too_old`].
 #[must_use]
 pub fn is_version_too_old(error: &ApiError) -> bool {
-    error.code == ErrorCode::Invalid && error.reason == TOO_OLD
+    error.is(&Cause::VersionTooOld)
 }
 
 /// Returns the error for a request that had no effect and should be repeated later. Its status has a `RetryInfo`.
 #[must_use]
 pub fn overloaded(caller: &str) -> ApiError {
-    ApiError::new(ErrorCode::Exhausted, caller, OVERLOADED).hint("try again, or keep fewer requests and streams open")
+    ApiError::new(
+        ErrorCode::Exhausted,
+        caller,
+        "has too many requests or too much data in flight",
+    )
+    .caused_by(Cause::Overloaded)
+    .hint("try again, or keep fewer requests and streams open")
 }
 
 /// Returns whether an error was made by [`overloaded`].
 #[must_use]
 pub fn is_overloaded(error: &ApiError) -> bool {
-    error.code == ErrorCode::Exhausted && error.reason == OVERLOADED
+    error.is(&Cause::Overloaded)
 }
 
 /// Returns the time after which the server asks for a refused request again.
@@ -206,8 +205,8 @@ pub fn revoked(role: Role, id: &str) -> ApiError {
 /// Returns the error for an identity that a recovered cluster does not know, with instructions for joining again.
 #[must_use]
 pub fn lost_identity(role: Role, id: &str) -> ApiError {
-    let mut error = revoked(role, id);
-    error.reason = LOST_IDENTITY.to_string();
+    let mut error = revoked(role, id).caused_by(Cause::LostIdentity);
+    error.reason = "joined after the state that the cluster was recovered from".to_string();
     match role {
         Role::Agent => error.hint.push_str("; the node keeps its ID and volumes"),
         Role::Admin => error.hint.push_str(
@@ -222,7 +221,7 @@ pub fn lost_identity(role: Role, id: &str) -> ApiError {
 /// Returns whether an error was made by [`lost_identity`].
 #[must_use]
 pub fn is_lost_identity(error: &ApiError) -> bool {
-    error.code == ErrorCode::Denied && error.reason == LOST_IDENTITY
+    error.is(&Cause::LostIdentity)
 }
 
 /// Returns the command that creates a join token for a role.
@@ -251,18 +250,30 @@ fn with_reason(grpc_code: Code, reason: &str, error: &ApiError) -> Status {
     let description = truncate_text(&error.reason, TEXT_BYTES_MAX);
     let hint = truncate_text(&error.hint, TEXT_BYTES_MAX);
     let mut metadata = HashMap::from([("object".to_string(), object.clone()), ("hint".to_string(), hint)]);
+    let cause = error
+        .details
+        .cause
+        .as_ref()
+        .and_then(|cause| serde_json::to_string(cause).ok());
+    let reference = error
+        .details
+        .reference
+        .as_ref()
+        .and_then(|reference| serde_json::to_string(reference).ok());
+    metadata.insert("cause".to_string(), cause.unwrap_or_default());
+    metadata.insert("reference".to_string(), reference.unwrap_or_default());
     metadata.retain(|_, text| !text.is_empty());
     let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
     if is_overloaded(error) {
         details.set_retry_info(Some(RETRY_DELAY));
     }
-    for (path, reason) in &error.fields {
+    for (path, reason) in &error.details.fields {
         details.add_bad_request_violation(
             truncate_text(path, OBJECT_BYTES_MAX),
             truncate_text(reason, OBJECT_BYTES_MAX),
         );
     }
-    if grpc_code == Code::InvalidArgument && error.fields.is_empty() && is_field_path(&object) {
+    if grpc_code == Code::InvalidArgument && error.details.fields.is_empty() && is_field_path(&object) {
         details.add_bad_request_violation(object.as_str(), description.as_str());
     }
     let message = if object.is_empty() {
@@ -341,7 +352,21 @@ fn from_details(status: &Status) -> Option<ApiError> {
     let hint = info.metadata.remove("hint").unwrap_or_default();
     let message = status.message();
     let reason = message.strip_prefix(&format!("{object}: ")).unwrap_or(message);
-    Some(ApiError::new(code, object, reason).hint(hint))
+    let mut error = ApiError::new(code, object, reason).hint(hint);
+    // A cause that only a newer version knows is dropped.
+    error.details = gantry_model::ErrorDetails {
+        reference: info
+            .metadata
+            .get("reference")
+            .and_then(|json| serde_json::from_str(json).ok()),
+        cause: info
+            .metadata
+            .get("cause")
+            .and_then(|json| serde_json::from_str(json).ok()),
+        fields: Vec::new(),
+    }
+    .into();
+    Some(error)
 }
 
 /// Parses tonic's `error decoding: message length too large: found 20 bytes, the limit is: 10 bytes`.
@@ -410,6 +435,8 @@ fn sources(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ObjectRef;
+
     use super::*;
 
     #[test]
@@ -420,6 +447,14 @@ mod tests {
             assert_eq!(to_error(&status, "server x"), error);
             assert_eq!(super::error_code(status.code()), error_code, "{error_code:?}");
         }
+    }
+
+    #[test]
+    fn the_cause_and_the_reference_round_trip() {
+        let error = ApiError::about(ErrorCode::Exhausted, ObjectRef::service("shop", "web"), "any text")
+            .caused_by(Cause::ReplicaQuota { requested: 3, limit: 2 });
+        assert_eq!(to_error(&from_error(&error), "server x"), error);
+        assert!(is_overloaded(&to_error(&from_error(&overloaded("alice")), "server x")));
     }
 
     #[test]

@@ -1,36 +1,7 @@
 //! Dependencies and image pulls that block a service, as recorded in its explanations.
 
-use gantry_model::explain::Explanation;
+use gantry_model::explain::{Blocker, Explanation};
 use gantry_model::object::{Replica, Service};
-
-/// Why the conditions of a service's dependencies do not hold, in order of severity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Blocker {
-    /// A dependency or the pull of an image is making progress.
-    Pending,
-    /// A dependency's canary or blue-green rollout waits to be promoted.
-    Promotion,
-    /// A dependency or the pull of an image has failed.
-    Failed,
-}
-
-impl Blocker {
-    pub(crate) const fn filter(self) -> &'static str {
-        match self {
-            Self::Pending => "dependency",
-            Self::Promotion => "dependency_promotion",
-            Self::Failed => "dependency_failed",
-        }
-    }
-
-    /// The blocker that an explanation describes; none for other explanations, such as the scheduler's.
-    #[must_use]
-    pub fn of(explanation: &Explanation) -> Option<Self> {
-        let filter = &explanation.rejections.first()?.filter;
-        let all = [Self::Pending, Self::Promotion, Self::Failed];
-        all.into_iter().find(|blocker| blocker.filter() == filter)
-    }
-}
 
 /// What blocks the current revision of a service, as last recorded by the leader; `replicas` are the service's own.
 pub fn blocked<'a>(
@@ -47,5 +18,5 @@ pub fn blocked<'a>(
     let of_replicas = of_replicas.filter_map(|replica| replica.explanation.as_deref());
     let of_rollout = rollout.and_then(|rollout| rollout.blocked.as_deref());
     let mut explanations = of_rollout.into_iter().chain(of_replicas);
-    explanations.find_map(|why| Some((Blocker::of(why)?, why)))
+    explanations.find_map(|why| Some((why.blocker()?, why)))
 }

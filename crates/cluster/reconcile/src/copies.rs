@@ -391,8 +391,7 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
                 .is_some_and(|recovery| recovery.hold.is_none() && !recovery.is_reconciled);
             return is_early.then(|| Explanation {
                 summary: "waiting until the recovered cluster has reconciled its volumes".to_string(),
-                hint: String::new(),
-                rejections: Vec::new(),
+                ..Explanation::default()
             });
         };
         let is_adopting = state
@@ -405,7 +404,7 @@ pub(crate) fn hold(state: &State, replica: &Replica) -> Option<Explanation> {
         Some(Explanation {
             summary: format!("no replica starts on {}: {reason}", record.kind.describe(&record.name)),
             hint: if is_adopting { String::new() } else { hint },
-            rejections: Vec::new(),
+            ..Explanation::default()
         })
     })
 }

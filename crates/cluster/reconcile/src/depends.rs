@@ -6,14 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Dependency, DependencyCondition, Mode, RestartCondition};
 use gantry_model::{Name, ServiceId};
 use gantry_state::State;
 
-use crate::blocker::{Blocker, blocked};
+use crate::blocker::blocked;
 use crate::{desired, predecessor, retry, strategy};
 
 /// Restarts without ever becoming healthy after which a dependency counts as failed; Docker's default for health check retries.
@@ -146,19 +146,15 @@ fn explain_unmet(check: &Check<'_>) -> Option<Explanation> {
         .iter()
         .min_by_key(|dependency| std::cmp::Reverse(dependency.blocker))?;
     let reasons: Vec<&str> = unmet.iter().map(|dependency| dependency.reason.as_str()).collect();
-    Some(Explanation {
-        summary: match worst.blocker {
-            Blocker::Failed => worst.reason.clone(),
-            Blocker::Pending | Blocker::Promotion => format!("waiting for {}", reasons.join(", ")),
-        },
-        hint: worst.hint.clone(),
-        rejections: vec![NodeRejection {
-            filter: worst.blocker.filter().to_string(),
-            reason: worst.reason.clone(),
-            nodes: Vec::new(),
-            count: 0,
-        }],
-    })
+    let summary = match worst.blocker {
+        Blocker::Failed => worst.reason.clone(),
+        Blocker::Pending | Blocker::Promotion => format!("waiting for {}", reasons.join(", ")),
+    };
+    Some(Explanation::new(
+        WaitReason::Service(worst.blocker),
+        summary,
+        &worst.hint,
+    ))
 }
 
 /// Explains that a revision waits for its images.
@@ -176,16 +172,7 @@ fn pull_gate(service: &Service) -> Option<Explanation> {
         Blocker::Failed => service.describe_pull()?,
         Blocker::Pending | Blocker::Promotion => format!("waiting for image {}", service.next_pull()?),
     };
-    Some(Explanation {
-        hint: hint.to_string(),
-        rejections: vec![NodeRejection {
-            filter: blocker.filter().to_string(),
-            reason: summary.clone(),
-            nodes: Vec::new(),
-            count: 0,
-        }],
-        summary,
-    })
+    Some(Explanation::new(WaitReason::Image(blocker), summary, hint))
 }
 
 /// Returns a dependant that needs `service` for a first start still to come. Every run of a cron job is a first start.

@@ -1,7 +1,7 @@
 //! Lists the replicas left on a draining node and what each is waiting for.
 
 use gantry_model::object::{NodeStatus, Replica, Slot};
-use gantry_model::phase::Desired;
+use gantry_model::phase::{Desired, StateReason};
 use gantry_model::{NodeId, ReplicaId, plural};
 use gantry_state::State;
 
@@ -68,9 +68,10 @@ pub fn remaining(state: &State, node: NodeId) -> Vec<RemainingReplica> {
 }
 
 fn stopping(replica: &Replica) -> String {
-    match replica.observed.message.as_str() {
-        "" | "stopping" => "it is stopping".to_string(),
-        message => format!("it is stopping: {message}"),
+    let observed = &replica.observed;
+    match observed.message.is_empty() || observed.reason == Some(StateReason::Stopping) {
+        true => "it is stopping".to_string(),
+        false => format!("it is stopping: {}", observed.message),
     }
 }
 

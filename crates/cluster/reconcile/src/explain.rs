@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::event::EventKind;
-use gantry_model::explain::NodeRejection;
+use gantry_model::explain::{Filter, NodeRejection};
 use gantry_model::object::{
     Availability, ConditionKind, NodeStatus, Replica, Rollout, RolloutState, Service, Suspension,
 };
@@ -11,10 +11,9 @@ use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::CronSpec;
 use gantry_model::volume_move::MovePhase;
 use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
-use gantry_scheduler::{FILTER_VOLUME_DATA, explain_removed_directory};
+use gantry_scheduler::explain_removed_directory;
 use gantry_state::State;
 
-use crate::blocker::Blocker;
 use crate::calendar::{local_time, next_run, time_zone};
 use crate::convergence::converged;
 use crate::names::{auxiliary_exit, display_name, last_exit, pod_name, replica_object};
@@ -254,7 +253,7 @@ fn volume_data_note(replica: &Replica) -> Option<&NodeRejection> {
     explanation
         .rejections
         .iter()
-        .find(|rejection| rejection.filter == FILTER_VOLUME_DATA)
+        .find(|rejection| rejection.filter == Filter::VolumeData)
 }
 
 /// Returns the disruption budget while replicas are being replaced by a rollout or a node drain.
@@ -337,9 +336,7 @@ fn explain_replica(state: &State, replica: &Replica) -> Diagnosis {
     reasons.extend(fence.iter().map(|(reason, _)| reason.clone()));
     if let Some(explanation) = &replica.explanation {
         reasons.push(explanation.summary.clone());
-        let by_nodes = Blocker::of(explanation).is_none();
-        let rejections = explanation.rejections.iter().filter(|_| by_nodes);
-        reasons.extend(rejections.map(|rejection| {
+        reasons.extend(explanation.rejections.iter().map(|rejection| {
             format!(
                 "{}: {} ({})",
                 rejection.filter,

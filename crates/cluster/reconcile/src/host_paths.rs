@@ -8,7 +8,7 @@ use std::path::Path;
 
 use gantry_model::object::Service;
 use gantry_model::spec::{LocalKind, Mode, MountKind, VolumeRule};
-use gantry_model::{Name, NodeId};
+use gantry_model::{Cause, Name, NodeId, Warning};
 use gantry_scheduler::meets_constraints;
 use gantry_state::State;
 
@@ -36,7 +36,7 @@ impl HostPath<'_> {
 /// Returns a warning for each service of the namespace that mounts a host path of another service, or a path below it, if one of
 /// them writes to it and their constraints allow different nodes. Global services and those with `volumes: ignore` are exempt.
 #[must_use]
-pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, String> {
+pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, Warning> {
     let services = state.services_in(namespace);
     let mounts: Vec<HostPath<'_>> = services.flat_map(|service| host_paths(state, service)).collect();
     let mut users: BTreeMap<&Path, Vec<&HostPath<'_>>> = BTreeMap::new();
@@ -49,13 +49,17 @@ pub fn host_path_warnings(state: &State, namespace: &Name) -> BTreeMap<Name, Str
         let enclosing = mount.path.ancestors().filter(|path| path.parent().is_some());
         let mut others = enclosing.filter_map(|path| users.get(path)).flatten();
         if let Some(other) = others.find(|other| mount.may_diverge_from(other)) {
-            let warning = format!(
-                "warning: shares host path {} with {}, but they may run on different nodes; use a named volume or constrain both to \
-                 one node; if the path is the same on all nodes, set x-gantry.placement.volumes to ignore",
+            let reason = format!(
+                "shares host path {} with {}, but they may run on different nodes; use a named volume or constrain both to \
+                 one node",
                 mount.path.display(),
                 other.service.name
             );
-            warnings.entry(mount.service.name.clone()).or_insert(warning);
+            let hint = "if the path is the same on all nodes, set x-gantry.placement.volumes to ignore";
+            let remedy = Some((Cause::LocalData, hint));
+            warnings
+                .entry(mount.service.name.clone())
+                .or_insert(Warning { reason, remedy });
         }
     }
     warnings

@@ -86,7 +86,7 @@ pub use autoscale::{
     Scaling,
 };
 pub use backoff::{BACKOFF_FIRST, BACKOFF_MAX};
-pub use blocker::{Blocker, blocked};
+pub use blocker::blocked;
 pub use budget::{disrupted_budget_members, drain_blocker, eviction_blocker};
 pub use calendar::{latest_run, local_time, next_run, time_zone};
 pub use convergence::{ServiceProgress, converged};

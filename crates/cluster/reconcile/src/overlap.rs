@@ -1,15 +1,20 @@
 //! Overlap of old and new replicas: when a rollout defaults to start-first, and what happens if both do not fit.
 
+use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Slot};
 use gantry_model::spec::{MountKind, PortMode, ServiceSpec, UpdateConfig, UpdateOrder};
-use gantry_scheduler::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE, eligible};
+use gantry_scheduler::eligible;
 
-use crate::blocker::Blocker;
 use crate::builder::PlanBuilder;
 use crate::{budget, strategy, volumes};
 
 /// Scheduler filters that a replica can pass once another replica of its service has left the node.
-const CAPACITY_FILTERS: [&str; 4] = ["cpu", "memory", FILTER_HOST_PORT, FILTER_MAX_PER_NODE];
+const CAPACITY_FILTERS: [Filter; 4] = [
+    Filter::Cpu,
+    Filter::Memory,
+    Filter::HostPort,
+    Filter::MaxReplicasPerNode,
+];
 
 /// The order of a rollout over `slots` slots. Stop-first that is only the default becomes start-first if one batch would stop
 /// every replica of a stateless service that takes requests.
@@ -69,7 +74,7 @@ fn has_host_port(spec: &ServiceSpec) -> bool {
 
 /// Whether the scheduler found no node for the replica.
 pub(crate) fn is_unschedulable(replica: &Replica) -> bool {
-    let refused = replica.explanation.as_deref().filter(|why| Blocker::of(why).is_none());
+    let refused = replica.explanation.as_deref();
     replica.is_active() && replica.node.is_none() && refused.is_some_and(|why| !why.rejections.is_empty())
 }
 
@@ -88,7 +93,7 @@ pub(crate) fn fits_instead(
         return false;
     };
     let mut rejections = pending.explanation.iter().flat_map(|why| &why.rejections);
-    if !rejections.any(|rejection| CAPACITY_FILTERS.contains(&rejection.filter.as_str())) {
+    if !rejections.any(|rejection| CAPACITY_FILTERS.contains(&rejection.filter)) {
         return false;
     }
     let stays =

@@ -39,7 +39,8 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         return PlacementStatus::Unreachable(format!("node {id} was removed").into());
     };
     if node.status == NodeStatus::Down {
-        return PlacementStatus::Unreachable(format!("node {} is down", node.name).into());
+        let message = format!("node {} is down", node.name);
+        return PlacementStatus::Unreachable(StopReason::new(StopCause::NodeDown, message));
     }
     if let Some(reason) = volumes::moved_away(builder.view.state, replica, builder.spec_of(replica.revision)) {
         return PlacementStatus::MustMigrate(reason.into());

@@ -4,12 +4,11 @@
 //! of the same name.
 
 use gantry_model::claim_volumes::{claim_of, resource_of};
-use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::explain::{Explanation, WaitReason};
 use gantry_model::object::{Node, Service, Slot, VolumeRecord};
 use gantry_model::spec::ServiceSpec;
 use gantry_state::{Key, Precondition, State, VolumeClaim};
 
-use crate::blocker::Blocker;
 use crate::{released, volumes};
 
 /// Explains that a claim that all pods of a service name does not exist.
@@ -31,9 +30,10 @@ pub(crate) fn slot_gate(state: &State, pod: (&Service, &ServiceSpec), slot: Slot
         let name: &str = &key.name;
         match state.resource(&key) {
             None => Some(not_found(name)),
-            Some(claim) if claim.metadata.deleted_at.is_some() => Some(waiting(
+            Some(claim) if claim.metadata.deleted_at.is_some() => Some(Explanation::new(
+                WaitReason::Claim,
                 format!("persistentvolumeclaim {name:?} is being deleted"),
-                "it is deleted when all pods that mount it have exited".to_string(),
+                "it is deleted when all pods that mount it have exited",
             )),
             Some(_) => rename_gate(state, volume).or_else(|| earlier_volume_gate(state, pod, slot, volume)),
         }
@@ -63,7 +63,8 @@ fn rename_gate(state: &State, volume: &VolumeClaim) -> Option<Explanation> {
         .volume(&volume.name)
         .filter(|record| record.renamed_from.is_some() && record.lost.is_none())?;
     let node = &state.node(record.node)?.name;
-    Some(waiting(
+    Some(Explanation::new(
+        WaitReason::Volume,
         format!("waiting for node {node} to rename the retained volume of the claim"),
         format!("if this lasts, `gantry volume ls --node {node}` shows whether another volume has its name"),
     ))
@@ -91,32 +92,25 @@ fn earlier_volume_gate(
     let node = &state.node(record.node)?.name;
     let (_, claim) = claim_of(&volume.name)?;
     Some(match record.deleted_at {
-        Some(_) => waiting(
+        Some(_) => Explanation::new(
+            WaitReason::Volume,
             format!("waiting for node {node} to remove the volume of an earlier claim {claim:?}"),
-            String::new(),
+            "",
         ),
-        None => waiting(
+        None => Explanation::new(
+            WaitReason::Volume,
             format!("waiting for node {node} to rename the retained volume of an earlier claim {claim:?}"),
-            "the node must be up, and no container may mount that volume".to_string(),
+            "the node must be up, and no container may mount that volume",
         ),
     })
 }
 
 /// Uses the words of the Kubernetes scheduler.
 fn not_found(claim: &str) -> Explanation {
-    let hint = "create the claim, and the pods start on an empty volume; if it was deleted, first recover its data with `gantry volume undelete`".to_string();
-    waiting(format!("persistentvolumeclaim {claim:?} not found"), hint)
-}
-
-fn waiting(summary: String, hint: String) -> Explanation {
-    Explanation {
+    let hint = "create the claim, and the pods start on an empty volume; if it was deleted, first recover its data with `gantry volume undelete`";
+    Explanation::new(
+        WaitReason::Claim,
+        format!("persistentvolumeclaim {claim:?} not found"),
         hint,
-        rejections: vec![NodeRejection {
-            filter: Blocker::Pending.filter().to_string(),
-            reason: summary.clone(),
-            nodes: Vec::new(),
-            count: 0,
-        }],
-        summary,
-    }
+    )
 }

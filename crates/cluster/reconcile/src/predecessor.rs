@@ -2,28 +2,17 @@
 //!
 //! **Invariant:** the new service starts only when the replicas that have its volumes or its stable pod names have exited.
 
-use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Service};
 use gantry_state::State;
-
-use crate::blocker::Blocker;
 
 /// Explains which deleted service the first replicas of `service` wait for, if any.
 pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     let mut others = state.services_in(&service.namespace);
     let runs = |old: &Service| state.replicas_of(old.id).any(Replica::holds_resources);
     let old = others.find(|old| precedes(old, service) && runs(old))?;
-    let reason = format!("the replicas of the deleted service {} to exit", old.name);
-    Some(Explanation {
-        summary: format!("waiting for {reason}"),
-        hint: String::new(),
-        rejections: vec![NodeRejection {
-            filter: Blocker::Pending.filter().to_string(),
-            reason,
-            nodes: Vec::new(),
-            count: 0,
-        }],
-    })
+    let summary = format!("waiting for the replicas of the deleted service {} to exit", old.name);
+    Some(Explanation::new(WaitReason::Service(Blocker::Pending), summary, ""))
 }
 
 /// Returns the services that may wait for `old`.

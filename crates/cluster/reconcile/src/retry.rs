@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use gantry_model::ReplicaId;
+use gantry_model::explain::Blocker;
 use gantry_model::object::{Replica, RolloutState, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::RestartCondition;
 use gantry_state::State;
 
-use crate::blocker::{Blocker, blocked};
+use crate::blocker::blocked;
 use crate::desired::was_scaled_in;
 use crate::names::{display_name, last_exit};
 

@@ -14,12 +14,12 @@
 //! **Invariant:** all progress is stored in [`Rollout`] and the replicas. Batches are timed by the leader's clock.
 
 use gantry_model::event::EventKind;
+use gantry_model::explain::Explanation;
 use gantry_model::object::{Replica, Rollout, RolloutKind, RolloutState, Service, Slot};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{FailureAction, UpdateConfig, UpdateOrder};
 use gantry_model::{DurationMs, ReplicaId, Timestamp, plural};
 
-use crate::blocker::Blocker;
 use crate::builder::PlanBuilder;
 use crate::claims::unclaimed;
 use crate::desired::was_scaled_in;
@@ -55,7 +55,7 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
 pub(crate) fn replace_obsolete(builder: &PlanBuilder<'_>, goals: &mut [(Slot, Goal)]) {
     let revision = builder.service.revision;
     let is_obsolete = |replica: &Replica| {
-        let is_blocked = replica.explanation.as_deref().and_then(Blocker::of).is_some();
+        let is_blocked = replica.explanation.as_deref().and_then(Explanation::blocker).is_some();
         replica.revision != revision && replica.node.is_none() && is_blocked
     };
     for (slot, goal) in goals {

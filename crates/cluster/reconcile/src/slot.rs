@@ -1,10 +1,10 @@
 //! Reconciles one slot of a service: creates, replaces and retires its replicas.
 
 use gantry_model::Timestamp;
+use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::UpdateOrder;
-use gantry_scheduler::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE};
 
 use crate::budget::Disruption;
 use crate::builder::{Disposition, PlanBuilder};
@@ -223,13 +223,14 @@ fn is_blocked_by_predecessor(builder: &PlanBuilder<'_>, successor: &Replica) -> 
         .iter()
         .flat_map(|explanation| &explanation.rejections);
     let bound = matches!(successor.slot, Slot::Node(_));
-    let mut filters = rejections.map(|rejection| rejection.filter.as_str());
+    let mut filters = rejections.map(|rejection| rejection.filter);
     // A pinned successor cannot use another node.
     let lacks_capacity = |filter| {
-        matches!(filter, "cpu" | "memory" | "generic_resource") && builder.is_pinned(successor.slot, successor.revision)
+        matches!(filter, Filter::Cpu | Filter::Memory | Filter::GenericResource)
+            && builder.is_pinned(successor.slot, successor.revision)
     };
     let its_own =
-        |filter| bound || filter == FILTER_HOST_PORT || filter == FILTER_MAX_PER_NODE || lacks_capacity(filter);
+        |filter| bound || filter == Filter::HostPort || filter == Filter::MaxReplicasPerNode || lacks_capacity(filter);
     overlap::is_unschedulable(successor) && filters.any(its_own)
 }
 

@@ -1,12 +1,13 @@
 //! Decides whether a service has converged, is progressing or has failed, as far as that does not depend on the time.
 
+use gantry_model::explain::Blocker;
 use gantry_model::object::{ConditionReason, Replica, Rollout, RolloutState, Service, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::plural;
 use gantry_model::spec::Replacement;
 use gantry_state::State;
 
-use crate::blocker::{Blocker, blocked};
+use crate::blocker::blocked;
 use crate::names::{display_name, not_serving_reason};
 use crate::retry::job_failure;
 use crate::tally::Tally;
@@ -81,7 +82,7 @@ pub(crate) fn verdict(state: &State, service: &Service, tally: &Tally<'_>) -> Ve
 pub(crate) fn suspended(state: &State, service: &Service) -> Option<Verdict> {
     if service.suspension? == Suspension::Starting {
         let gate = depends::start_gate(state, service).unwrap_or_default();
-        return Some(match Blocker::of(&gate) {
+        return Some(match gate.blocker() {
             Some(Blocker::Failed) => Verdict::Failed(ConditionReason::DependencyFailed, gate.summary),
             Some(Blocker::Promotion) => Verdict::Converged(ConditionReason::AwaitingPromotion, gate.summary),
             Some(Blocker::Pending) | None => Verdict::Progressing(ConditionReason::WaitingForDependency, gate.summary),

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::claim_volumes::claim_of;
 use gantry_model::explain::Explanation;
 use gantry_model::limits::VOLUME_GROUP_MAX;
 use gantry_model::object::{Availability, Node, NodeStatus, Replica, Service, Slot, VolumeRecord};
@@ -12,7 +13,7 @@ use gantry_model::spec::{
     DataKind, LocalKind, Mode, PortMode, ServiceAffinityRule, ServiceSpec, VOLUME_SLOT, VolumeRule,
 };
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ServiceId};
+use gantry_model::{ApiError, ByteSize, Cause, ErrorCode, MilliCpu, NodeId, ServiceId};
 use gantry_scheduler::{VolumeDemand, eligible, may_stay, meets_constraints};
 use gantry_state::{State, VolumeClaim};
 
@@ -231,7 +232,10 @@ fn shared_volume(service: &Service, spec: &ServiceSpec) -> Option<String> {
 fn describe<'a>(claims: impl IntoIterator<Item = &'a VolumeClaim>) -> String {
     let names: BTreeSet<String> = claims
         .into_iter()
-        .map(|claim| claim.kind.describe(&claim.name))
+        .map(|claim| match claim_of(&claim.name) {
+            Some((_, name)) => format!("volume claim {name}"),
+            None => claim.kind.describe(&claim.name),
+        })
         .collect();
     Vec::from_iter(names).join(", ")
 }
@@ -408,7 +412,7 @@ pub(crate) fn await_confirmation(
             "if that is your data, run '{} --node {node}'; otherwise 'gantry volume rm {name} --node {node}', or remove the node",
             copies::list_command(&record)
         ),
-        rejections: Vec::new(),
+        ..Explanation::default()
     })
 }
 
@@ -498,7 +502,8 @@ pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
     let group = Group::of(state, service, spec);
     if group.members.len() > VOLUME_GROUP_MAX {
         let reason = format!("shares node-local volumes with too many services: the limit is {VOLUME_GROUP_MAX}");
-        return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason)
+        return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason)
+            .caused_by(Cause::SharedVolume)
             .hint("use separate volumes, or set x-gantry.placement.volumes to ignore"));
     }
     let conflict = if is_scaled_to_zero(spec) {
@@ -513,8 +518,10 @@ pub fn check_volumes(state: &State, service: &Service) -> Result<(), ApiError> {
             .or_else(|| location_conflict(&group))
             .or_else(|| constraint_conflict(&group))
     };
-    conflict.map_or(Ok(()), |(reason, hint)| {
-        Err(ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint))
+    conflict.map_or(Ok(()), |(reason, hint, cause)| {
+        let mut error = ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(hint);
+        error.details.cause = cause;
+        Err(error)
     })
 }
 
@@ -541,11 +548,12 @@ fn check_volume_records(state: &State, service: &Service) -> Result<(), ApiError
     }
     let reason =
         format!("{count} replicas with {bytes} bytes of volume names and host paths each exceed the limit of 32 MiB");
-    Err(ApiError::new(ErrorCode::Invalid, service.object(), reason).hint("use fewer replicas or fewer writable mounts"))
+    Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason)
+        .hint("use fewer replicas or fewer writable mounts"))
 }
 
-/// A reason and a hint.
-type Conflict = (String, String);
+/// A reason, a hint, and the cause if the hint names a setting.
+type Conflict = (String, String, Option<Cause>);
 
 fn blue_green_conflict(state: &State, service: &Service) -> Option<Conflict> {
     let spec = &*service.spec;
@@ -555,6 +563,7 @@ fn blue_green_conflict(state: &State, service: &Service) -> Option<Conflict> {
         (
             reason,
             format!("use a rolling update; if the data is a cache, {OPT_OUT}"),
+            Some(Cause::LocalData),
         )
     })
 }
@@ -573,8 +582,7 @@ fn replica_conflict(service: &Service) -> Option<Conflict> {
     };
     Some((
         format!("its {count} replicas share the node-local volume {volume} and must run on one node, but {conflict_reason}"),
-        "give each replica its own volume with 'x-gantry: {per_slot: true}' on the volume, or use a network file system"
-            .to_string(),
+        "give each replica its own volume with 'x-gantry: {per_slot: true}' on the volume, or use a network file system".to_string(), Some(Cause::SharedVolume),
     ))
 }
 
@@ -591,7 +599,11 @@ fn anti_affinity_conflict(group: &Group<'_>) -> Option<Conflict> {
             "{} has anti-affinity to {}, but they share a node-local volume",
             service.name, other.service
         );
-        Some((reason, "remove the rule, or use a network file system".to_string()))
+        Some((
+            reason,
+            "remove the rule, or use a network file system".to_string(),
+            None,
+        ))
     })
 }
 
@@ -609,7 +621,7 @@ fn fencing_conflict(group: &Group<'_>) -> Option<Conflict> {
              it would stop in a network partition without a successor"
         );
         let hint = "set x-gantry.placement.volumes to stay for both services, or to prefer for both";
-        (reason, hint.to_string())
+        (reason, hint.to_string(), Some(Cause::LocalData))
     })
 }
 
@@ -649,7 +661,7 @@ fn location_conflict(group: &Group<'_>) -> Option<Conflict> {
             Some((other, elsewhere)) => format!("is pinned to two nodes, by {here} and by {}", place(other, elsewhere)),
             None => format!("is pinned by {here}, which {}", meets_constraints(node, spec).err()?),
         };
-        Some((reason, hint))
+        Some((reason, hint, Some(Cause::LocalData)))
     })
 }
 
@@ -685,5 +697,5 @@ fn constraint_conflict(group: &Group<'_>) -> Option<Conflict> {
         others.join(", ")
     );
     let hint = "change the constraints or node labels so that one node suits all, or use a network file system";
-    Some((reason, hint.to_string()))
+    Some((reason, hint.to_string(), None))
 }

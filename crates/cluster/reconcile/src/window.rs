@@ -4,6 +4,7 @@
 //!
 //! **Invariant:** if a surge is allowed, an old replica stops before its successor is available only if that cannot run beside it.
 
+use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Rollout, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Replacement, RolloutLimits, UpdateOrder};
@@ -15,7 +16,12 @@ use crate::progress::is_old_and_alive;
 use crate::{budget, overlap, rollout, strategy, volumes};
 
 /// Scheduler filters that a successor may pass once its predecessor has exited.
-const CONTENDED_FILTERS: [&str; 4] = ["cpu", "memory", "generic_resource", "service_affinity"];
+const CONTENDED_FILTERS: [Filter; 4] = [
+    Filter::Cpu,
+    Filter::Memory,
+    Filter::GenericResource,
+    Filter::ServiceAffinity,
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -191,7 +197,7 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
         let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
         replica.revision == to
             && overlap::is_unschedulable(replica)
-            && rejections.any(|rejection| CONTENDED_FILTERS.contains(&rejection.filter.as_str()))
+            && rejections.any(|rejection| CONTENDED_FILTERS.contains(&rejection.filter))
     };
     for state in states.iter().filter(|slot_state| slot_state.stage == Stage::Started) {
         let replicas = builder.slot(state.slot);

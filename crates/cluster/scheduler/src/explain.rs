@@ -1,12 +1,12 @@
 //! Aggregates per-node filter failures into one explanation, with the closest miss and a hint.
 
-use gantry_model::explain::{Explanation, NODES_NAMED_MAX, NodeRejection};
+use gantry_model::explain::{Explanation, Filter, NODES_NAMED_MAX, NodeRejection, WaitReason};
 use gantry_model::spec::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, ServiceSpec};
 use gantry_model::{ByteSize, MilliCpu, NodeId, Timestamp, plural};
 
 use crate::constraint::{StaticFilterFailure, describe};
 use crate::context::SchedulingContext;
-use crate::filter::{FILTER_HOST_PORT, FILTER_MAX_PER_NODE, FilterFailure};
+use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
 use crate::verbs::Verbs;
@@ -53,11 +53,8 @@ impl SchedulerCache {
             return explain_pinned(group, ctx);
         }
         if groups.is_empty() {
-            return Explanation {
-                summary: "no suitable node: the cluster has no nodes".to_string(),
-                hint: "join a node with 'gantry agent'".to_string(),
-                rejections: Vec::new(),
-            };
+            let summary = "no suitable node: the cluster has no nodes";
+            return Explanation::new(WaitReason::Unschedulable, summary, "join a node with 'gantry agent'");
         }
         groups.sort_by_key(|group| std::cmp::Reverse(group.count));
         let parts: Vec<String> = groups.iter().map(|group| summarise(group, ctx)).collect();
@@ -67,6 +64,7 @@ impl SchedulerCache {
                 .map(|group| group_hint(group, ctx))
                 .unwrap_or_default(),
             rejections: groups.iter().map(|group| rejection(group, ctx)).collect(),
+            reason: Some(WaitReason::Unschedulable),
         }
     }
 
@@ -152,6 +150,7 @@ impl SchedulerCache {
             summary: format!("cannot run on node {}: {}", used.name(), reason(&group, ctx)),
             hint: group_hint(&group, ctx),
             rejections: vec![rejection(&group, ctx)],
+            reason: Some(WaitReason::Unschedulable),
         }
     }
 }
@@ -163,7 +162,7 @@ pub fn explain_removed_directory(spec: &ServiceSpec, is_member: impl Fn(NodeId) 
     Some(Explanation {
         summary: format!("the project directory {source} was on node {node}, which was removed from the cluster"),
         hint: "to start without that data, run 'gantry delete' on the project and apply it again".to_string(),
-        rejections: Vec::new(),
+        ..Explanation::default()
     })
 }
 
@@ -197,6 +196,10 @@ fn explain_pinned(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> Expl
         summary: format!("waiting for node {name}{reason}: pinned by {what}"),
         hint: format!("{filter_hint}; if the data is a cache, set x-gantry.placement.volumes to prefer"),
         rejections: vec![rejection(group, ctx)],
+        reason: Some(WaitReason::Pinned {
+            node: name.to_string().into(),
+            data: what.as_str().into(),
+        }),
     }
 }
 
@@ -246,7 +249,7 @@ fn is_same_kind(first: &FilterFailure, two: &FilterFailure) -> bool {
 
 fn rejection(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> NodeRejection {
     NodeRejection {
-        filter: group.closest.0.filter_name().to_string(),
+        filter: group.closest.0.filter(),
         reason: reason(group, ctx),
         nodes: group.named.clone(),
         count: group.count,
@@ -330,7 +333,8 @@ fn summarise(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         ("nodes", "lack")
     };
     let what = match filter_failure {
-        FilterFailure::Cpu { .. } | FilterFailure::Memory { .. } => Some(filter_failure.filter_name()),
+        FilterFailure::Cpu { .. } => Some("cpu"),
+        FilterFailure::Memory { .. } => Some("memory"),
         FilterFailure::Generic { kind, .. } => Some(kind.as_str()),
         _ => None,
     };
@@ -433,27 +437,29 @@ fn group_hint(group: &FailureGroup<'_>, ctx: &SchedulingContext<'_>) -> String {
         FilterFailure::DiskPressure => {
             format!("free disk space on {name} (see 'gantry system df --node {name}'), or add a node")
         }
-        _ => filter_hint(filter_failure.filter_name()).to_string(),
+        _ => filter_hint(filter_failure.filter()).to_string(),
     }
 }
 
-fn filter_hint(filter: &str) -> &'static str {
+fn filter_hint(filter: Filter) -> &'static str {
     match filter {
-        "ready" => "restart the agent on that node, or add a node",
-        "constraint" => "label a node with 'gantry node update --label-add', or change the constraint",
-        "taint" => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
-        "platform" => "use an image for this platform, or add a node that runs it",
-        "device" => "add a node with that device, or have its vendor's toolkit write a CDI specification into /etc/cdi",
-        "volume" => "make the node with the volumes available again, or set x-gantry.placement.volumes to prefer",
-        "service_affinity" => "change the rule in x-gantry.placement.service_affinity, or add a node",
-        "cpu" | "memory" => "lower the reservation, free up resources, or add a node",
-        "generic_resource" => {
+        Filter::Ready => "restart the agent on that node, or add a node",
+        Filter::Constraint => "label a node with 'gantry node update --label-add', or change the constraint",
+        Filter::Taint => "tolerate the taint in x-gantry.placement.tolerations, or remove its label from a node",
+        Filter::Platform => "use an image for this platform, or add a node that runs it",
+        Filter::Device => {
+            "add a node with that device, or have its vendor's toolkit write a CDI specification into /etc/cdi"
+        }
+        Filter::Volume => "make the node with the volumes available again, or set x-gantry.placement.volumes to prefer",
+        Filter::ServiceAffinity => "change the rule in x-gantry.placement.service_affinity, or add a node",
+        Filter::Cpu | Filter::Memory => "lower the reservation, free up resources, or add a node",
+        Filter::GenericResource => {
             "free up the resource, add a node that has it, or overcommit it with the node label gantry.overcommit.KIND"
         }
-        "spread" => "free up resources in the domains with fewer replicas, or raise max_skew",
-        FILTER_HOST_PORT => "publish another port, publish it in ingress mode, or add a node",
-        FILTER_MAX_PER_NODE => "raise max_replicas_per_node, or add a node",
-        "address" => "add a node, or give nodes larger subnets",
+        Filter::Spread => "free up resources in the domains with fewer replicas, or raise max_skew",
+        Filter::HostPort => "publish another port, publish it in ingress mode, or add a node",
+        Filter::MaxReplicasPerNode => "raise max_replicas_per_node, or add a node",
+        Filter::Address => "add a node, or give nodes larger subnets",
         _ => "",
     }
 }

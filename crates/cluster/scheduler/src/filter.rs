@@ -2,6 +2,7 @@
 //!
 //! Filters run in the order of [`SchedulingContext::filter`]: first the node's record, then its allocations.
 
+use gantry_model::explain::Filter;
 use gantry_model::object::{Availability, NodeCondition, NodeStatus};
 use gantry_model::spec::{ServiceAffinityRule, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
@@ -13,11 +14,6 @@ use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
 use crate::nodes::Nodes;
 use crate::reservation::{HostPort, Reservation};
-
-/// The filter that rejects a node whose host port is in use.
-pub const FILTER_HOST_PORT: &str = "host_port";
-/// The filter that rejects a node at the service's per-node replica limit.
-pub const FILTER_MAX_PER_NODE: &str = "max_replicas_per_node";
 
 /// Why a node failed a filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,27 +54,27 @@ pub(crate) enum FilterFailure {
 
 impl FilterFailure {
     /// The filter's name.
-    pub(crate) const fn filter_name(&self) -> &'static str {
+    pub(crate) const fn filter(&self) -> Filter {
         match self {
-            Self::Removed | Self::Down => "ready",
-            Self::Paused | Self::Drained => "availability",
-            Self::DiskPressure => "disk_pressure",
-            Self::MemoryPressure => "memory_pressure",
-            Self::PidPressure => "pid_pressure",
-            Self::NetworkUnavailable => "network_unavailable",
-            Self::Static(StaticFilterFailure::Constraint(_)) => "constraint",
-            Self::Static(StaticFilterFailure::Taint(_)) => "taint",
-            Self::Static(StaticFilterFailure::Platform) => "platform",
-            Self::Static(StaticFilterFailure::Device(_)) => "device",
-            Self::Volume => "volume",
-            Self::ServiceAffinity(_) => "service_affinity",
-            Self::Cpu { .. } => "cpu",
-            Self::Memory { .. } => "memory",
-            Self::Generic { .. } => "generic_resource",
-            Self::Port(_) => FILTER_HOST_PORT,
-            Self::MaxPerNode { .. } => FILTER_MAX_PER_NODE,
-            Self::Address { .. } => "address",
-            Self::Skew(_) => "spread",
+            Self::Removed | Self::Down => Filter::Ready,
+            Self::Paused | Self::Drained => Filter::Availability,
+            Self::DiskPressure => Filter::DiskPressure,
+            Self::MemoryPressure => Filter::MemoryPressure,
+            Self::PidPressure => Filter::PidPressure,
+            Self::NetworkUnavailable => Filter::NetworkUnavailable,
+            Self::Static(StaticFilterFailure::Constraint(_)) => Filter::Constraint,
+            Self::Static(StaticFilterFailure::Taint(_)) => Filter::Taint,
+            Self::Static(StaticFilterFailure::Platform) => Filter::Platform,
+            Self::Static(StaticFilterFailure::Device(_)) => Filter::Device,
+            Self::Volume => Filter::Volume,
+            Self::ServiceAffinity(_) => Filter::ServiceAffinity,
+            Self::Cpu { .. } => Filter::Cpu,
+            Self::Memory { .. } => Filter::Memory,
+            Self::Generic { .. } => Filter::GenericResource,
+            Self::Port(_) => Filter::HostPort,
+            Self::MaxPerNode { .. } => Filter::MaxReplicasPerNode,
+            Self::Address { .. } => Filter::Address,
+            Self::Skew(_) => Filter::Spread,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::explain::{Explanation, Filter, NodeRejection};
 use gantry_model::id_map::IdMap;
 use gantry_model::spec::{Strategy, VolumeRule};
 use gantry_model::{NodeId, ReplicaId, Timestamp, plural};
@@ -42,9 +42,6 @@ pub struct PlacementReason {
     /// Another node on which the replica's volume data remains.
     pub data_on: Option<NodeId>,
 }
-
-/// The filter name under which a placement reports volume data that remains on another node.
-pub const FILTER_VOLUME_DATA: &str = "volumes";
 
 /// The rule by which a node was chosen among equals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -89,15 +86,15 @@ impl PlacementReason {
         summary.shrink_to_fit();
         Explanation {
             summary,
-            hint: String::new(),
             rejections: data_on.map(volume_data_note).into_iter().collect(),
+            ..Explanation::default()
         }
     }
 }
 
 fn volume_data_note(node: NodeId) -> NodeRejection {
     NodeRejection {
-        filter: FILTER_VOLUME_DATA.to_string(),
+        filter: Filter::VolumeData,
         reason:
             "the latest volume data remains there; here the replica started with an earlier replica's data, or none"
                 .to_string(),

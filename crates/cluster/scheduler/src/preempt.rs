@@ -6,10 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::object::{Replica, Slot, StopCause, StopReason};
+use gantry_model::object::{Replica, Slot, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Mode, ServiceAffinityRule};
-use gantry_model::{NodeId, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
 use crate::allocation::Allocation;
@@ -30,8 +30,8 @@ pub struct Preemption {
     pub node: NodeId,
     /// The victims, lowest priority first.
     pub victims: Vec<ReplicaId>,
-    /// Human-readable reason, such as `preempted by shop/db (priority 10)`.
-    pub reason: String,
+    /// Why the victims are stopped.
+    pub reason: StopReason,
 }
 
 impl Preemption {
@@ -42,7 +42,7 @@ impl Preemption {
         let op = |replica: &ReplicaId| Op::SetDesiredState {
             replica: *replica,
             desired: if serves(replica) { Desired::Drain } else { Desired::Stop },
-            reason: StopReason::new(StopCause::Preempted, self.reason.as_str()),
+            reason: self.reason.clone(),
         };
         self.victims.iter().map(op).collect()
     }
@@ -105,10 +105,7 @@ impl SchedulerCache {
         Some(Preemption {
             node: least.node,
             victims: least.replicas,
-            reason: format!(
-                "preempted by {}/{} (priority {priority})",
-                request.namespace, request.service_name
-            ),
+            reason: StopReason::preempted(ObjectRef::service(&request.namespace, &request.service_name), priority),
         })
     }
 

@@ -4,6 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::boxed_or_default::static_default;
+use crate::{BoxedOrDefault, ObjectRef};
+
 /// The category of an error. `rpc` maps it to gRPC codes and `cli` to exit codes, each in one place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -41,9 +44,81 @@ pub struct ApiError {
     /// Suggested next step; may be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hint: String,
-    /// The path and the reason of each invalid field, which `reason` also lists. Only set where the validation ran.
+    /// What the texts say, for code.
     #[serde(skip)]
-    pub fields: Box<[(String, String)]>,
+    pub details: BoxedOrDefault<ErrorDetails>,
+}
+
+/// The parts of an [`ApiError`] that code inspects. Most errors have none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ErrorDetails {
+    /// The affected object.
+    pub reference: Option<ObjectRef>,
+    /// The cause.
+    pub cause: Option<Cause>,
+    /// The path and the reason of each invalid field, which the error's reason also lists. Only set where the validation ran.
+    pub fields: Vec<(String, String)>,
+}
+
+static_default!(ErrorDetails);
+
+/// The causes of errors and warnings that code reacts to, or that the APIs word differently.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Cause {
+    /// The server's history no longer reaches a resource version.
+    VersionTooOld,
+    /// The request had no effect, and should be repeated later.
+    Overloaded,
+    /// The caller joined after the state that the cluster was recovered from.
+    LostIdentity,
+    /// The autoscaler owns the number of replicas.
+    Autoscaled,
+    /// A quota allows fewer replicas.
+    ReplicaQuota {
+        /// The replicas of the namespace after the write.
+        requested: u64,
+        /// The quota.
+        limit: u64,
+    },
+    /// Another quota is exceeded.
+    Quota,
+    /// A quota requires a reservation.
+    ReservationRequired,
+    /// A quota requires a limit.
+    LimitRequired,
+    /// Replicas share a node-local volume.
+    SharedVolume,
+    /// Node-local data restricts the placement or the update order.
+    LocalData,
+    /// A name or a port belongs to another object.
+    Taken,
+    /// No virtual address is left.
+    NoAddress,
+}
+
+/// Something that was accepted, but may not have the intended effect.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Warning {
+    /// What happens; lower case, no full stop.
+    pub reason: String,
+    /// The cause, and the native API's hint for it.
+    pub remedy: Option<(Cause, &'static str)>,
+}
+
+impl From<String> for Warning {
+    fn from(reason: String) -> Self {
+        Self { reason, remedy: None }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.remedy {
+            Some((_, hint)) => write!(formatter, "{}; {hint}", self.reason),
+            None => formatter.write_str(&self.reason),
+        }
+    }
 }
 
 impl ApiError {
@@ -54,8 +129,35 @@ impl ApiError {
             object: object.into(),
             reason: reason.into(),
             hint: String::new(),
-            fields: Box::default(),
+            details: BoxedOrDefault::default(),
         }
+    }
+
+    /// Like [`ApiError::new`], for an object that a front end may name differently.
+    pub fn about(code: ErrorCode, object: ObjectRef, reason: impl Into<String>) -> Self {
+        let mut error = Self::new(code, object.to_string(), reason);
+        error.details.reference = Some(object);
+        error
+    }
+
+    /// Sets the cause.
+    #[must_use]
+    pub fn caused_by(mut self, cause: Cause) -> Self {
+        self.details.cause = Some(cause);
+        self
+    }
+
+    /// Sets the invalid fields.
+    #[must_use]
+    pub fn fields(mut self, fields: impl IntoIterator<Item = (String, String)>) -> Self {
+        self.details.fields = fields.into_iter().collect();
+        self
+    }
+
+    /// Returns whether the error has this cause.
+    #[must_use]
+    pub fn is(&self, cause: &Cause) -> bool {
+        self.details.cause.as_ref() == Some(cause)
     }
 
     /// Sets the hint.

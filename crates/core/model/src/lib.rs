@@ -48,7 +48,7 @@ pub mod version;
 pub mod volume_copy;
 pub mod volume_move;
 
-pub use api_error::{ApiError, ErrorCode};
+pub use api_error::{ApiError, Cause, ErrorCode, ErrorDetails, Warning};
 pub use boxed_or_default::{BoxedOrDefault, StaticDefault};
 pub use bytes64::Bytes64;
 pub use engine_event::{EngineEvent, Subject};

@@ -158,6 +158,22 @@ pub enum Health {
     Unhealthy,
 }
 
+/// The reasons for the state of a container or replica that its phase, exit and health do not show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StateReason {
+    /// The container waits for something that its spec requires, such as a secret.
+    ConfigError,
+    /// The container could not be prepared or started, and that is retried.
+    CreateError,
+    /// A health check or probe of the running container is failing.
+    CheckFailing,
+    /// The replica is stopping on request.
+    Stopping,
+    /// The replica is stopping or has stopped, because its node has lost its lease.
+    LeaseLost,
+}
+
 /// The status that an agent last reported for a replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -173,6 +189,9 @@ pub struct Observed {
     /// Human-readable reason for the phase.
     #[serde(default, skip_serializing_if = "Text::is_empty")]
     pub message: Text,
+    /// What `message` reports, if code depends on that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<StateReason>,
     /// Host PID of the container's first process, while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid: Option<NonZeroU32>,
@@ -275,6 +294,7 @@ impl Observed {
             last_exit: *self.last_exit,
             health: self.health,
             message: self.message.clone(),
+            reason: self.reason,
         }]
     }
 }
@@ -305,6 +325,9 @@ pub struct ObservedContainer {
     /// Why it is not ready.
     #[serde(default, skip_serializing_if = "Text::is_empty")]
     pub message: Text,
+    /// What `message` reports, if code depends on that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<StateReason>,
 }
 
 static_default!(Vec<ObservedContainer>);
@@ -345,6 +368,7 @@ impl ObservedContainer {
             last_exit: None,
             health: Health::None,
             message: Text::default(),
+            reason: None,
         }
     }
 

@@ -6,7 +6,7 @@ use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_model::event::{Event, EventKind, Severity};
 use gantry_model::object::{Replica, StopCause};
-use gantry_model::phase::Phase;
+use gantry_model::phase::{Phase, StateReason};
 use gantry_model::resource::Kind;
 use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use gantry_state::{Change, Key, Object as Record, Op, State, Table};
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use self::subject::Subjects;
 use crate::handler::Renderer;
-use crate::workloads::problems::{self, NODE_NOT_READY, PREEMPTED};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid, wording};
+use crate::workloads::problems::{self, Reason};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, messages, uid};
 
 /// How long a created event is kept at least, as in kube-apiserver (`--event-ttl`).
 const RETENTION: DurationMs = DurationMs::secs(3600);
@@ -181,14 +181,16 @@ fn entry(event: &Event) -> Option<Entry> {
     })
 }
 
-fn problem_name(reason: &str, replica: ReplicaId) -> String {
-    format!("{NAME_PREFIX}{}.{replica}", reason.to_ascii_lowercase())
+fn problem_name(reason: Reason, replica: ReplicaId) -> String {
+    format!("{NAME_PREFIX}{}.{replica}", reason.name().to_ascii_lowercase())
 }
 
 /// Returns the replica if this is the name of one of its possible problems.
 fn problem_of(key: &ObjectKey) -> Option<ReplicaId> {
     let (reason, id) = key.name.strip_prefix(NAME_PREFIX)?.split_once('.')?;
-    let is_known = problems::REASONS.iter().any(|known| known.eq_ignore_ascii_case(reason));
+    let is_known = Reason::ALL
+        .iter()
+        .any(|known| known.name().eq_ignore_ascii_case(reason));
     id.parse().ok().filter(|_| is_known)
 }
 
@@ -234,12 +236,16 @@ fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<Vie
     let mut all = problems::of(state, replica).into_iter();
     let warning = all.find(|warning| problem_name(warning.reason, replica.id) == key.name)?;
     Some(View {
-        uid: uid::of_view(replica.id.0, warning.reason),
+        uid: uid::of_view(replica.id.0, &warning.reason.name()),
         involved: subject::pod(state, replica),
-        reason: warning.reason.to_string(),
-        source: KUBELET,
+        reason: warning.reason.name(),
+        source: match warning.reason {
+            Reason::Waiting | Reason::Preempted | Reason::FailedScheduling => SCHEDULER,
+            Reason::NodeNotReady => NODE_CONTROLLER,
+            Reason::Failed | Reason::BackOff | Reason::Unhealthy => KUBELET,
+        },
         message: warning.message,
-        is_warning: warning.reason != problems::WAITING,
+        is_warning: warning.reason != Reason::Waiting,
         at: warning.at,
     })
 }
@@ -256,7 +262,7 @@ fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Re
         EventKind::Pause => "cordoned".to_string(),
         EventKind::Active => "uncordoned".to_string(),
         EventKind::Deleted => "deleted".to_string(),
-        _ => ended.map_or_else(|| event.message.clone(), wording::outcome),
+        _ => ended.map_or_else(|| event.message.clone(), messages::outcome),
     };
     let message = if message.is_empty() {
         event.kind.to_string()
@@ -303,11 +309,9 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
 /// Returns the reason of a stop that no user has asked for.
 fn forced_stop(replica: &Replica) -> Option<(&'static str, &'static str)> {
     let reason = Some(&replica.desired_reason).filter(|_| replica.observed.phase == Phase::Stopped)?;
-    if reason.is(StopCause::Preempted) {
-        return Some((PREEMPTED, SCHEDULER));
+    match (reason.cause(), replica.observed.reason) {
+        (Some(StopCause::Preempted), _) => Some(("Preempted", SCHEDULER)),
+        (Some(StopCause::NodeDown), _) | (_, Some(StateReason::LeaseLost)) => Some(("NodeNotReady", NODE_CONTROLLER)),
+        _ => None,
     }
-    let text = reason.to_string();
-    let is_fenced = replica.observed.message.ends_with("the node lost its lease");
-    (is_fenced || (text.starts_with("node ") && text.ends_with(" is down")))
-        .then_some((NODE_NOT_READY, NODE_CONTROLLER))
 }

@@ -17,6 +17,7 @@ pub mod handler;
 
 mod lengths;
 
+mod messages;
 pub mod namespaces;
 
 mod nodes;
@@ -44,8 +45,6 @@ pub mod uid;
 pub mod version;
 
 mod webhooks;
-
-mod wording;
 
 pub mod workloads;
 

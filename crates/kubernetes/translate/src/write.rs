@@ -9,7 +9,7 @@ use gantry_leader::admission::{self, Decision, policy};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
 
-use crate::wording;
+use crate::messages;
 
 /// Maximum number of warnings of one request. Each becomes a response header.
 const WARNINGS_MAX: usize = 32;
@@ -71,8 +71,8 @@ impl<'a> Write<'a> {
     /// # Errors
     /// See [`Self::add`].
     pub fn add_decision(&mut self, decision: Decision) -> Result<(), Status> {
-        for warning in decision.warnings() {
-            self.warn(wording::message(&warning));
+        for warning in decision.changes.iter().flat_map(|change| &change.warnings) {
+            self.warn(messages::warning(warning));
         }
         self.add(decision.transaction)
     }
@@ -159,7 +159,7 @@ impl<'a> Write<'a> {
 /// Converts an error of the native API about an object. 503 means that a retry may succeed.
 #[must_use]
 pub fn status_of(resource: &ResourceType, name: &str, error: &ApiError) -> Status {
-    let message = wording::error(name, error);
+    let message = messages::error(name, error);
     match error.code {
         // A 404 or 409 would be taken to be about the object itself.
         ErrorCode::Invalid | ErrorCode::NotFound | ErrorCode::AlreadyExists | ErrorCode::Conflict => {

@@ -20,7 +20,7 @@ mod state;
 mod termination;
 
 use gantry_model::container::HealthResult;
-use gantry_model::phase::{Exit, Health};
+use gantry_model::phase::{Exit, Health, StateReason};
 use gantry_model::spec::HealthCheck;
 use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,9 @@ pub struct ContainerMachine {
     message: String,
     /// The last failure of a check or hook. Cleared when the container is ready.
     check_message: String,
+    /// What the latest of the two messages reports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    reason: Option<StateReason>,
     /// Number of restarts whose delay has passed.
     restarts: u32,
     backoff: RestartTracker,
@@ -89,7 +92,10 @@ impl ContainerMachine {
             ContainerEvent::Paused(is_paused) => self.is_paused = is_paused && self.has_process(),
             ContainerEvent::Prepared { image_health } => actions.extend(self.on_prepared(image_health, policy)),
             ContainerEvent::PrepareFailed(failure) => self.on_prepare_failed(failure, policy, now),
-            ContainerEvent::PrepareBlocked(reason) if self.is_preparing() => self.message = reason,
+            ContainerEvent::PrepareBlocked(message) if self.is_preparing() => {
+                self.message = message;
+                self.reason = Some(StateReason::ConfigError);
+            }
             ContainerEvent::PrepareBlocked(_) => {}
             ContainerEvent::Started { attempt, .. }
             | ContainerEvent::StartFailed { attempt, .. }
@@ -116,6 +122,7 @@ impl ContainerMachine {
         }
         if self.is_ready() {
             self.check_message.clear();
+            self.reason = None;
         }
         actions
     }
@@ -251,6 +258,15 @@ impl ContainerMachine {
         }
     }
 
+    /// Returns what [`Self::message`] reports, if code depends on that.
+    #[must_use]
+    pub fn reason(&self) -> Option<StateReason> {
+        self.reason.filter(|reason| match reason {
+            StateReason::CheckFailing => self.is_running(),
+            _ => matches!(self.stage, Stage::Preparing { .. }),
+        })
+    }
+
     /// Returns whether a check of the current run must succeed before the container is ready.
     pub(crate) fn has_readiness_check(&self) -> bool {
         self.checks.decide_readiness()
@@ -260,6 +276,7 @@ impl ContainerMachine {
     pub(crate) fn reset(&mut self) {
         self.stage = Stage::Idle;
         self.message.clear();
+        self.reason = None;
     }
 
     fn on_start(&mut self) -> Option<ContainerAction> {
@@ -321,6 +338,7 @@ impl ContainerMachine {
         self.attempt = Attempt(self.attempt.0 + 1);
         self.stage = Stage::Starting;
         self.message.clear();
+        self.reason = None;
         Some(ContainerAction::Start(self.attempt))
     }
 
@@ -340,7 +358,10 @@ impl ContainerMachine {
             Verdict::Failed(message) if policy.role != Role::Standalone => {
                 return Some(self.fail(message, policy, now));
             }
-            Verdict::Unready(message) | Verdict::Failed(message) => self.check_message = message,
+            Verdict::Unready(message) | Verdict::Failed(message) => {
+                self.check_message = message;
+                self.reason = Some(StateReason::CheckFailing);
+            }
         }
         None
     }

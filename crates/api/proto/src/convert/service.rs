@@ -34,13 +34,23 @@ enumeration! { object::RolloutState => api::RolloutState { Running, Paused, Comp
 
 message! { object::AcknowledgedFailure => api::AcknowledgedFailure { replica, until as until_ms } }
 
-message! { explain::Explanation => api::Explanation { summary, hint, rejections } }
+message! { explain::Explanation => api::Explanation { summary, hint, rejections } except { reason: None } }
 
 message! { object::Exposure => api::Exposure { revision, ports, ingress } }
 
 message! { object::JobOutcome => api::JobOutcome { at as at_ms, failure } }
 
 message! { explain::NodeRejection => api::NodeRejection { filter, reason, nodes, count } }
+
+impl Convert<String> for explain::Filter {
+    fn to_proto(&self) -> String {
+        self.to_string()
+    }
+
+    fn from_proto(name: String) -> Result<Self, DecodeError> {
+        Ok(name.as_str().into())
+    }
+}
 
 message! { object::RevisionRecord => api::RevisionRecord { service, number, spec, created_at as created_at_ms, cause } }
 
@@ -63,13 +73,13 @@ enumeration! { phase::Desired => api::Desired { Run, Drain, Stop, Remove } defau
 
 message! { phase::Observed => api::Observed {
     phase, sequence, ready, message, pid, started_at as started_at_ms, ready_since as ready_since_ms, restarts,
-    last_exit, health, containers, at as at_ms,
+    last_exit, health, containers, at as at_ms, reason,
 } }
 
 message! { object::Relocation => api::Relocation { since as since_ms, reason, cancelled } }
 
 enumeration! { object::StopCause => api::StopCause {
-    ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other, VolumeMoved,
+    ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other, VolumeMoved, NodeDown,
 } }
 
 enumeration! { phase::Phase => api::Phase {
@@ -81,8 +91,10 @@ message! { phase::Exit => api::Exit { code, oom_killed, at as at_ms } }
 enumeration! { phase::Health => api::Health { None, Starting, Healthy, Unhealthy } default None }
 
 message! { phase::ObservedContainer => api::ObservedContainer {
-    name, state, ready, restarts, started_at as started_at_ms, last_exit, health, message,
+    name, state, ready, restarts, started_at as started_at_ms, last_exit, health, message, reason,
 } }
+
+enumeration! { phase::StateReason => api::StateReason { ConfigError, CreateError, CheckFailing, Stopping, LeaseLost } }
 
 enumeration! { phase::RunState => api::RunState { Waiting, Running, Terminated } default Waiting }
 

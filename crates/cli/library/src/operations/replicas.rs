@@ -6,7 +6,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
-use gantry_model::object::{NodeStatus, Replica, Slot};
+use gantry_model::object::{NodeStatus, Replica, ReplicaStatus, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::{ApiError, NodeId, Timestamp};
 
@@ -134,7 +134,7 @@ fn table(
             None => (
                 replica.observed.phase.to_string(),
                 status(&replica, now),
-                message(&replica),
+                replica.status_message().into_owned(),
             ),
         };
         // Field names as in `docker service ps`.
@@ -179,7 +179,8 @@ pub fn short_name(replica: &Replica, nodes: &BTreeMap<NodeId, String>) -> String
 /// `running 3m (healthy)`, `failed 2h ago (exit 1)`.
 fn status(replica: &Replica, now: Timestamp) -> String {
     let observed = &replica.observed;
-    if let Some(exit) = exit_before_restart(replica) {
+    let status = replica.status(false);
+    if let ReplicaStatus::Restarting(exit) = status {
         return format!("restarting {}{}", age::short(now.since(exit.at)), exit_suffix(&exit));
     }
     let since = match observed.phase {
@@ -190,11 +191,10 @@ fn status(replica: &Replica, now: Timestamp) -> String {
         Phase::Running => age::short(now.since(observed.started_at.get().unwrap_or(observed.at))),
         Phase::Completed | Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => age::ago(now, observed.at),
     };
-    let phase = match replica.desired {
-        Desired::Run => observed.phase.to_string(),
-        Desired::Drain if !observed.phase.is_terminal() => "draining".to_string(),
-        Desired::Stop | Desired::Remove if !observed.phase.is_terminal() => "stopping".to_string(),
-        Desired::Drain | Desired::Stop | Desired::Remove => observed.phase.to_string(),
+    let phase = match status {
+        ReplicaStatus::Draining => "draining".to_string(),
+        ReplicaStatus::Stopping => "stopping".to_string(),
+        _ => observed.phase.to_string(),
     };
     let awaited = observed
         .containers
@@ -218,35 +218,11 @@ fn status(replica: &Replica, now: Timestamp) -> String {
     format!("{phase} {since}{detail}")
 }
 
-/// Returns the last exit of a replica whose container is waiting to be restarted.
-pub fn exit_before_restart(replica: &Replica) -> Option<gantry_model::phase::Exit> {
-    let observed = &replica.observed;
-    let awaits_restart = observed.phase == Phase::Running && !observed.ready && replica.desired == Desired::Run;
-    let exit = observed.last_exit.filter(|_| awaits_restart)?;
-    (Some(exit.at) > observed.started_at.get()).then_some(exit)
-}
-
 fn exit_suffix(exit: &gantry_model::phase::Exit) -> String {
     if exit.oom_killed {
         return " (out of memory)".to_string();
     }
     format!(" (exit {})", exit.code)
-}
-
-/// Returns the agent's message, or else the reason why the replica is pending, or else the reason for its desired
-/// state.
-pub fn message(replica: &Replica) -> String {
-    let pending = replica
-        .explanation
-        .as_ref()
-        .filter(|_| replica.observed.phase == Phase::Pending);
-    if !replica.observed.message.is_empty() {
-        return replica.observed.message.to_string();
-    }
-    pending.map_or_else(
-        || replica.desired_reason.to_string(),
-        |explanation| explanation.summary.clone(),
-    )
 }
 
 const fn desired_name(desired: Desired) -> &'static str {

@@ -121,6 +121,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
                 kind: "service",
                 name: service.name.to_string(),
                 details: Vec::new(),
+                warnings: Vec::new(),
                 rollout: false,
             });
         }

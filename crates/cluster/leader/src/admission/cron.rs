@@ -35,8 +35,10 @@ pub fn control_cron(
     action: CronAction,
 ) -> Result<(Decision, Option<Name>), ApiError> {
     let Some(cron) = &service.spec.cron else {
-        return Err(ApiError::new(ErrorCode::Invalid, service.object(), "is not a cron job")
-            .hint("cron jobs have x-gantry.cron in their manifest: see 'gantry cron ls'"));
+        return Err(
+            ApiError::about(ErrorCode::Invalid, service.reference(), "is not a cron job")
+                .hint("cron jobs have x-gantry.cron in their manifest: see 'gantry cron ls'"),
+        );
     };
     let mut builder = TransactionBuilder::new(state, env);
     let suspend = match action {
@@ -82,9 +84,9 @@ fn run(mut builder: TransactionBuilder<'_>, service: &Service) -> Result<(Decisi
     let now = builder.env.now();
     let is_free = |name: &Name| builder.state.service_named(&service.namespace, name).is_none();
     let name = names(service, now).find(is_free).ok_or_else(|| {
-        ApiError::new(
+        ApiError::about(
             ErrorCode::Conflict,
-            service.object(),
+            service.reference(),
             "was run too often in this minute",
         )
         .hint("try again in the next minute")

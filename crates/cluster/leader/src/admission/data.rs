@@ -133,6 +133,7 @@ fn change(action: Action, kind: DataKind, name: &Name) -> Change {
         kind: kind_name(kind),
         name: name.to_string(),
         details: Vec::new(),
+        warnings: Vec::new(),
         rollout: false,
     }
 }
@@ -279,7 +280,7 @@ pub(super) fn check_mounts(builder: &TransactionBuilder<'_>) -> Result<(), ApiEr
                     None => ("was deleted".to_string(), "apply a manifest with the wanted content"),
                 };
                 let reason = format!("{kind} '{}' {reason}", mount.source);
-                return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason).hint(hint));
+                return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason).hint(hint));
             }
         }
     }

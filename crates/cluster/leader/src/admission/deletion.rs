@@ -136,6 +136,7 @@ fn delete_frontends(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
                 kind: kind_name,
                 name: resource.metadata.name.to_string(),
                 details: Vec::new(),
+                warnings: Vec::new(),
                 rollout: false,
             });
             builder.require.push(unchanged(state, Key::Resource(resource.key())));
@@ -160,6 +161,7 @@ pub(crate) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: 
         kind: "service",
         name: service.name.to_string(),
         details: vec![why.unwrap_or("deleted").to_string()],
+        warnings: Vec::new(),
         rollout: false,
     });
     service.deleting = true;

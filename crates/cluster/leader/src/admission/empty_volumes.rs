@@ -149,7 +149,7 @@ pub fn warn(state: &State, application: &Application, visibility: Visibility, de
     }
     decision.transaction.ops.extend(events);
     for (name, warning) in warnings {
-        decision.warn(name, &warning);
+        decision.warn(name, warning);
     }
 }
 

@@ -47,7 +47,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerReference;
-use gantry_model::{Name, ObjectRef, Timestamp};
+use gantry_model::{Name, ObjectRef, Timestamp, Warning};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
 use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
 pub use images::require_project_files;
@@ -66,6 +66,8 @@ pub struct Change {
     pub name: String,
     /// One line per changed field.
     pub details: Vec<String>,
+    /// What may not have the intended effect.
+    pub warnings: Vec<Warning>,
     /// Whether replicas are replaced.
     pub rollout: bool,
 }
@@ -94,9 +96,6 @@ pub struct Decision {
     pub changes: Vec<Change>,
 }
 
-/// Marks a line of [`Change::details`] as a warning.
-pub(crate) const WARNING: &str = "warning: ";
-
 impl From<Transaction> for Decision {
     fn from(transaction: Transaction) -> Self {
         let changes = Vec::new();
@@ -105,14 +104,11 @@ impl From<Transaction> for Decision {
 }
 
 impl Decision {
-    /// Returns the warnings among the details of the changes.
+    /// Returns the warnings of all changes, in the words of the native API.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let details = self.changes.iter().flat_map(|change| &change.details);
-        details
-            .filter_map(|line| line.strip_prefix(WARNING))
-            .map(str::to_string)
-            .collect()
+        let warnings = self.changes.iter().flat_map(|change| &change.warnings);
+        warnings.map(Warning::to_string).collect()
     }
 
     /// Adds a warning about a namespace.
@@ -121,26 +117,27 @@ impl Decision {
             action: Action::Unchanged,
             kind: "namespace",
             name: namespace.to_string(),
-            details: vec![format!("{WARNING}{warning}")],
+            details: Vec::new(),
+            warnings: vec![warning.to_string().into()],
             rollout: false,
         });
     }
 
     /// Adds a warning about an updated service.
-    fn warn(&mut self, service: &Name, warning: &str) {
-        let line = format!("{WARNING}{warning}");
+    fn warn(&mut self, service: &Name, warning: impl Into<Warning>) {
         let name = service.to_string();
         match self
             .changes
             .iter_mut()
             .find(|change| change.kind == "service" && change.name == name)
         {
-            Some(change) => change.details.push(line),
+            Some(change) => change.warnings.push(warning.into()),
             None => self.changes.push(Change {
                 action: Action::Update,
                 kind: "service",
                 name,
-                details: vec![line],
+                details: Vec::new(),
+                warnings: vec![warning.into()],
                 rollout: true,
             }),
         }

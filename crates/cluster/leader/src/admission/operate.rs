@@ -5,7 +5,7 @@ use gantry_model::container::PullPolicy;
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Cause, ErrorCode, Name};
 use gantry_state::{Key, Op, Precondition, State};
 
 use super::services::update_service;
@@ -58,24 +58,25 @@ fn set_count(
         let min = autoscale.min;
         let max = autoscale.max;
         let reason = format!("is autoscaled between {min} and {max} replicas");
-        return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason)
+        return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason)
+            .caused_by(Cause::Autoscaled)
             .hint("change x-gantry.autoscale in the manifest and apply it"));
     }
     let mut spec = ServiceSpec::clone(&service.spec);
     match &mut spec.mode {
         Mode::Replicated { replicas: wanted } => *wanted = replicas,
         Mode::Global | Mode::GlobalJob => {
-            return Err(ApiError::new(
+            return Err(ApiError::about(
                 ErrorCode::Invalid,
-                service.object(),
+                service.reference(),
                 "is global: it has one replica per eligible node",
             )
             .hint("constrain it to fewer nodes, or apply it as replicated under another name"));
         }
         Mode::ReplicatedJob { .. } => {
-            return Err(ApiError::new(
+            return Err(ApiError::about(
                 ErrorCode::Invalid,
-                service.object(),
+                service.reference(),
                 "is a job: its completions are part of its spec",
             )
             .hint("change its replicas in the manifest and apply it under another name"));
@@ -89,7 +90,7 @@ fn set_count(
     }
     let mut decision = builder.finish();
     if let Some(warning) = volumes::second_writer_warning(service, replicas) {
-        decision.warn(&service.name, &warning);
+        decision.warn(&service.name, warning);
     }
     let template = &service.spec.template;
     let has_hooks = |main: &Container| {
@@ -102,7 +103,7 @@ fn set_count(
     if replicas > before.max(1) && template.containers.iter().any(has_hooks) {
         decision.warn(
             &service.name,
-            "its pre_start hooks run in each new replica, possibly at the same time",
+            "its pre_start hooks run in each new replica, possibly at the same time".to_string(),
         );
     }
     Ok(decision)
@@ -127,7 +128,7 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
         };
         if name.is_empty() {
             let reason = format!("environment entry '{entry}' has no name");
-            return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason)
+            return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason)
                 .hint("use NAME=VALUE, or NAME to remove the variable"));
         }
         set_variable(&mut spec, name, value);
@@ -220,12 +221,12 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
                 0 => "has no earlier revision to roll back to".to_string(),
                 number => format!("has no revision {number}"),
             };
-            ApiError::new(ErrorCode::NotFound, service.object(), reason)
+            ApiError::about(ErrorCode::NotFound, service.reference(), reason)
                 .hint(format!("available revisions: {}", list.join(", ")))
         })?;
     if record.number == service.revision {
         let reason = format!("is already at revision {}", record.number);
-        return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason));
+        return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason));
     }
     let mut builder = TransactionBuilder::new(state, env);
     let key = Key::Service(service.id);
@@ -243,7 +244,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
     volumes::check_conflicts(&builder)?;
     let mut decision = builder.finish();
     if let Some(warning) = gantry_reconcile::rollback_warning(state, service, record.number) {
-        decision.warn(&service.name, &warning);
+        decision.warn(&service.name, warning);
     }
     Ok(decision)
 }

@@ -15,9 +15,8 @@ use super::{frontends, unchanged};
 /// Fails if a finalizer is added to a deleted object, or the uid of a new owner is not that of the named object.
 pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested: &ObjectMeta) -> Result<(), ApiError> {
     check_label_keys(object, stored, requested)?;
-    let invalid = |field: &str, reason: String| ApiError {
-        fields: [(field.to_string(), reason.clone())].into(),
-        ..ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}"))
+    let invalid = |field: &str, reason: String| {
+        ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}")).fields([(field.to_string(), reason)])
     };
     if let Some(stored) = stored.filter(|stored| stored.deleted_at.is_some())
         && requested

@@ -39,7 +39,7 @@ pub fn rollout_action(
 ) -> Result<Decision, ApiError> {
     let open = |rollout: &&Rollout| matches!(rollout.state, RolloutState::Running | RolloutState::Paused);
     let rollout = service.rollout.as_deref().filter(open).ok_or_else(|| {
-        ApiError::new(ErrorCode::Conflict, service.object(), "has no rollout in progress").hint(
+        ApiError::about(ErrorCode::Conflict, service.reference(), "has no rollout in progress").hint(
             "list rollouts with 'gantry service ls', or return to an earlier revision with 'gantry service rollback'",
         )
     })?;
@@ -66,7 +66,7 @@ pub fn rollout_action(
 fn abort(state: &State, env: &dyn Env, service: &Service, rollout: &Rollout) -> Result<Decision, ApiError> {
     if rollout.kind == RolloutKind::Rollback || rollout.from == rollout.to || rollout.from == 0 {
         return Err(
-            ApiError::new(ErrorCode::Conflict, service.object(), "is already rolling back")
+            ApiError::about(ErrorCode::Conflict, service.reference(), "is already rolling back")
                 .hint("specify a revision: 'gantry service rollback --to REVISION'"),
         );
     }
@@ -75,9 +75,9 @@ fn abort(state: &State, env: &dyn Env, service: &Service, rollout: &Rollout) -> 
 
 fn pause(service: &Service, rollout: &mut Rollout, env: &dyn Env) -> Result<(EventKind, String), ApiError> {
     if rollout.state == RolloutState::Paused {
-        return Err(ApiError::new(
+        return Err(ApiError::about(
             ErrorCode::Conflict,
-            service.object(),
+            service.reference(),
             "its rollout is already paused",
         ));
     }
@@ -95,9 +95,9 @@ fn resume(
     env: &dyn Env,
 ) -> Result<(EventKind, String), ApiError> {
     if rollout.state != RolloutState::Paused {
-        return Err(ApiError::new(
+        return Err(ApiError::about(
             ErrorCode::Conflict,
-            service.object(),
+            service.reference(),
             "its rollout is not paused",
         ));
     }
@@ -105,7 +105,7 @@ fn resume(
     let is_over = failed.any(|replica| replica.observed.phase == Phase::Failed);
     if is_over && !rollout.paused_by_user && is_migration(state, service) {
         let reason = "has failed, and resuming does not run it again";
-        return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason)
+        return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason)
             .hint("fix the cause and apply the manifest again, changed or not"));
     }
     rollout.resume(env.now(), |id| state.replica(id).map(|replica| replica.observed.at));
@@ -119,21 +119,21 @@ fn promote(service: &Service, rollout: &mut Rollout, all: bool) -> Result<(Event
     };
     let stages = config.strategy.stages();
     if rollout.stage >= stages {
-        return Err(ApiError::new(
+        return Err(ApiError::about(
             ErrorCode::Conflict,
-            service.object(),
+            service.reference(),
             "its rollout has no stage to promote",
         ));
     }
     if rollout.state == RolloutState::Paused {
         return Err(
-            ApiError::new(ErrorCode::Conflict, service.object(), "its rollout is paused")
+            ApiError::about(ErrorCode::Conflict, service.reference(), "its rollout is paused")
                 .hint(format!("resume it first: 'gantry service resume {}'", service.name)),
         );
     }
     if rollout.stage_reached_at.is_none() && !all {
         let reason = format!("stage {} of {stages} has not been reached yet", rollout.stage + 1);
-        return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason)
+        return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason)
             .hint("wait for its replicas, or promote all stages with --all"));
     }
     rollout.stage = if all { stages } else { rollout.stage + 1 };

@@ -31,7 +31,8 @@ pub(super) fn put_service(
         Some(existing) if existing.deleting => Err(still_deleting(builder.state, existing)),
         Some(existing) if existing.owner.is_some() => {
             let reason = "is a run of a cron job, created by the cluster";
-            Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint("give the service another name"))
+            Err(ApiError::about(ErrorCode::Conflict, existing.reference(), reason)
+                .hint("give the service another name"))
         }
         Some(existing) => {
             let mut existing = existing.clone();
@@ -95,6 +96,7 @@ fn create_service(
         kind: "service",
         name: name.to_string(),
         details,
+        warnings: Vec::new(),
         rollout: false,
     });
     let spec = Arc::new(spec);
@@ -153,7 +155,7 @@ pub(crate) fn update_service(
                 "remove it with `gantry service rm`",
             ),
         };
-        return Err(ApiError::new(ErrorCode::Conflict, existing.object(), reason).hint(hint));
+        return Err(ApiError::about(ErrorCode::Conflict, existing.reference(), reason).hint(hint));
     }
     if cause == UpdateCause::Apply {
         // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
@@ -192,6 +194,7 @@ pub(crate) fn update_service(
         kind: "service",
         name: existing.name.to_string(),
         details,
+        warnings: Vec::new(),
         rollout,
     };
     let is_adopted = builder.owner.is_some() && builder.state.service(existing.id) != Some(existing);
@@ -418,7 +421,7 @@ fn reject_mode_change(existing: &Service, spec: &ServiceSpec) -> Result<(), ApiE
         return Ok(());
     }
     let reason = format!("cannot change mode from {from} to {to} in place");
-    Err(ApiError::new(ErrorCode::Invalid, existing.object(), reason)
+    Err(ApiError::about(ErrorCode::Invalid, existing.reference(), reason)
         .hint("delete the service first, or give it another name"))
 }
 

@@ -205,6 +205,7 @@ fn write(
                 kind: "service",
                 name: stored.name.to_string(),
                 details: vec![event.to_string()],
+                warnings: Vec::new(),
                 rollout: false,
             }),
         }

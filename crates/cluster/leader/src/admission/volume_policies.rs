@@ -83,7 +83,7 @@ pub(super) fn check_conflicts(before: &State, after: &State, service: &Service) 
                 let other = other.object();
                 let reason = format!("volume {volume} has a different size, backup or standby copy in {other}");
                 let hint = "apply both services together with the same settings, or remove them from one";
-                return Err(ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint));
+                return Err(ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(hint));
             }
         }
     }

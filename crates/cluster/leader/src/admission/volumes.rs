@@ -5,14 +5,11 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::Service;
 use gantry_model::spec::{MountKind, UpdateOrder, VOLUME_SLOT, VolumeRule};
-use gantry_model::{ApiError, Name};
+use gantry_model::{ApiError, Cause, Name, Warning};
 use gantry_reconcile::{check_volumes, host_path_warnings};
 use gantry_state::{State, Transaction};
 
 use super::{TransactionBuilder, service_positions, volume_policies};
-
-const STOPS_FIRST: &str = "warning: updates stop the old replica first, so that two never write to its volume at once; \
-                           if the data is a cache, set x-gantry.placement.volumes to prefer";
 
 /// Runs [`check_conflicts`], and warns where volumes override the update order or a shared host path may be split.
 ///
@@ -23,8 +20,15 @@ pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError
     let is_overridden =
         |service: &&Service| service.spec.is_single_writer() && service.spec.update.order == UpdateOrder::StartFirst;
     let overridden = builder.services().filter(has_data).filter(is_overridden);
-    let warn = |service: &Service| (service.name.to_string(), STOPS_FIRST.to_string());
-    let mut warnings: Vec<(String, String)> = overridden.map(warn).collect();
+    let stops_first = Warning {
+        reason: "updates stop the old replica first, so that two never write to its volume at once".to_string(),
+        remedy: Some((
+            Cause::LocalData,
+            "if the data is a cache, set x-gantry.placement.volumes to prefer",
+        )),
+    };
+    let warn = |service: &Service| (service.name.to_string(), stops_first.clone());
+    let mut warnings: Vec<(String, Warning)> = overridden.map(warn).collect();
     if let Some(service) = builder.services().find(has_bind_mount) {
         let shared = host_path_warnings(&resulting_state(builder), &service.namespace);
         let stored: BTreeSet<&Name> = builder.services().map(|service| &service.name).collect();
@@ -37,7 +41,7 @@ pub(super) fn check(builder: &mut TransactionBuilder<'_>) -> Result<(), ApiError
     let positions = service_positions(&builder.changes);
     for (name, warning) in warnings {
         if let Some(position) = positions.get(&name) {
-            builder.changes[*position].details.push(warning);
+            builder.changes[*position].warnings.push(warning);
         }
     }
     Ok(())
@@ -60,7 +64,7 @@ pub(crate) fn check_conflicts(builder: &TransactionBuilder<'_>) -> Result<(), Ap
 }
 
 /// Warns if scaling to `replicas` adds a second writer to a node-local named volume.
-pub(super) fn second_writer_warning(service: &Service, replicas: u32) -> Option<String> {
+pub(super) fn second_writer_warning(service: &Service, replicas: u32) -> Option<Warning> {
     let spec = &service.spec;
     let was_single = spec.mode.slots().is_some_and(|before| before <= 1);
     if !was_single || replicas <= 1 || spec.placement.volumes == VolumeRule::Ignore {
@@ -75,10 +79,13 @@ pub(super) fn second_writer_warning(service: &Service, replicas: u32) -> Option<
         }
         MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
     })?;
-    Some(format!(
-        "all {replicas} replicas run on one node and write to the same files in volume '{volume}'; give each its own \
-         volume with 'x-gantry: {{per_slot: true}}' on the volume"
-    ))
+    Some(Warning {
+        reason: format!("all {replicas} replicas run on one node and write to the same files in volume '{volume}'"),
+        remedy: Some((
+            Cause::SharedVolume,
+            "give each its own volume with 'x-gantry: {per_slot: true}' on the volume",
+        )),
+    })
 }
 
 fn resulting_state(builder: &TransactionBuilder<'_>) -> State {

@@ -61,7 +61,7 @@ pub(super) fn reject_edit(service: &Service, cause: UpdateCause) -> Result<(), A
         Some(object) if matches!(cause, UpdateCause::Apply | UpdateCause::Update | UpdateCause::Image) => {
             let reason = format!("is managed by the Kubernetes object {object}");
             Err(
-                ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(format!(
+                ApiError::about(ErrorCode::Conflict, service.reference(), reason).hint(format!(
                     "change it with `kubectl edit {object}`, or give your service another name"
                 )),
             )

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use gantry_model::explain::Explanation;
 use gantry_model::object::{Availability, Replica, Rollout, Service, VolumeRecord};
 use gantry_model::phase::Desired;
 use gantry_model::spec::Mode;
@@ -416,7 +417,7 @@ fn progress(change: &Change) -> Option<ServiceId> {
     let of = |object: &Option<Arc<Object>>| match object.as_deref() {
         Some(Object::Replica(replica)) => {
             let observed = &replica.observed;
-            let blocker = replica.explanation.as_deref().and_then(gantry_reconcile::Blocker::of);
+            let blocker = replica.explanation.as_deref().and_then(Explanation::blocker);
             let health = (observed.health, observed.total_restarts(), replica.is_endpoint());
             Some((replica.service, observed.phase, observed.ready, health, blocker))
         }

@@ -330,10 +330,8 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str)
     let positions = crate::admission::service_positions(&decision.changes);
     for service in restricted {
         match positions.get(service.name.as_str()) {
-            Some(position) => decision.changes[*position]
-                .details
-                .push(format!("{}{warning}", crate::admission::WARNING)),
-            None => decision.warn(&service.name, warning),
+            Some(position) => decision.changes[*position].warnings.push(warning.to_string().into()),
+            None => decision.warn(&service.name, warning.to_string()),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::EventKind;
-use gantry_model::explain::{Explanation, NodeRejection};
+use gantry_model::explain::{Explanation, Filter, NodeRejection, WaitReason};
 use gantry_model::object::{
     ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, Node,
     NodeCondition, NodeFacts, RegistryAction, RegistryToken, Replica, RepositoryManifest, RepositoryPattern,
@@ -416,8 +416,9 @@ fn operations() -> Vec<Op> {
     let explanation = Some(Arc::new(Explanation {
         summary: "placed".to_string(),
         hint: "none".to_string(),
+        reason: Some(WaitReason::Unschedulable),
         rejections: vec![NodeRejection {
-            filter: "cpu".to_string(),
+            filter: Filter::Cpu,
             reason: "full".to_string(),
             nodes: vec![NODE],
             count: 1,

@@ -12,7 +12,7 @@ use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
 use gantry_model::spec::{
     EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
 };
-use gantry_model::{ApiError, ErrorCode, Name, ServiceId, SmallMap, pools};
+use gantry_model::{ApiError, Cause, ErrorCode, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
 use super::reserved::ReservedPorts;
@@ -442,7 +442,7 @@ impl<'a> AddressAllocator<'a> {
                     "no virtual address is left in {} outside the networks that nodes route",
                     pools::list(&self.pools)
                 );
-                ApiError::new(ErrorCode::Exhausted, object, reason).hint(
+                ApiError::new(ErrorCode::Exhausted, object, reason).caused_by(Cause::NoAddress).hint(
                     "add a pool with `gantry cluster update --add-service-pool CIDR`, or use `endpoint_mode: dnsrr`",
                 )
             })?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
-use gantry_model::{ApiError, ErrorCode, ServiceId};
+use gantry_model::{ApiError, Cause, ErrorCode, ServiceId};
 use gantry_state::{Claimant, State};
 
 /// Checks that requests can reach the ingress. A service that publishes an ingress port receives all of its traffic,
@@ -62,7 +62,8 @@ pub(super) fn check_ingress<'a>(
         {
             let owner = routed.object();
             let reason = format!("port {port}/tcp is the ingress port that serves the rules of {owner}");
-            return Err(ApiError::new(ErrorCode::Conflict, publisher.object(), reason)
+            return Err(ApiError::about(ErrorCode::Conflict, publisher.reference(), reason)
+                .caused_by(Cause::Taken)
                 .hint("give it an ingress rule as well (x-gantry.ingress), or publish another port"));
         }
         if let Some(routed) = newly_routed.iter().find(|claimant| claimant.id != publisher.id) {

@@ -6,7 +6,7 @@ mod ingress;
 mod reserved;
 mod routes;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, Cause, ErrorCode};
 use gantry_state::{Claim, Claimant, Precondition, State};
 
 pub use addresses::AddressAllocator;
@@ -22,7 +22,8 @@ pub fn check_conflicts<'a>(state: &'a State, decided: impl IntoIterator<Item = C
         for claim in Claim::of(*claimant).filter(|claim| matches!(claim, Claim::Name(..))) {
             if let Some(holder) = state.claimants(&claim).iter().find(|other| other.id != claimant.id) {
                 let reason = format!("{claim} belongs to {}", holder.object());
-                return Err(ApiError::new(ErrorCode::Conflict, claimant.object(), reason)
+                return Err(ApiError::about(ErrorCode::Conflict, claimant.reference(), reason)
+                    .caused_by(Cause::Taken)
                     .hint("choose another name, or give the service `endpoint_mode: none` and no ingress rules"));
             }
         }

@@ -19,7 +19,7 @@ fn rejection(mut cache: SchedulerCache, spec: &ServiceSpec) -> Option<(String, S
         "{explanation}"
     );
     assert!(!explanation.hint.is_empty());
-    Some((first.filter.clone(), first.reason.clone()))
+    Some((first.filter.to_string(), first.reason.clone()))
 }
 
 fn with_node(edit: impl FnOnce(&mut Node)) -> SchedulerCache {

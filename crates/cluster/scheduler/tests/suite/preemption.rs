@@ -255,7 +255,10 @@ fn two_requests_do_not_share_freed_capacity() {
         .expect("one replica is preempted");
     assert_eq!(first.ops(&state).len(), 1);
     assert!(
-        first.reason.starts_with("preempted by shop/web (priority 10)"),
+        first
+            .reason
+            .to_string()
+            .starts_with("preempted by shop/web (priority 10)"),
         "{}",
         first.reason
     );

@@ -1,5 +1,6 @@
 //! Node scoring.
 
+use gantry_model::explain::Filter;
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, RootCertificate};
 use gantry_model::phase::Phase;
 use gantry_model::spec::{Affinity, Mode, Preference, ServiceAffinity, ServiceAffinityRule, ServiceSpec, Strategy};
@@ -209,7 +210,7 @@ fn max_skew_holds_even_if_replicas_stay_pending() {
     assert!(
         why.rejections
             .iter()
-            .any(|rejection| rejection.filter == "spread" && rejection.reason == expected),
+            .any(|rejection| rejection.filter == Filter::Spread && rejection.reason == expected),
         "{why:?}"
     );
 }

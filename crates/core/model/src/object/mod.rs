@@ -13,6 +13,7 @@ mod recovery;
 mod registry;
 mod replica;
 mod replica_metadata;
+mod replica_status;
 mod rollout;
 mod service;
 mod status;
@@ -39,6 +40,7 @@ pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
 pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{MapDiff, ReplicaCondition, ReplicaMetadata};
+pub use replica_status::ReplicaStatus;
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{
     CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork, Suspension,

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ObjectRef;
+
 /// The causes that code distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -25,6 +27,8 @@ pub enum StopCause {
     Other,
     /// The replica's volumes move to another node.
     VolumeMoved,
+    /// The replica's node is down.
+    NodeDown,
 }
 
 /// Why the leader wants a replica stopped; empty by default. Pointer-sized, because every replica holds one.
@@ -39,13 +43,35 @@ pub struct StopReason(Option<Arc<Details>>);
 struct Details {
     cause: StopCause,
     message: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    by: Option<ObjectRef>,
 }
 
 impl StopReason {
     /// Creates a reason with a human-readable message.
     pub fn new(cause: StopCause, message: impl Into<String>) -> Self {
         let message = message.into();
-        Self(Some(Arc::new(Details { cause, message })))
+        Self(Some(Arc::new(Details {
+            cause,
+            message,
+            by: None,
+        })))
+    }
+
+    /// Creates the reason of a replica that makes room for one of the service `by`, which has this priority.
+    #[must_use]
+    pub fn preempted(by: ObjectRef, priority: impl fmt::Display) -> Self {
+        Self(Some(Arc::new(Details {
+            cause: StopCause::Preempted,
+            message: format!("preempted by {} (priority {priority})", by.qualified_name()),
+            by: Some(by),
+        })))
+    }
+
+    /// Returns the service that has preempted the replica.
+    #[must_use]
+    pub fn preempted_by(&self) -> Option<&ObjectRef> {
+        self.0.as_ref()?.by.as_ref()
     }
 
     /// Returns whether the reason has this cause.

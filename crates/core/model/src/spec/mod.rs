@@ -75,7 +75,7 @@ pub use probe::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 pub use project_mount::{
     Delivery, LABEL_PROJECT_NAMESPACE, PROJECT_BYTES_MAX, PROJECT_CONTENT, PROJECT_ENTRIES_MAX, ProjectMount,
 };
-pub use projection::{CONFIG_ERROR, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
+pub use projection::{DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 pub use provenance::{Provenance, ProvenanceError};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{

@@ -8,9 +8,6 @@ use serde::{Deserialize, Serialize};
 use super::DataKind;
 use crate::DurationMs;
 
-/// The start of the status message of a container that waits for its configuration.
-pub const CONFIG_ERROR: &str = "CreateContainerConfigError: ";
-
 /// A config or secret of the replica's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

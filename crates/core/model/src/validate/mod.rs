@@ -95,12 +95,9 @@ impl Violations {
     pub fn into_error(self, object: impl Into<String>) -> ApiError {
         let hint = self.0.first().and_then(|first| first.hint);
         let listed = self.0.iter().take(LISTED_MAX);
-        ApiError {
-            fields: listed
-                .map(|violation| (violation.path.to_string(), violation.reason.clone()))
-                .collect(),
-            ..ApiError::new(ErrorCode::Invalid, object, self.to_string()).hint(hint.unwrap_or_default())
-        }
+        ApiError::new(ErrorCode::Invalid, object, self.to_string())
+            .hint(hint.unwrap_or_default())
+            .fields(listed.map(|violation| (violation.path.to_string(), violation.reason.clone())))
     }
 }
 

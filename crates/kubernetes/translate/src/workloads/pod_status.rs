@@ -3,14 +3,13 @@
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
 use gantry_model::Timestamp;
-use gantry_model::object::{Node, NodeStatus, Replica, Service};
-use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState};
-use gantry_model::spec::{CONFIG_ERROR, Container, ServiceSpec};
+use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, Service};
+use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
+use gantry_model::spec::{Container, ServiceSpec};
 use gantry_model::system_ports::host_of;
-use gantry_reconcile::Blocker;
 use serde_json::{Value, json};
 
-use crate::wording;
+use crate::messages;
 
 /// The exit code of a container that could not be started, as containerd reports it.
 const START_ERROR: i32 = 128;
@@ -43,7 +42,7 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
     };
     let mut status = json!({"phase": phase, "conditions": pod.conditions(node), "qosClass": qos_class(spec)});
     if phase == "Failed" {
-        status.set_or_omit("message", wording::outcome(replica));
+        status.set_or_omit("message", messages::outcome(replica));
     }
     if let Some(node) = node {
         let host = host_of(&node.address);
@@ -108,38 +107,48 @@ fn awaits_images(spec: &ServiceSpec, replica: &Replica) -> bool {
     replica.node.is_none() && spec.image_pull.pending
 }
 
+/// The reasons of a waiting container, named as by the kubelet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Waiting {
+    ContainerCreating,
+    PodInitializing,
+    ErrImagePull,
+    ImagePullBackOff,
+    CreateContainerConfigError,
+    CreateContainerError,
+    RunContainerError,
+    CrashLoopBackOff,
+}
+
 /// Returns the reason and the message of a container that does not run.
 pub(super) fn waiting(
     service: &Service,
     spec: &ServiceSpec,
     replica: &Replica,
     observed: &ObservedContainer,
-) -> (&'static str, String) {
+) -> (Waiting, String) {
     let is_next = |container: &Container| {
         container.name == observed.name && service.next_pull() == Some(container.spec.image.as_str())
     };
     let mut containers = spec.template.init_containers.iter().chain(&spec.template.containers);
     if awaits_images(spec, replica) && containers.any(is_next) {
         let reason = match service.pull.attempts {
-            0 => "ContainerCreating",
-            1 => "ErrImagePull",
-            _ => "ImagePullBackOff",
+            0 => Waiting::ContainerCreating,
+            1 => Waiting::ErrImagePull,
+            _ => Waiting::ImagePullBackOff,
         };
         return (reason, service.describe_pull().unwrap_or_default());
     }
-    let own = observed.message.as_str();
-    let misconfigured = [&observed.message, &replica.observed.message].map(|text| text.split_once(CONFIG_ERROR));
-    let (reason, message) =
-        match misconfigured[0].or(misconfigured[1].filter(|_| replica.observed.containers.is_empty())) {
-            Some((_, why)) => ("CreateContainerConfigError", why),
-            None if observed.last_exit.is_some() => ("CrashLoopBackOff", own),
-            // It was restarted without having exited, so its start has failed.
-            None if observed.restarts > 0 => ("RunContainerError", own),
-            None if own.contains("; retrying in ") => ("CreateContainerError", own),
-            None if !spec.template.init_containers.is_empty() => ("PodInitializing", ""),
-            None => ("ContainerCreating", own),
-        };
-    (reason, message.to_string())
+    let reason = match observed.reason {
+        Some(StateReason::ConfigError) => Waiting::CreateContainerConfigError,
+        _ if observed.last_exit.is_some() => Waiting::CrashLoopBackOff,
+        // It was restarted without having exited, so its start has failed.
+        _ if observed.restarts > 0 => Waiting::RunContainerError,
+        Some(StateReason::CreateError) => Waiting::CreateContainerError,
+        _ if !spec.template.init_containers.is_empty() => return (Waiting::PodInitializing, String::new()),
+        _ => Waiting::ContainerCreating,
+    };
+    (reason, observed.message.to_string())
 }
 
 impl Pod<'_> {
@@ -148,7 +157,7 @@ impl Pod<'_> {
         let observed = &self.replica.observed;
         let Some(assigned_at) = replica.assigned_at.get().filter(|_| replica.node.is_some()) else {
             let conditions = replica.explanation.iter().map(|why| {
-                let reason = if Blocker::of(why).is_some() {
+                let reason = if why.blocker().is_some() {
                     "Waiting"
                 } else {
                     "Unschedulable"
@@ -156,21 +165,24 @@ impl Pod<'_> {
                 condition(
                     "PodScheduled",
                     replica.created_at,
-                    Some((reason, &wording::explanation(self.service, why))),
+                    Some((reason, &messages::explanation(why))),
                 )
             });
             return conditions.collect();
         };
         let exited_at = observed.last_exit.map(|exit| exit.at);
-        let (since, unready) = match node.filter(|node| node.status == NodeStatus::Down) {
-            _ if observed.phase == Phase::Completed => (exited_at, Some(("PodCompleted", ""))),
-            _ if observed.phase.is_terminal() => (exited_at, Some(("PodFailed", ""))),
-            Some(down) => (
-                Some(down.status_since),
+        let down = node.filter(|node| node.status == NodeStatus::Down);
+        let (since, unready) = match replica.status(down.is_some()) {
+            ReplicaStatus::Ended(Phase::Completed) => (exited_at, Some(("PodCompleted", ""))),
+            ReplicaStatus::Ended(_) => (exited_at, Some(("PodFailed", ""))),
+            ReplicaStatus::Unreachable => (
+                down.map(|node| node.status_since),
                 Some(("NodeNotReady", "its node is unreachable")),
             ),
-            None if replica.is_ready() => (observed.ready_since.get().max(observed.last_started_at()), None),
-            None => (
+            ReplicaStatus::Ready | ReplicaStatus::Held => {
+                (observed.ready_since.get().max(observed.last_started_at()), None)
+            }
+            _ => (
                 replica.desired_since.get().or(exited_at),
                 Some(("ContainersNotReady", observed.message.as_str())),
             ),
@@ -225,7 +237,7 @@ impl Pod<'_> {
             Some(at) => status.set("state.running.startedAt", format_time(at.0)),
             None => {
                 let (reason, message) = waiting(self.service, self.spec, self.replica, observed);
-                status.set("state.waiting.reason", reason);
+                status.set("state.waiting.reason", format!("{reason:?}"));
                 status.set_or_omit("state.waiting.message", message);
             }
         }

@@ -17,7 +17,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::template;
-use crate::{uid, wording};
+use crate::{messages, uid};
 
 /// A service with its stored status.
 struct Progress<'a> {
@@ -200,7 +200,7 @@ impl Progress<'_> {
             _ => ("True", "ReplicaSetUpdated"),
         };
         let since = self.since(ConditionKind::Converged);
-        let message = wording::about(self.service, self.message());
+        let message = self.message();
         let progress = condition(("Progressing", holds), reason, &message, since, "lastUpdateTime");
         status.set("conditions", vec![availability, progress]);
         status
@@ -216,10 +216,24 @@ impl Progress<'_> {
         })
     }
 
-    fn message(&self) -> &str {
-        let Some(status) = self.status else { return "created" };
+    fn message(&self) -> String {
+        let Some(status) = self.status else {
+            return "created".to_string();
+        };
+        let replicas = (!status.is_converged()).then(|| self.state.replicas_of(self.service.id));
+        let mut unplaced = replicas
+            .into_iter()
+            .flatten()
+            .filter(|replica| replica.is_active() && replica.node.is_none());
+        let unschedulable =
+            unplaced.find_map(|replica| replica.explanation.as_deref().filter(|why| why.is_unschedulable()));
         let failed = status.condition(ConditionKind::Failed);
-        failed.map_or(status.summary.as_str(), |condition| condition.message.as_str())
+        let native = || {
+            failed
+                .map_or(&status.summary, |condition| &condition.message)
+                .to_string()
+        };
+        unschedulable.map_or_else(native, messages::explanation)
     }
 
     fn stateful_set(&self) -> Value {
@@ -285,15 +299,7 @@ impl Progress<'_> {
     fn job_conditions(&self) -> Vec<Value> {
         let service = self.service;
         let job = &self.service.job;
-        let holding = |kind, reason, message, at| {
-            condition(
-                (kind, "True"),
-                reason,
-                &wording::about(service, message),
-                at,
-                "lastProbeTime",
-            )
-        };
+        let holding = |kind, reason, message, at| condition((kind, "True"), reason, message, at, "lastProbeTime");
         let Some(end) = job.ended.as_ref().filter(|_| job.revision == service.revision) else {
             let suspended = holding("Suspended", "JobSuspended", "Job suspended", service.updated_at);
             return Vec::from_iter((service.suspension == Some(Suspension::Stopped)).then_some(suspended));

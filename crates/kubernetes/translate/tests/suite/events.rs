@@ -2,8 +2,7 @@
 
 use gantry_kube_objects::Json;
 use gantry_model::Timestamp;
-use gantry_model::phase::{Exit, ObservedContainer, RunState};
-use gantry_model::spec::CONFIG_ERROR;
+use gantry_model::phase::{Exit, ObservedContainer, RunState, StateReason};
 
 use crate::cluster::Cluster;
 
@@ -31,16 +30,17 @@ fn assert_warning(cluster: &Cluster, texts: &[&str]) {
 
 #[test]
 fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
-    let misconfigured = format!("{CONFIG_ERROR}secret not found");
-    for (message, restarts, exit, waiting, event) in [
+    for (reason, message, restarts, exit, waiting, event) in [
         (
-            misconfigured.as_str(),
+            Some(StateReason::ConfigError),
+            "secret not found",
             0,
             None,
             "CreateContainerConfigError",
             "Failed: container main: secret not found",
         ),
         (
+            Some(StateReason::CreateError),
             "no mount; retrying in 1s",
             0,
             None,
@@ -48,6 +48,7 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
             "Failed: container main: no mount",
         ),
         (
+            None,
             "no program; restarting in 1s",
             1,
             None,
@@ -55,6 +56,7 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
             "Failed: container main: no program",
         ),
         (
+            None,
             "exit code 1; restarting in 1s",
             1,
             Some(CRASH),
@@ -67,6 +69,7 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
         cluster.set_ready("a", false);
         cluster.observe("a", |observed| {
             observed.message = message.into();
+            observed.reason = reason;
             observed.restarts = restarts;
             *observed.last_exit = exit;
         });
@@ -102,7 +105,10 @@ fn each_container_contributes_its_own_problem() {
     cluster.observe("a", |observed| {
         *observed.containers = vec![
             status("side", RunState::Waiting, Some(CRASH), "exit code 1"),
-            status("main", RunState::Running, None, "readiness probe is failing: refused"),
+            ObservedContainer {
+                reason: Some(StateReason::CheckFailing),
+                ..status("main", RunState::Running, None, "readiness probe is failing: refused")
+            },
         ];
     });
     assert_warning(&cluster, &["Pod/a BackOff: container side: exit code 1"]);
@@ -123,7 +129,7 @@ fn a_pod_without_a_node_has_hints_about_its_own_fields() {
         (
             "unschedulable: true",
             "",
-            "1 node is cordoned (activate n1 with 'kubectl uncordon n1'",
+            "0/1 nodes are available: 1 node(s) were unschedulable. (run 'kubectl uncordon",
         ),
         ("taints: [{key: gpu, effect: NoSchedule}]", "", "add a toleration"),
         ("", apart, "change podAffinity"),
@@ -164,7 +170,7 @@ fn the_pods_and_claims_of_a_stateful_set_have_their_kubernetes_names() {
         &cluster,
         &[
             "Pod/db-0 FailedScheduling",
-            "which is cordoned: pinned by volume claim data-db-0",
+            "which has volume claim data-db-0: 1 node(s) were unschedulable",
         ],
     );
     assert!(

@@ -1,6 +1,6 @@
 //! Exits and failed starts: restart, retry, or end.
 
-use gantry_model::phase::Exit;
+use gantry_model::phase::{Exit, StateReason};
 use gantry_model::{DurationMs, Timestamp};
 
 use super::{ContainerMachine, Ending, Failure, PREPARE_ATTEMPTS_MAX, PREPARE_RETRY, Stage, StopCause};
@@ -75,6 +75,7 @@ impl ContainerMachine {
         match self.backoff.decide(&policy.restart, failed, ran, now) {
             Some(delay) => {
                 self.message = format!("{reason}; restarting in {delay}");
+                self.reason = None;
                 self.stage = Stage::Backoff {
                     until: now.after(delay),
                 };
@@ -98,6 +99,7 @@ impl ContainerMachine {
         }
         let delay = DurationMs(PREPARE_RETRY.0 << (self.failures - 1));
         self.message = format!("{}; retrying in {delay}", failure.reason);
+        self.reason = Some(StateReason::CreateError);
         self.stage = Stage::Preparing {
             retry_at: Some(now.after(delay)),
         };

@@ -6,7 +6,7 @@
 use std::num::NonZeroU32;
 
 use gantry_model::Timestamp;
-use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState};
+use gantry_model::phase::{Desired, Exit, Health, ObservedContainer, Phase, RunState, StateReason};
 
 use super::traffic::Listening;
 use super::{Machine, State, Termination};
@@ -31,6 +31,7 @@ impl Machine {
         if let Some(message) = self.message() {
             observed.message = message.into();
         }
+        observed.reason = self.reason();
         if let Some(first) = self.mains().next() {
             observed.pid = first.pid().and_then(NonZeroU32::new);
             observed.started_at = first.started_at().into();
@@ -98,6 +99,26 @@ impl Machine {
             | State::Ended
             | State::Removing { .. }
             | State::Gone => None,
+        }
+    }
+
+    /// Returns what the status message reports. Each of several containers has its own reason.
+    fn reason(&self) -> Option<StateReason> {
+        match (&self.state, &self.containers[..]) {
+            _ if self.eviction.is_some() => None,
+            (State::Active, [only]) => only.reason(),
+            (State::Assigned | State::Active, _) => None,
+            _ if self.is_fenced => Some(StateReason::LeaseLost),
+            (
+                State::Stopping { end: None }
+                | State::Releasing {
+                    end: Termination {
+                        phase: Phase::Stopped, ..
+                    },
+                },
+                _,
+            ) if self.desired >= Desired::Stop => Some(StateReason::Stopping),
+            _ => None,
         }
     }
 
@@ -185,6 +206,7 @@ impl Machine {
             last_exit: container.last_exit(),
             health: container.health(),
             message: container.message().into(),
+            reason: container.reason(),
         }
     }
 

@@ -370,7 +370,7 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
 fn print_warnings(namespace: &str, reply: &ApplyReply) {
     let label = style::warning("warning:", style::on_stderr());
     for change in &reply.changes {
-        for warning in change.details.iter().filter_map(|line| line.strip_prefix("warning: ")) {
+        for warning in &change.warnings {
             output::note(&format!("{label} {namespace}/{}: {warning}", change.name));
         }
     }

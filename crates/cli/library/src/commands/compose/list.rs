@@ -7,7 +7,7 @@ use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::{Client, Query};
 use gantry_env::{Env, System};
-use gantry_model::object::{Node, NodeStatus, Replica, RevisionRecord, Service, Slot};
+use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
@@ -18,7 +18,6 @@ use super::project::Project;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::project::selection::{self, Services};
-use crate::operations::replicas::exit_before_restart;
 use crate::output::{self, Column, Format, Table, age};
 
 /// The states that Compose can filter by.
@@ -196,15 +195,15 @@ impl Row<'_> {
     }
 
     fn state(&self) -> &'static str {
-        let phase = self.replica.observed.phase;
-        match phase {
-            Phase::Completed | Phase::Stopped | Phase::Failed => "exited",
-            Phase::Rejected | Phase::Lost => "dead",
-            Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting => "created",
-            Phase::Running if self.node.is_some_and(|node| node.status == NodeStatus::Down) => "unknown",
-            Phase::Running if self.replica.desired == Desired::Remove => "removing",
-            Phase::Running if exit_before_restart(self.replica).is_some() => "restarting",
-            Phase::Running => "running",
+        let is_node_down = self.node.is_some_and(|node| node.status == NodeStatus::Down);
+        match self.replica.status(is_node_down) {
+            ReplicaStatus::Ended(Phase::Rejected | Phase::Lost) => "dead",
+            ReplicaStatus::Ended(_) => "exited",
+            _ if self.replica.observed.phase != Phase::Running => "created",
+            ReplicaStatus::Unreachable => "unknown",
+            ReplicaStatus::Stopping if self.replica.desired == Desired::Remove => "removing",
+            ReplicaStatus::Restarting(_) => "restarting",
+            _ => "running",
         }
     }
 

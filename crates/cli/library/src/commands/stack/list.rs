@@ -213,7 +213,7 @@ fn state(replica: &Replica, node_down_since: Option<Timestamp>, now: Timestamp) 
     let error = if is_normal {
         String::new()
     } else {
-        replicas::message(replica)
+        replica.status_message().into_owned()
     };
     (aged(state, since), error)
 }

@@ -284,6 +284,7 @@ mod tests {
             kind: gantry_proto::api::Kind::Service.into(),
             name: name.to_string(),
             details: details.iter().map(ToString::to_string).collect(),
+            warnings: Vec::new(),
             rollout,
         };
         let placement = |node: &str, count, reason: &str| PlannedPlacement {

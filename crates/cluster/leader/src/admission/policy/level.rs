@@ -57,7 +57,7 @@ pub fn raise_levels(state: &State, env: &dyn Env, decision: &mut Decision) -> Re
             "namespace {namespace} has the Pod Security level privileged for as long as a {kind} has host access ({setting})"
         );
         match service {
-            Some(service) => decision.warn(&service, &warning),
+            Some(service) => decision.warn(&service, warning),
             None => decision.warn_of_namespace(&namespace, &warning),
         }
     }

@@ -296,7 +296,7 @@ fn check_stop_timeout(state: &State, service: &Service) -> Result<(), ApiError> 
     let is_changed = |stored: &Service| stored.metadata.stop_timeout != timeout;
     if timeout.is_some_and(|timeout| timeout > DURATION_MAX) && state.service(service.id).is_some_and(is_changed) {
         let reason = format!("the stop timeout must be at most {DURATION_MAX}");
-        return Err(ApiError::new(ErrorCode::Invalid, service.object(), reason));
+        return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason));
     }
     Ok(())
 }
@@ -315,7 +315,7 @@ fn check_occupied_names(state: &State, service: &Service) -> Result<(), ApiError
     } else {
         return Ok(());
     };
-    Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(hint))
+    Err(ApiError::about(ErrorCode::Denied, service.reference(), reason).hint(hint))
 }
 
 /// Keeps images whose tags the editors of another namespace can move out of services with host access.
@@ -334,7 +334,7 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
         return Ok(());
     }
     let reason = format!("has host access, so it cannot use image '{image}', which another namespace can replace");
-    Err(ApiError::new(ErrorCode::Denied, service.object(), reason)
+    Err(ApiError::about(ErrorCode::Denied, service.reference(), reason)
         .hint("refer to the image by digest, or tag it outside gantry.local/"))
 }
 

@@ -7,7 +7,7 @@ use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, Quota, Resource, Spec, entries_size};
 use gantry_model::spec::{FileSource, Mode, PodField, ReplicaTemplate, Resources, ServiceSpec};
-use gantry_model::{ApiError, ByteSize, DataId, ErrorCode, MilliCpu, Name, ServiceId};
+use gantry_model::{ApiError, ByteSize, Cause, DataId, ErrorCode, MilliCpu, Name, ServiceId};
 use gantry_reconcile::resource_quotas;
 use gantry_state::{Claimant, Key, Op, State};
 use serde_json::Value;
@@ -117,12 +117,19 @@ fn check_limits(
         let before = quantity.total(state, state.services_in(namespace));
         let after = quantity.total(state, kept.chain(written.values().copied()));
         if after > before && after > limit {
+            let cause = match quantity {
+                Quantity::Replicas => Cause::ReplicaQuota {
+                    requested: after,
+                    limit,
+                },
+                _ => Cause::Quota,
+            };
             let name = quantity.name();
             let after = quantity.format(after);
             let limit = quantity.format(limit);
             let reason = format!("exceeded quota for {name}: {after} requested in total, limited to {limit}");
             return Err(
-                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason).hint(
+                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason).caused_by(cause).hint(
                     "scale down or delete services, let rollouts complete, or ask an administrator to raise the quota",
                 ),
             );
@@ -244,16 +251,17 @@ fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result
     let name = quantity.name();
     if matches!(quantity, Quantity::ReservedCpu | Quantity::ReservedMemory) {
         let reason = format!("must set {name} because its namespace has a quota for them");
-        return Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
-            .hint("set resources.requests, or deploy.resources.reservations, for every container, and scale up after the rollout has completed"));
+        return Err(ApiError::about(ErrorCode::Exhausted, service.reference(), reason)
+            .caused_by(Cause::ReservationRequired).hint("set resources.requests, or deploy.resources.reservations, for every container, and scale up after the rollout has completed"));
     }
     if per_replica(&service.spec) == 0 {
         let reason = format!("cannot scale up under a {name} quota while a revision without a {name} limit is in use");
-        return Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
+        return Err(ApiError::about(ErrorCode::Exhausted, service.reference(), reason)
             .hint("set the limit first, and scale up after the rollout has completed"));
     }
     let reason = format!("must set a {name} limit because its namespace has a {name} quota");
-    Err(ApiError::new(ErrorCode::Exhausted, service.object(), reason)
+    Err(ApiError::about(ErrorCode::Exhausted, service.reference(), reason)
+        .caused_by(Cause::LimitRequired)
         .hint("set deploy.resources.limits for every container, and a size for every shared volume in memory"))
 }
 

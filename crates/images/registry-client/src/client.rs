@@ -13,7 +13,6 @@ use hyper::header::{ACCEPT as ACCEPT_HEADER, CONTENT_TYPE, HeaderName};
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 
-use crate::auth::Scope;
 use crate::backoff::Backoff;
 use crate::endpoint::Endpoint;
 use crate::error::{Cause, DistributionError, RequestTarget, Result};
@@ -22,6 +21,7 @@ use crate::limits::{MANIFEST_BYTES_MAX, PAGES_MAX};
 use crate::manifest::{ACCEPT, FetchedManifest, ManifestDocument};
 use crate::options::{Keychain, Options};
 use crate::payload::Payload;
+use crate::transport::auth::Scope;
 use crate::transport::{Call, Transport, lock, not_a_registry};
 use crate::verify;
 

@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** all other content of the file is preserved. The file is replaced by an atomic rename, with mode 0600.
 
+mod helper;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
@@ -14,7 +16,6 @@ use gantry_model::build::RegistryAuth;
 use gantry_model::{ApiError, ErrorCode};
 use serde_json::{Map, Value, json};
 
-use crate::helper;
 use crate::options::{Keychain, config_key, registry_key};
 
 /// The file's proxy keys and the corresponding environment variables.

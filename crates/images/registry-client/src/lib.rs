@@ -11,7 +11,6 @@
 //!
 //! Out of scope: the image store (`image`) and the registry server.
 
-mod auth;
 mod backoff;
 mod blob;
 mod challenge;
@@ -21,7 +20,6 @@ mod download;
 mod endpoint;
 mod error;
 mod headers;
-mod helper;
 pub mod limits;
 mod manifest;
 mod options;

@@ -2,6 +2,8 @@
 //!
 //! **Invariant:** `Authorization` is sent only to the endpoint's own scheme, host and port.
 
+pub(crate) mod auth;
+
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,7 +23,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use crate::auth::{Auth, Scope};
+use self::auth::{Auth, Scope};
 use crate::backoff::Backoff;
 use crate::challenge::Challenge;
 use crate::endpoint::{Endpoint, TlsPolicy, tls_policy_for};

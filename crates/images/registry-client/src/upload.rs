@@ -12,7 +12,6 @@ use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Response, StatusCode};
 use url::Url;
 
-use crate::auth::Scope;
 use crate::backoff::Backoff;
 use crate::client::{Client, HTML};
 use crate::endpoint::Endpoint;
@@ -22,6 +21,7 @@ use crate::limits::MONOLITHIC_BYTES_MAX;
 use crate::options::Keychain;
 use crate::payload::Payload;
 use crate::progress::{Phase, Tracker};
+use crate::transport::auth::Scope;
 use crate::transport::{Call, not_a_registry};
 
 const OCTET_STREAM: &str = "application/octet-stream";

@@ -6,8 +6,8 @@ use axum::response::Response;
 use gantry_model::Digest;
 
 use crate::backend::{Backend, Repository};
+use crate::exchange::{RequestContext, set_header};
 use crate::manifests::CONTENT_DIGEST;
-use crate::serve::{RequestContext, set_header};
 use crate::{Code, RegistryError};
 
 pub(crate) async fn get<B: Backend>(
@@ -51,7 +51,7 @@ fn range_not_satisfiable(size: u64) -> Response {
         "code": Code::RangeInvalid.as_str(),
         "message": format!("range not satisfiable: the blob has {size} bytes"),
     }] });
-    let mut response = crate::serve::json_response(StatusCode::RANGE_NOT_SATISFIABLE, &errors);
+    let mut response = crate::exchange::json_response(StatusCode::RANGE_NOT_SATISFIABLE, &errors);
     set_header(&mut response, header::CONTENT_RANGE, format!("bytes */{size}"));
     response
 }

@@ -19,6 +19,7 @@ mod access;
 mod backend;
 mod blobs;
 mod error;
+mod exchange;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod lists;

@@ -7,7 +7,7 @@ use gantry_model::object::RegistryAction;
 use serde_json::{Value, json};
 
 use crate::backend::{Backend, Referrer, Repository};
-use crate::serve::{RequestContext, json_response, set_header};
+use crate::exchange::{RequestContext, json_response, set_header};
 use crate::{Code, PAGE_MAX, RegistryError};
 
 const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");

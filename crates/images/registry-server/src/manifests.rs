@@ -9,7 +9,7 @@ use http_body_util::{BodyExt, Limited};
 use serde::Deserialize;
 
 use crate::backend::{Backend, ManifestTarget, Repository};
-use crate::serve::{RequestContext, empty, set_header};
+use crate::exchange::{RequestContext, empty, set_header};
 use crate::{Code, MANIFEST_BYTES_MAX, RegistryError};
 
 /// The digest of the content sent or stored.

@@ -12,8 +12,9 @@ use gantry_model::object::RegistryAction;
 use serde_json::{Value, json};
 
 use crate::backend::{Backend, Repository};
+use crate::exchange::{RequestContext, empty, json_response};
 use crate::path::Resource;
-use crate::{Access, Code, Login, RegistryError, blobs, lists, manifests, token, uploads};
+use crate::{Code, Login, RegistryError, blobs, lists, manifests, token, uploads};
 
 /// Lets old clients distinguish a registry from any other web server at this path.
 const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
@@ -25,22 +26,6 @@ pub fn router<B: Backend>(backend: B) -> Router {
         .route("/v2/", any(serve::<B>))
         .route("/v2/{*rest}", any(serve::<B>))
         .with_state(backend)
-}
-
-/// The parts of an authenticated request that operations need.
-pub(crate) struct RequestContext {
-    pub(crate) method: Method,
-    pub(crate) headers: HeaderMap,
-    pub(crate) query: Vec<(String, String)>,
-    pub(crate) access: Access,
-}
-
-impl RequestContext {
-    /// Returns the first query parameter with this name.
-    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
-        let mut query = self.query.iter();
-        query.find(|(key, _)| key == name).map(|(_, value)| value.as_str())
-    }
 }
 
 async fn serve<B: Backend>(State(backend): State<B>, request: Request) -> Response {
@@ -226,34 +211,4 @@ fn error_response(failure: &Failure, host: &str) -> Response {
         }
     }
     response
-}
-
-/// Builds a JSON response.
-pub(crate) fn json_response(status: StatusCode, value: &Value) -> Response {
-    let text = value.to_string();
-    let length = HeaderValue::from(text.len());
-    let mut response = Response::new(Body::from(text));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    headers.insert(header::CONTENT_LENGTH, length);
-    response
-}
-
-/// Builds an empty response.
-pub(crate) fn empty(status: StatusCode) -> Response {
-    let mut response = Response::new(Body::empty());
-    *response.status_mut() = status;
-    if status != StatusCode::NO_CONTENT {
-        let none = HeaderValue::from_static("0");
-        response.headers_mut().insert(header::CONTENT_LENGTH, none);
-    }
-    response
-}
-
-/// Sets a header whose value consists of digests, numbers and validated names.
-pub(crate) fn set_header(response: &mut Response, name: HeaderName, value: String) {
-    if let Ok(value) = HeaderValue::try_from(value) {
-        response.headers_mut().insert(name, value);
-    }
 }

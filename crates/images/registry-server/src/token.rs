@@ -7,7 +7,7 @@ use gantry_model::object::RegistryAction;
 use serde_json::json;
 
 use crate::backend::{Backend, Repository};
-use crate::serve::{RequestContext, json_response};
+use crate::exchange::{RequestContext, json_response};
 use crate::{RegistryError, Scope};
 
 pub(crate) async fn issue<B: Backend>(backend: &B, request: &RequestContext) -> Result<Response, RegistryError> {

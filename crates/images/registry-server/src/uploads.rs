@@ -8,9 +8,9 @@ use gantry_model::Digest;
 use gantry_model::object::RegistryAction;
 
 use crate::backend::{Backend, ByteStream, Repository, UploadChunk};
+use crate::exchange::{RequestContext, empty, set_header};
 use crate::manifests::CONTENT_DIGEST;
 use crate::path::digest;
-use crate::serve::{RequestContext, empty, set_header};
 use crate::{Code, RegistryError};
 
 const UPLOAD_UUID: HeaderName = HeaderName::from_static("docker-upload-uuid");

@@ -7,7 +7,7 @@ use gantry_model::MilliCpu;
 use crate::error::{
     Setting, parse_keyed, read, read_number, read_optional, read_optional_number, write, write_setting,
 };
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 use crate::{CgroupError, Limit};
 
 /// The default quota period, as in the kernel and Docker.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::CgroupError;
 use crate::error::{read, write};
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 
 /// The controller's files have the same names in v1 and v2.
 const CPUS: &str = "cpuset.cpus";

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use crate::CgroupError;
 use crate::error::{read, read_keyed, write};
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 
 /// Timeout for freezing. A process in the middle of a disk request freezes only once that completes.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(10);

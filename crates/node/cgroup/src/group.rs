@@ -10,9 +10,10 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 
 use crate::error::{read, write};
 use crate::layout::{Hierarchy, V2Support};
+use crate::path::CgroupPath;
 use crate::{
-    CgroupError, Controller, Layout, Limits, OomSource, OomWatch, Stats, cpu, cpuset, devices, freezer, hugetlb, io,
-    memory, network, pids, rdma, stats, unified,
+    CgroupError, Controller, Layout, Limits, OomSource, OomWatch, cpu, cpuset, device_filter, freezer, hugetlb, io,
+    memory, network, pids, rdma, unified,
 };
 
 /// Timeout for killed processes to leave their cgroup. A dying process can be blocked on disk I/O.
@@ -159,9 +160,9 @@ impl Group {
         if !limits.rdma.is_empty() {
             rdma::apply(self.dir(Controller::Rdma)?.path(), &limits.rdma)?;
         }
-        network::apply(&self.layout, self, &limits.network)?;
+        network::apply(&self.layout, self.path(), &limits.network)?;
         if let Some(policy) = &limits.devices {
-            devices::apply(&self.dir(Controller::Devices)?, policy)?;
+            device_filter::apply(&self.dir(Controller::Devices)?, policy)?;
         }
         self.apply_unified(limits)
     }
@@ -245,14 +246,6 @@ impl Group {
     /// Fails if the cgroup does not exist.
     pub fn watch_oom(&self) -> Result<OomWatch, CgroupError> {
         OomWatch::open(&self.dir(Controller::Memory)?)
-    }
-
-    /// Returns the current resource usage.
-    ///
-    /// # Errors
-    /// Fails if the cgroup does not exist.
-    pub fn stats(&self) -> Result<Stats, CgroupError> {
-        stats::of(self)
     }
 
     /// Returns the PIDs in the cgroup and its descendants, in this process's PID namespace.
@@ -352,21 +345,6 @@ impl Group {
                 Ok(CgroupPath::V2(_)) | Err(_) => None,
             });
         in_v1.chain(self.unified_dir()).collect()
-    }
-}
-
-/// A cgroup directory, tagged with its hierarchy's version.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum CgroupPath {
-    V2(PathBuf),
-    V1(PathBuf),
-}
-
-impl CgroupPath {
-    pub(crate) fn path(&self) -> &Path {
-        match self {
-            Self::V2(path) | Self::V1(path) => path,
-        }
     }
 }
 

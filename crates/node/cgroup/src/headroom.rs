@@ -1,6 +1,6 @@
 //! How far a cgroup is from its own limits. Cheap enough to poll: usage is read only if there is a limit.
 
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 use crate::{Controller, Group, MemoryStats, memory, pids};
 
 /// The unused part of a limited resource.

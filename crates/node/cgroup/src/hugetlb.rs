@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::CgroupError;
 use crate::error::{Setting, read_optional_number, write, write_setting};
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 
 /// Usage of huge pages of one size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::CgroupError;
 use crate::error::{Setting, read_optional, write, write_setting};
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 
 /// The range of weights in Docker and v1.
 const WEIGHT_MIN: u16 = 10;

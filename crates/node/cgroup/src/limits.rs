@@ -1,51 +1,8 @@
 //! The resource limits of a cgroup, across all controllers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
-use crate::{CpuLimits, CpusetLimits, DevicePolicy, IoLimits, MemoryLimits, NetworkLimits, RdmaLimit};
-
-/// An upper limit, or unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Limit {
-    /// No limit.
-    Unlimited,
-    /// At most this value.
-    Max(u64),
-}
-
-impl Limit {
-    /// Converts from the convention of Docker, the OCI spec and v1, where a negative number means unlimited.
-    #[must_use]
-    pub fn from_signed(number: i64) -> Self {
-        u64::try_from(number).map_or(Self::Unlimited, Self::Max)
-    }
-
-    /// Formats the limit for v2 files.
-    pub(crate) fn v2(self) -> String {
-        match self {
-            Self::Unlimited => "max".to_string(),
-            Self::Max(number) => number.to_string(),
-        }
-    }
-
-    /// Formats the limit for most v1 files.
-    pub(crate) fn v1(self) -> String {
-        match self {
-            Self::Unlimited => "-1".to_string(),
-            Self::Max(number) => number.to_string(),
-        }
-    }
-}
-
-impl fmt::Display for Limit {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unlimited => formatter.write_str("unlimited"),
-            Self::Max(number) => number.fmt(formatter),
-        }
-    }
-}
+use crate::{CpuLimits, CpusetLimits, DevicePolicy, IoLimits, Limit, MemoryLimits, NetworkLimits, RdmaLimit};
 
 /// The limits of a cgroup. Unset limits are left unchanged, which means unlimited in a new cgroup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

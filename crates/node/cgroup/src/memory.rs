@@ -9,7 +9,7 @@ use gantry_model::ByteSize;
 use crate::error::{
     Setting, parse_keyed, read, read_keyed, read_number, read_optional, read_optional_number, write, write_setting,
 };
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 use crate::{CgroupError, Limit};
 
 /// The file and key of the OOM kill counter in v2.

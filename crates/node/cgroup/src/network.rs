@@ -2,10 +2,11 @@
 //! program or firewall rule matches the cgroup path instead.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
+use crate::CgroupError;
 use crate::error::write;
 use crate::layout::{Controller, Hierarchy, Layout};
-use crate::{CgroupError, Group};
 
 /// Packet tagging settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,7 +17,7 @@ pub struct NetworkLimits {
     pub priorities: BTreeMap<String, u32>,
 }
 
-pub(crate) fn apply(layout: &Layout, group: &Group, limits: &NetworkLimits) -> Result<(), CgroupError> {
+pub(crate) fn apply(layout: &Layout, group: &Path, limits: &NetworkLimits) -> Result<(), CgroupError> {
     if let Some(class) = limits.class_id.filter(|class| *class != 0) {
         let directory = dir(layout, group, Controller::NetClass, "net_cls.classid", &class)?;
         write(&directory.join("net_cls.classid"), &class.to_string())?;
@@ -31,13 +32,13 @@ pub(crate) fn apply(layout: &Layout, group: &Group, limits: &NetworkLimits) -> R
 
 fn dir(
     layout: &Layout,
-    group: &Group,
+    group: &Path,
     controller: Controller,
     setting: &str,
     value: &dyn ToString,
-) -> Result<std::path::PathBuf, CgroupError> {
+) -> Result<PathBuf, CgroupError> {
     match layout.hierarchy(controller) {
-        Ok(Hierarchy::V1(mount)) => Ok(mount.join(group.path())),
+        Ok(Hierarchy::V1(mount)) => Ok(mount.join(group)),
         Ok(Hierarchy::V2(_)) | Err(_) => Err(CgroupError::Unsupported {
             controller: controller.name(),
             setting: setting.to_string(),

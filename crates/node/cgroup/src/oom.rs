@@ -9,8 +9,8 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use crate::CgroupError;
 use crate::error::{read_keyed, write};
-use crate::group::CgroupPath;
 use crate::memory::{OOM_V1, OOM_V2};
+use crate::path::CgroupPath;
 
 /// The location of the OOM kill counter: a key in a file of `key number` lines.
 #[derive(Debug, Clone, PartialEq, Eq)]

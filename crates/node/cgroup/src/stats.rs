@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::group::CgroupPath;
+use crate::path::CgroupPath;
 use crate::{
     CgroupError, Controller, CpuStats, Device, Group, HugePageStats, IoDeviceStats, MemoryStats, PidsStats, Pressure,
     cpu, hugetlb, io, memory, pids, pressure,
@@ -29,33 +29,38 @@ pub struct Stats {
     pub io_pressure: Option<Pressure>,
 }
 
-pub(crate) fn of(group: &Group) -> Result<Stats, CgroupError> {
-    let cpu = group.dir(Controller::Cpu)?;
-    // Optional controllers are read only if present.
-    let optional = |controller| {
-        group
-            .dir(controller)
-            .ok()
-            .filter(|cgroup: &CgroupPath| cgroup.path().exists())
-    };
-    let pressure = |resource: &str| match group.unified_dir() {
-        Some(dir) => pressure::stats(&dir.join(format!("{resource}.pressure"))),
-        None => Ok(None),
-    };
-    Ok(Stats {
-        cpu: cpu::stats(&cpu, &group.dir(Controller::CpuAccount)?)?,
-        memory: memory::stats(&group.dir(Controller::Memory)?)?,
-        pids: pids::stats(group.dir(Controller::Pids)?.path())?,
-        io: optional(Controller::Io)
-            .map(|cgroup| io::stats(&cgroup))
-            .transpose()?
-            .unwrap_or_default(),
-        hugetlb: optional(Controller::HugeTlb)
-            .map(|cgroup| hugetlb::stats(&cgroup))
-            .transpose()?
-            .unwrap_or_default(),
-        cpu_pressure: pressure("cpu")?,
-        memory_pressure: pressure("memory")?,
-        io_pressure: pressure("io")?,
-    })
+impl Group {
+    /// Returns the current resource usage.
+    ///
+    /// # Errors
+    /// Fails if the cgroup does not exist.
+    pub fn stats(&self) -> Result<Stats, CgroupError> {
+        let cpu = self.dir(Controller::Cpu)?;
+        // Optional controllers are read only if present.
+        let optional = |controller| {
+            self.dir(controller)
+                .ok()
+                .filter(|cgroup: &CgroupPath| cgroup.path().exists())
+        };
+        let pressure = |resource: &str| match self.unified_dir() {
+            Some(dir) => pressure::stats(&dir.join(format!("{resource}.pressure"))),
+            None => Ok(None),
+        };
+        Ok(Stats {
+            cpu: cpu::stats(&cpu, &self.dir(Controller::CpuAccount)?)?,
+            memory: memory::stats(&self.dir(Controller::Memory)?)?,
+            pids: pids::stats(self.dir(Controller::Pids)?.path())?,
+            io: optional(Controller::Io)
+                .map(|cgroup| io::stats(&cgroup))
+                .transpose()?
+                .unwrap_or_default(),
+            hugetlb: optional(Controller::HugeTlb)
+                .map(|cgroup| hugetlb::stats(&cgroup))
+                .transpose()?
+                .unwrap_or_default(),
+            cpu_pressure: pressure("cpu")?,
+            memory_pressure: pressure("memory")?,
+            io_pressure: pressure("io")?,
+        })
+    }
 }

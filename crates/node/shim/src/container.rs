@@ -14,7 +14,7 @@ use nix::unistd::{Pid, getpid, sethostname};
 use crate::cgroups::CgroupJoin;
 use crate::channel::Channel;
 use crate::failure::FailureContext;
-use crate::namespaces::{self, PreparedNamespaces};
+use crate::namespaces::{self, PreparedNamespaces, UserNamespace};
 use crate::plan::{LaunchPlan, NamespacePlan};
 use crate::process::{Hold, Role, Setup};
 use crate::stdio::ChildStreams;
@@ -153,4 +153,17 @@ fn set_sysctls(plan: &LaunchPlan, root: impl AsFd) -> Result<(), Failure> {
             .map(drop)
             .context("set sysctl", object)
     })
+}
+
+/// The container's init process.
+#[derive(Debug)]
+pub(crate) struct Container {
+    pub(crate) pid: Pid,
+    pub(crate) pidfd: OwnedFd,
+    /// Keeps the mount namespace alive until the exit has been detected. Unmounting an overlay flushes all dirty data
+    /// on the node's disk, and if the init process held the last reference, it would appear to be running until then.
+    pub(crate) mounts: Option<OwnedFd>,
+    /// Whether the container has its own PID namespace, so that all its processes exit with the init process.
+    pub(crate) has_own_pids: bool,
+    pub(crate) userns: Option<UserNamespace>,
 }

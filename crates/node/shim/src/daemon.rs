@@ -1,5 +1,7 @@
 //! The shim's event loop, which runs until the container has exited and all clients have been notified.
 
+mod serve;
+
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
@@ -9,32 +11,18 @@ use nix::errno::Errno;
 use nix::fcntl::Flock;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
-use nix::unistd::Pid;
 
 use crate::channel::Channel;
+use crate::container::Container;
 use crate::exec::kill_group;
 use crate::forward::{Forwarder, RECONNECT_MS};
 use crate::lease::Fence;
 use crate::log::LogWriter;
-use crate::namespaces::UserNamespace;
 use crate::output::{Attachment, Output, ReadStatus};
 use crate::plan::{CgroupPlan, HookPlan, HookState};
 use crate::record::{self, EXIT_FILE, ExitRecord, StateRecord};
-use crate::serve::Client;
-use crate::{Failure, hooks, serve};
-
-/// The container's init process.
-#[derive(Debug)]
-pub(crate) struct Container {
-    pub(crate) pid: Pid,
-    pub(crate) pidfd: OwnedFd,
-    /// Keeps the mount namespace alive until the exit has been detected. Unmounting an overlay flushes all dirty data
-    /// on the node's disk, and if the init process held the last reference, it would appear to be running until then.
-    pub(crate) mounts: Option<OwnedFd>,
-    /// Whether the container has its own PID namespace, so that all its processes exit with the init process.
-    pub(crate) has_own_pids: bool,
-    pub(crate) userns: Option<UserNamespace>,
-}
+use crate::{Failure, hooks};
+use serve::Client;
 
 /// The shim's state.
 #[derive(Debug)]

@@ -1,6 +1,8 @@
 //! The shim's startup: receives the task, daemonizes unless the task is shimless, starts the container and responds.
 //! Steps that do not depend on the task may be done in advance.
 
+mod shimless;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -21,8 +23,8 @@ use nix::sys::wait::waitpid;
 use nix::unistd::{chdir, dup2_stderr, getpid, setsid};
 
 use crate::channel::{Channel, InitMessage};
-use crate::container::{InitProcess, own_pid_namespace};
-use crate::daemon::{Container, Daemon};
+use crate::container::{Container, InitProcess, own_pid_namespace};
+use crate::daemon::Daemon;
 use crate::failure::FailureContext;
 use crate::lease::{self, Fence};
 use crate::log::{LogWriter, Stream};
@@ -36,7 +38,7 @@ use crate::record::{
 use crate::stdio::{self, ChildStreams, ShimStreams};
 use crate::task::{self, Received, Reporter, TaskInput};
 use crate::wire::LaunchReport;
-use crate::{Failure, cgroups, container, hooks, shimless};
+use crate::{Failure, cgroups, container, hooks};
 
 /// Locked by the bundle's shim.
 const LOCK_FILE: &str = "shim.lock";

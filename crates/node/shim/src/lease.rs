@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::Container;
+use crate::container::Container;
 use crate::plan::LeasePlan;
 use crate::{Failure, record};
 

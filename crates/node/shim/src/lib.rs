@@ -34,8 +34,6 @@ mod process;
 mod program;
 mod reaper;
 mod record;
-mod serve;
-mod shimless;
 mod stdio;
 mod task;
 pub mod users;

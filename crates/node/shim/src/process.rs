@@ -18,12 +18,11 @@ use crate::channel::Channel;
 use crate::failure::{ENTER_WORKDIR, FailureContext};
 use crate::namespaces::UserNamespace;
 use crate::plan::{HookPlan, HookState, ProcessPlan};
+use crate::program::PATH_DEFAULT;
 use crate::stdio::{ChildStreams, install_streams};
 use crate::users::Identity;
 use crate::{Failure, hooks, identity, program};
 
-/// The default PATH if the image sets none, as in Docker.
-pub(crate) const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The default umask.
 const UMASK_DEFAULT: u32 = 0o022;
 /// CAP_SYS_ADMIN.

@@ -13,7 +13,9 @@ use nix::unistd::{AccessFlags, access, execve};
 
 use crate::Failure;
 use crate::plan::ProcessPlan;
-use crate::process::PATH_DEFAULT;
+
+/// The default PATH if the image sets none, as in Docker.
+pub(crate) const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Number of bytes of a script's first line that the kernel reads (`BINPRM_BUF_SIZE`).
 const FIRST_LINE_MAX: usize = 256;

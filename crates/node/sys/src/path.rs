@@ -11,9 +11,6 @@ use nix::sys::stat::{Mode, SFlag, fstat, mkdirat};
 use crate::tree::{file_type, open_directory};
 use crate::{Errno, Result};
 
-/// The longest path in bytes: `PATH_MAX` without the terminating NUL.
-pub const PATH_BYTES_MAX: usize = 4095;
-
 /// How a lookup treats symlinks. No mode leaves the root or follows the magic links of `/proc`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resolve {

@@ -15,11 +15,13 @@ use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-use crate::path::PATH_BYTES_MAX;
 use crate::{Errno, Result};
 
 /// Directories that a walk keeps open. Ancestors beyond them are closed, and reopened through `..` on the way up.
 const OPEN_DIRECTORIES_MAX: usize = 16;
+
+/// The longest path in bytes: `PATH_MAX` without the terminating NUL.
+pub const PATH_BYTES_MAX: usize = 4095;
 
 /// Why an entry is visited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -37,7 +37,7 @@ fn immediate_insn(code: u8, to: u8, immediate: i32) -> Instruction {
 /// Compiles a policy. The context is `struct bpf_cgroup_dev_ctx`, with one word each for access type (access << 16 |
 /// kind), major and minor. Each exception is a sequence of comparisons that jump to the next exception on a mismatch;
 /// falling through returns the opposite of the default.
-pub(super) fn compile(policy: &DevicePolicy) -> Vec<Instruction> {
+pub(crate) fn compile(policy: &DevicePolicy) -> Vec<Instruction> {
     let verdict = |allow: bool| {
         [
             immediate_insn(op::MOVE_CONSTANT, 0, i32::from(allow)),

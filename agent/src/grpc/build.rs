@@ -137,7 +137,7 @@ async fn build(
     }
     if !result.caches.is_empty() {
         push(service, &request, &result.caches, ("exporting cache to", remote)).await?;
-        untag_caches(service, &result).await;
+        remove_caches(service, &result).await;
     }
     Ok(BuildOutput {
         output: Some(build_output::Output::Result(result.to_proto())),
@@ -167,19 +167,23 @@ async fn publish(service: &NodeService, result: &mut BuildResult) {
     }
 }
 
-/// Removes the local names of caches that were pushed. Their content is retained by the cache records of the steps.
-async fn untag_caches(service: &NodeService, result: &BuildResult) {
-    let own: BTreeSet<&str> = result.references.iter().map(String::as_str).collect();
-    let caches = result.caches.iter().filter(|cache| !own.contains(cache.as_str()));
-    let caches: Vec<ImageReference> = caches.filter_map(|cache| cache.parse().ok()).collect();
+/// Removes the cache images that were pushed. Their layers are retained by the cache records of the steps.
+async fn remove_caches(service: &NodeService, result: &BuildResult) {
+    let caches = result
+        .caches
+        .iter()
+        .filter_map(|cache| cache.parse::<ImageReference>().ok()?.digest());
+    let caches: Vec<_> = caches.collect();
     let removed = service.images.with_store(move |store| {
         for cache in caches {
-            store.remove(&Selector::Reference(cache), &BTreeSet::new())?;
+            if store.info(cache).is_ok_and(|info| info.references.is_empty()) {
+                store.remove(&Selector::Digest(cache), &BTreeSet::new())?;
+            }
         }
         Ok::<_, ImageError>(())
     });
     if let Err(error) = removed.await {
-        tracing::warn!(%error, "failed to untag build cache");
+        tracing::warn!(%error, "failed to remove the image of a build cache");
     }
     service.images.refresh();
 }
@@ -194,7 +198,8 @@ async fn push(
     let mut digest = None;
     for reference in references {
         let id = remote.next_step_id();
-        let title = format!("{action} {reference}");
+        let name = reference.split('@').next().unwrap_or(reference);
+        let title = format!("{action} {name}");
         remote.emit(BuildEvent::Step { id, title, line: None }).await;
         remote.emit(BuildEvent::Started { id, at: System.now() }).await;
         let pushed = push_one(service, reference, request, (id, remote)).await;

@@ -250,10 +250,12 @@ impl Transfer {
                 keychain: &self.keychain,
             };
             let sent = self.client.push(self.store(), request, progress.as_ref()).await?;
-            let name = reference.clone();
-            self.images
-                .with_store(move |store| store.record_push(&name, sent.digest))
-                .await?;
+            // The record belongs to a tag, which need not exist here if the reference has a digest.
+            if reference.digest().is_none() {
+                let name = reference.clone();
+                let record = move |store: &Store| store.record_push(&name, sent.digest);
+                self.images.with_store(record).await?;
+            }
             let mut info = self.info(sent.digest).await?;
             // For an index, report the digest that others can pull by.
             info.digest = sent.digest;

@@ -15,6 +15,7 @@ use gantry_registry_client::Keychain;
 use gantry_rpc::status::to_error;
 use tokio::runtime::Handle;
 
+use super::super::parse_reference;
 use super::super::registry::Registries;
 use crate::drivers::images::{Lookup, NodeImages};
 use crate::engine::Engine;
@@ -99,14 +100,18 @@ impl BaseImageProvider {
 
 impl BaseImages for BaseImageProvider {
     fn cache(&self, wanted: &CacheRequest<'_>) -> Result<Vec<Digest>, ApiError> {
-        let _ = self.pull(
-            &self.registries(wanted.is_local),
-            (&wanted.reference.to_string(), "all".to_string()),
-            wanted.auth,
-            &|_, _, _| {},
-        )?;
         let store = self.images.store();
-        let target = store.target(wanted.reference);
+        let registries = self.registries(wanted.is_local);
+        let keychain = Keychain::new(wanted.auth.clone());
+        // A pull by tag would move this node's tag of that name.
+        let reference = match self.runtime.block_on(registries.untagged(wanted.reference, &keychain)) {
+            Ok(pinned) => pinned,
+            Err(_) if let Some(local) = store.target(wanted.reference) => return Ok(store.images_below(local)),
+            // Without a login, only a pull finds the images of the cluster.
+            Err(_) => wanted.reference.to_string(),
+        };
+        let _ = self.pull(&registries, (&reference, "all".to_string()), wanted.auth, &|_, _, _| {})?;
+        let target = store.target(&parse_reference(&reference)?);
         Ok(target.map(|target| store.images_below(target)).unwrap_or_default())
     }
 

@@ -10,16 +10,7 @@ use serde_json::json;
 
 use crate::client::BaseImageRequest;
 use crate::error::{BuildError, Result};
-use crate::work::{BuildJob, TopLayer};
-
-/// An image used as a base or a copy source.
-#[derive(Debug, Clone)]
-pub(crate) struct BaseImage {
-    /// Manifest digest.
-    pub(crate) digest: Digest,
-    pub(crate) top: TopLayer,
-    pub(crate) document: ConfigDocument,
-}
+use crate::work::{BaseImage, BuildJob, TopLayer};
 
 impl BuildJob<'_> {
     /// Returns the image for the target platform.

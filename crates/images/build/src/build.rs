@@ -7,32 +7,23 @@ use gantry_dockerfile::{
     Base, Config, Diagnostic, Graph, History, Inherited, Operation, PlanOptions, Platform, ResolvedStage, Source,
     Stage, StageId, parse, plan,
 };
-use gantry_image_store::{ConfigDocument, HistoryEntry, UpperLayer, rfc3339};
+use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
 use gantry_model::{ApiError, DurationMs, Timestamp};
 
 use crate::base::config_of;
 use crate::builder::Builder;
+use crate::built::{BuiltTarget, CompletedStage};
+use crate::cache_export::CacheExports;
+use crate::cache_import::ImportedCache;
 use crate::cancel::Cancel;
 use crate::client::Client;
 use crate::error::{BuildError, Result};
-use crate::remote_cache::{BuiltStep, CacheExports, ImportedCache};
 use crate::result;
 use crate::work::{BuildJob, SharedState, StepIds, TopLayer};
 
 /// Duration of the lease that protects a build's content from garbage collection; longer than any build.
 const LEASE: DurationMs = DurationMs::secs(24 * 3600);
-
-/// A completed stage.
-#[derive(Debug, Clone)]
-pub(crate) struct CompletedStage {
-    pub(crate) top: TopLayer,
-    pub(crate) history: Vec<HistoryEntry>,
-    /// The stage's steps, including those of its base stages.
-    pub(crate) steps: Vec<BuiltStep>,
-    /// The base configuration, which determines the platform.
-    pub(crate) base: ConfigDocument,
-}
 
 /// A build error and its Dockerfile line.
 struct BuildFailure {
@@ -113,15 +104,6 @@ impl Builder {
         }
         Ok(result::finish(&built, &exports)?)
     }
-}
-
-/// A completed target.
-pub(crate) struct BuiltTarget<'a> {
-    pub(crate) work: BuildJob<'a>,
-    pub(crate) config: Config,
-    /// All stages that the target needed.
-    pub(crate) stages: BTreeMap<StageId, CompletedStage>,
-    pub(crate) finished: CompletedStage,
 }
 
 fn build_one(work: BuildJob<'_>) -> std::result::Result<BuiltTarget<'_>, BuildFailure> {

@@ -21,12 +21,12 @@ use gantry_image_store::Store;
 use gantry_model::DurationMs;
 
 use crate::cache::{Cache, CacheRecord};
+use crate::cache_mounts::CacheMounts;
 use crate::client::{BaseImages, Networks};
 use crate::contents::Contents;
 use crate::error::{BuildError, Result};
 use crate::overlay;
 use crate::permits::Permits;
-use crate::run::CacheMounts;
 
 /// Context files may use at most 1/20 of the disk. Evicted files are simply transferred again.
 const CONTENTS_SHARE: u64 = 20;

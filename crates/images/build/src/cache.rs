@@ -17,7 +17,6 @@ use gantry_image_store::{GcNode, Store};
 use gantry_model::{Digest, DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use crate::add::download::CachedDownload;
 use crate::contents::digest_of;
 use crate::error::{BuildError, Result};
 
@@ -41,6 +40,17 @@ pub struct CacheRecord {
     /// Last use, taken from the file's modification time.
     #[serde(skip)]
     pub used_at: Timestamp,
+}
+
+/// HTTP cache validators and digest of a previously downloaded file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CachedDownload {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) etag: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) last_modified: Option<String>,
+    pub(crate) digest: Digest,
+    pub(crate) size: u64,
 }
 
 /// Cached digest of a selection of files, which avoids rereading large trees on every build.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 
@@ -143,5 +144,52 @@ impl NetworkAttachment for HostNetwork {
 
     fn resolv_conf(&self) -> Vec<u8> {
         Networks::resolv_conf(self)
+    }
+}
+
+/// Maximum archive bytes per message.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// A writer that sends its data to the client in chunks.
+pub(crate) struct Sink<'a> {
+    client: &'a dyn Client,
+    /// The cache export directory, or `None` for the build output.
+    cache: Option<&'a str>,
+    buffer: Vec<u8>,
+}
+
+impl<'a> Sink<'a> {
+    pub(crate) fn new(client: &'a dyn Client, cache: Option<&'a str>) -> Self {
+        Self {
+            client,
+            cache,
+            buffer: Vec::with_capacity(CHUNK_BYTES),
+        }
+    }
+
+    fn send_buffer(&mut self) -> io::Result<()> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
+        let sent = match self.cache {
+            Some(dir) => self.client.cache(dir, full),
+            None => self.client.output(full),
+        };
+        sent.map_err(|error| io::Error::new(io::ErrorKind::BrokenPipe, error.to_string()))
+    }
+}
+
+impl Write for Sink<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= CHUNK_BYTES {
+            self.send_buffer()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.send_buffer()
     }
 }

@@ -1,26 +1,25 @@
 //! Exports a completed build as a tagged image or as an archive sent to the client.
 
-use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use gantry_archive::{Entry, Kind, TarWriter};
 use gantry_dockerfile::Platform;
-use gantry_image_store::{ConfigDocument, Format, HistoryEntry, ImageDraft, ImageInfo, IndexDraft, Selector, rfc3339};
+use gantry_image_store::{ConfigDocument, Format, HistoryEntry, ImageDraft, ImageInfo, IndexDraft, rfc3339};
 use gantry_model::build::{BuildOutputKind, BuildResult};
 use gantry_model::spec::Provenance;
 use gantry_model::{Digest, ImageReference, Timestamp};
 
 use crate::base::document_of;
-use crate::build::{BuiltTarget, CompletedStage};
-use crate::client::Client;
+use crate::built::{BuiltTarget, CompletedStage};
+use crate::cache_export::{CacheExports, annotations};
+use crate::client::Sink;
 use crate::error::{BuildError, Result};
 use crate::provenance;
-use crate::remote_cache::{CacheExports, annotations};
 use crate::tree::{NodeKind, RootTree, Tree, Visit, Walk};
 use crate::work::BuildJob;
-
-/// Maximum archive bytes per message.
-const CHUNK_BYTES: usize = 256 << 10;
 
 /// Writes the image, or an index for a multi-platform build, and sends the requested outputs.
 pub(crate) fn finish(built: &[BuiltTarget<'_>], exports: &CacheExports) -> Result<BuildResult> {
@@ -182,76 +181,15 @@ pub(crate) fn platform_document(platform: &Platform) -> ConfigDocument {
     }
 }
 
-/// A writer that sends its data to the client in chunks.
-pub(crate) struct Sink<'a> {
-    client: &'a dyn Client,
-    /// The cache export directory, or `None` for the build output.
-    cache: Option<&'a str>,
-    buffer: Vec<u8>,
-}
-
-impl<'a> Sink<'a> {
-    pub(crate) fn new(client: &'a dyn Client, cache: Option<&'a str>) -> Self {
-        Self {
-            client,
-            cache,
-            buffer: Vec::with_capacity(CHUNK_BYTES),
-        }
-    }
-
-    fn send_buffer(&mut self) -> io::Result<()> {
-        if self.buffer.is_empty() {
-            return Ok(());
-        }
-        let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        let sent = match self.cache {
-            Some(dir) => self.client.cache(dir, full),
-            None => self.client.output(full),
-        };
-        sent.map_err(|error| io::Error::new(io::ErrorKind::BrokenPipe, error.to_string()))
-    }
-}
-
-impl Write for Sink<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= CHUNK_BYTES {
-            self.send_buffer()?;
-        }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.send_buffer()
-    }
-}
-
-/// Sends the image as an archive. The tags belong only in the archive, so they are applied temporarily.
+/// Sends the image as an archive. The tags exist only in the archive.
 fn send_archive(work: &BuildJob<'_>, digest: Digest, references: &BTreeSet<ImageReference>) -> Result<()> {
     let format = match work.request.output {
         BuildOutputKind::Docker => Format::DockerArchive,
         _ => Format::Oci,
     };
-    let store = &work.builder.config.store;
-    let mut named = Vec::new();
-    for reference in references {
-        let before = store.target(reference);
-        store.tag(reference, digest)?;
-        named.push((reference, before));
-    }
-    let selectors: Vec<Selector> = match named.is_empty() {
-        true => vec![Selector::Digest(digest)],
-        false => references.iter().cloned().map(Selector::Reference).collect(),
-    };
+    let names = BTreeMap::from([(digest, references.clone())]);
     let mut sink = Sink::new(&*work.client, None);
-    let saved = store.save(&selectors, &mut sink, format);
-    for (reference, before) in named {
-        match before {
-            Some(before) => store.tag(reference, before)?,
-            None => drop(store.remove(&Selector::Reference(reference.clone()), &BTreeSet::from([digest]))?),
-        }
-    }
-    saved?;
+    work.builder.config.store.save_as(names, &mut sink, format)?;
     sink.flush().map_err(BuildError::io("send", "the archive"))
 }
 
@@ -260,65 +198,53 @@ fn send_tree(work: &BuildJob<'_>, finished: &CompletedStage) -> Result<()> {
     let workspace = work.builder.config.store.workspace();
     let view = work.view(&work.dirs(finished.top.0, &workspace)?, &workspace)?;
     let tree = RootTree::new(view, "the result".to_string());
-    let mut archive = tar::Builder::new(Sink::new(&*work.client, None));
+    let mut archive = TarWriter::new(Sink::new(&*work.client, None));
     append(&tree, &mut archive)?;
-    let mut sink = archive.into_inner().map_err(BuildError::io("send", "the files"))?;
+    let mut sink = archive.finish().map_err(BuildError::io("send", "the files"))?;
     sink.flush().map_err(BuildError::io("send", "the files"))
 }
 
-fn append(tree: &RootTree, archive: &mut tar::Builder<Sink<'_>>) -> Result<()> {
+fn append(tree: &RootTree, archive: &mut TarWriter<Sink<'_>>) -> Result<()> {
     let mut walk = Walk::new(tree, Path::new(""))?;
     while let Some(visit) = walk.step()? {
         let Visit::Entry(entry) = visit else { continue };
         let path = entry.path.as_path();
         let node = &entry.node;
-        let mut header = tar::Header::new_gnu();
-        header.set_mode(node.mode);
-        header.set_uid(node.uid.into());
-        header.set_gid(node.gid.into());
-        header.set_mtime(u64::try_from(node.mtime.0).unwrap_or(0));
-        header.set_size(0);
-        let failed = |error| BuildError::io("send", path)(error);
-        match &node.kind {
+        let mut name = path.as_os_str().as_bytes().to_vec();
+        if matches!(node.kind, NodeKind::Dir) {
+            name.push(b'/');
+        }
+        let member = |kind| Entry {
+            uid: node.uid,
+            gid: node.gid,
+            mtime: node.mtime.0.max(0),
+            ..Entry::plain(&name, kind, node.mode)
+        };
+        let written = match &node.kind {
             NodeKind::Dir => {
-                header.set_entry_type(tar::EntryType::Directory);
-                archive
-                    .append_data(&mut header, path.join(""), io::empty())
-                    .map_err(failed)?;
                 walk.enter(&entry)?;
+                archive.begin(&member(Kind::Directory))
             }
-            NodeKind::File { size, .. } => {
-                header.set_entry_type(tar::EntryType::Regular);
-                header.set_size(*size);
-                archive
-                    .append_data(&mut header, path, tree.open(path)?)
-                    .map_err(failed)?;
-            }
+            NodeKind::File { size, .. } => archive.append(
+                &Entry {
+                    size: *size,
+                    ..member(Kind::File)
+                },
+                tree.open(path)?,
+            ),
             NodeKind::Link(target) => {
-                header.set_entry_type(tar::EntryType::Symlink);
-                archive.append_link(&mut header, path, target).map_err(failed)?;
+                let link = target.as_os_str().as_bytes();
+                archive.begin(&Entry {
+                    link,
+                    ..member(Kind::Symlink)
+                })
             }
             NodeKind::Special { format, device } => {
-                header.set_entry_type(special(*format));
-                let major = nix::sys::stat::major(*device);
-                let minor = nix::sys::stat::minor(*device);
-                let number = |number: u64| u32::try_from(number).unwrap_or(0);
-                header
-                    .set_device_major(number(major))
-                    .and_then(|()| header.set_device_minor(number(minor)))
-                    .map_err(failed)?;
-                archive.append_data(&mut header, path, io::empty()).map_err(failed)?;
+                Kind::of_file(*format, *device).map_or(Ok(()), |kind| archive.begin(&member(kind)))
             }
-            NodeKind::Socket => {}
-        }
+            NodeKind::Socket => Ok(()),
+        };
+        written.map_err(BuildError::io("send", path))?;
     }
     Ok(())
-}
-
-const fn special(format: u32) -> tar::EntryType {
-    match format {
-        nix::libc::S_IFCHR => tar::EntryType::Char,
-        nix::libc::S_IFBLK => tar::EntryType::Block,
-        _ => tar::EntryType::Fifo,
-    }
 }

@@ -13,14 +13,14 @@ use gantry_image_store::{GcNode, UpperLayer, Workspace};
 use gantry_model::{Digest, Timestamp};
 
 use crate::add::{archive, download, git};
+use crate::built::BuiltStep;
 use crate::cache::CacheRecord;
-use crate::copy::{Copier, CopyOptions, ExcludeRules, Owner, ensure_dir};
+use crate::copy::{Copier, CopyOptions, Owner, ensure_dir};
 use crate::emulation;
 use crate::error::{BuildError, Result};
 use crate::overlay::{Layers, View};
-use crate::remote_cache::BuiltStep;
 use crate::run;
-use crate::tree::{RootTree, SourceMatch, Tree, digest_matches, digest_subtree, pick, resolve};
+use crate::tree::{ExcludeRules, RootTree, SourceMatch, Tree, digest_matches, digest_subtree, pick, resolve};
 use crate::work::{BuildJob, TopLayer};
 
 /// The result of a step.

@@ -7,22 +7,22 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use gantry_dockerfile::{Graph, Key, Platform, Source, StageId};
-use gantry_image_store::{GcNode, Lease, Workspace};
+use gantry_image_store::{ConfigDocument, GcNode, Lease, Workspace};
 use gantry_model::build::{BuildEvent, BuildRequest};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::ImageLayout;
 use gantry_model::{Bytes64, Digest, ImageReference};
 
 use crate::add::download::Download;
-use crate::base::BaseImage;
 use crate::builder::Builder;
+use crate::cache::CacheRecord;
+use crate::cache_import::ImportedCache;
 use crate::cancel::Cancel;
 use crate::client::Client;
 use crate::copy::{Copier, CopyOptions};
 use crate::error::{BuildError, Result};
 use crate::layout::{self, Layout};
 use crate::overlay::{Layers, View};
-use crate::remote_cache::ImportedCache;
 use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
 
 /// How often to check for cancellation while waiting for another stage.
@@ -37,6 +37,15 @@ impl TopLayer {
     pub(crate) fn key(self) -> Key {
         self.0.map_or_else(Key::scratch, Key::image)
     }
+}
+
+/// An image used as a base or a copy source.
+#[derive(Debug, Clone)]
+pub(crate) struct BaseImage {
+    /// Manifest digest.
+    pub(crate) digest: Digest,
+    pub(crate) top: TopLayer,
+    pub(crate) document: ConfigDocument,
 }
 
 /// State shared by all platforms of a multi-platform build.
@@ -205,6 +214,35 @@ impl<'a> BuildJob<'a> {
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }
+    }
+
+    // Imported caches
+
+    /// Looks up `key` in the imported cache, unpacks the layer and records it locally. `top` is its expected parent.
+    pub(crate) fn import_layer(&self, key: Key, top: TopLayer) -> Result<Option<CacheRecord>> {
+        let Some((image, record)) = self.imported.steps.get(&key) else {
+            return Ok(None);
+        };
+        let store = &self.builder.config.store;
+        store.unpack(*image)?;
+        self.lease.retain(GcNode::Layer(record.chain))?;
+        if !store.has_layer_on(record.chain, top.0) {
+            return Ok(None);
+        }
+        self.builder.cache.insert(key, record.clone())?;
+        Ok(Some(record.clone()))
+    }
+
+    /// Rebases the imported layer of a linked step onto `top`. Returns `None` if that fails, so that the step is
+    /// rebuilt.
+    pub(crate) fn import_linked_layer(&self, own: Key, top: TopLayer) -> Option<CacheRecord> {
+        let (image, record) = self.imported.linked.get(&own)?;
+        let store = &self.builder.config.store;
+        let chain = store.rebase_layer_of(self.lease, *image, record.chain, top.0).ok()?;
+        Some(CacheRecord {
+            chain,
+            ..record.clone()
+        })
     }
 
     // Trees

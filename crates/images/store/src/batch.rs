@@ -252,3 +252,15 @@ impl Drop for Batch<'_> {
         }
     }
 }
+
+impl Store {
+    /// Registers an image whose blobs are all present, or an index with its complete images. Use [`Store::tag`] to tag
+    /// it.
+    ///
+    /// # Errors
+    /// Fails if blobs are missing or the image's documents are inconsistent.
+    pub fn commit_image(&self, digest: Digest) -> Result<ImageInfo> {
+        Batch::new(self).commit(vec![NewImage::named(digest, Vec::new())])?;
+        self.info(digest)
+    }
+}

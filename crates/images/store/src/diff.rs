@@ -11,16 +11,16 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use gantry_archive::{
-    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_allowed_xattr,
+    Entry, Kind, Segment, TarWriter, WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE, is_allowed_xattr, xattr,
 };
-use gantry_sys::path::Resolve;
+use gantry_sys::path::{Resolve, proc_path};
 use nix::fcntl::OFlag;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr,
@@ -126,37 +126,12 @@ impl DirEntryInfo {
 
     /// Returns a path for system calls that have no `at` form. They never follow the last component.
     fn proc_path(&self) -> PathBuf {
-        Path::new(&format!("/proc/self/fd/{}", self.parent.as_raw_fd())).join(self.name())
+        proc_path(&self.parent).join(self.name())
     }
 
-    fn attribute(&self, name: &OsStr) -> rustix::io::Result<Vec<u8>> {
+    fn attribute(&self, name: &[u8]) -> rustix::io::Result<Vec<u8>> {
         let path = self.proc_path();
-        let mut value = vec![0; 256];
-        loop {
-            match lgetxattr(&path, name, &mut value[..]) {
-                Err(Errno::RANGE) => value = vec![0; value.len() * 8],
-                Ok(length) => {
-                    value.truncate(length);
-                    return Ok(value);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    fn attribute_names(&self) -> rustix::io::Result<Vec<Vec<u8>>> {
-        let path = self.proc_path();
-        let mut list = vec![0u8; 1024];
-        let length = loop {
-            match llistxattr(&path, &mut list[..]) {
-                Err(Errno::RANGE) => list = vec![0; list.len() * 8],
-                // The file system does not support extended attributes.
-                Err(Errno::OPNOTSUPP) => return Ok(Vec::new()),
-                result => break result?,
-            }
-        };
-        let names = list[..length].split(|byte| *byte == 0);
-        Ok(names.filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
+        xattr::value(|buffer| lgetxattr(&path, name, buffer))
     }
 
     fn set_time(&self, seconds: i64, nanos: i64) -> rustix::io::Result<()> {
@@ -247,27 +222,16 @@ impl<W: Write> TarWalker<W> {
             stat,
         };
         self.extent.entries += 1;
-        let kind = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => return self.directory(path, &found),
-            FileType::RegularFile => return self.file(path, &found),
-            FileType::CharacterDevice if stat.st_rdev == 0 => {
-                let hidden = [&path[..path.len() - name.len()], WHITEOUT_PREFIX, name].concat();
-                return self.whiteout(&hidden);
+        match Kind::of_file(stat.st_mode, stat.st_rdev) {
+            Some(Kind::Directory) => self.directory(path, &found),
+            Some(Kind::File) => self.file(path, &found),
+            Some(Kind::CharDevice { major: 0, minor: 0 }) => {
+                self.whiteout(&[&path[..path.len() - name.len()], WHITEOUT_PREFIX, name].concat())
             }
-            FileType::Symlink => Kind::Symlink,
-            FileType::Fifo => Kind::Fifo,
-            FileType::CharacterDevice => Kind::CharDevice {
-                major: rustix::fs::major(stat.st_rdev),
-                minor: rustix::fs::minor(stat.st_rdev),
-            },
-            FileType::BlockDevice => Kind::BlockDevice {
-                major: rustix::fs::major(stat.st_rdev),
-                minor: rustix::fs::minor(stat.st_rdev),
-            },
-            // Tar cannot represent sockets, and they are useless without the process that created them.
-            FileType::Socket | FileType::Unknown => return Ok(()),
-        };
-        self.special(path, kind, &found)
+            Some(kind) => self.special(path, kind, &found),
+            // Sockets are useless without the process that created them.
+            None => Ok(()),
+        }
     }
 
     fn directory(&mut self, path: &[u8], found: &DirEntryInfo) -> Result<()> {
@@ -314,7 +278,14 @@ impl<W: Write> TarWalker<W> {
         let opened = openat(&found.parent, found.name(), flags, Mode::empty());
         let mut file = File::from(opened.map_err(|error| self.io_error("open", path, error))?);
         let segments = data_segments(&file, size).map_err(|error| self.io_error("read", path, error))?;
-        self.begin_file(path, found, &xattrs, segments.as_deref())?;
+        let entry = Entry {
+            size,
+            segments: segments.as_deref(),
+            ..self.entry(path, Kind::File, found, &xattrs)
+        };
+        self.tar
+            .begin(&entry)
+            .map_err(|error| self.io_error("archive", path, error))?;
         let whole = [Segment {
             offset: 0,
             length: size,
@@ -362,53 +333,21 @@ impl<W: Write> TarWalker<W> {
         written.map_err(|error| self.io_error("archive", path, error))
     }
 
-    fn begin_file(
-        &mut self,
-        path: &[u8],
-        found: &DirEntryInfo,
-        xattrs: &Attributes,
-        segments: Option<&[Segment]>,
-    ) -> Result<()> {
-        let entry = self.entry(path, Kind::File, found, xattrs);
-        let written = self.tar.begin(&Entry {
-            size: found.stat.st_size as u64,
-            segments,
-            ..entry
-        });
-        written.map_err(|error| self.io_error("archive", path, error))
-    }
-
     fn entry<'a>(&self, path: &'a [u8], kind: Kind, found: &DirEntryInfo, xattrs: &'a Attributes) -> Entry<'a> {
         let mtime = found.stat.st_mtime;
         Entry {
-            path,
-            kind,
-            link: b"",
-            mode: found.stat.st_mode & 0o7777,
             uid: found.stat.st_uid,
             gid: found.stat.st_gid,
             mtime: self.epoch().map_or(mtime, |epoch| mtime.min(epoch)),
-            size: 0,
             xattrs,
-            segments: None,
+            ..Entry::plain(path, kind, found.stat.st_mode)
         }
     }
 
     /// Writes a whiteout: an empty file named after the hidden path. Its time is fixed, because the time of a deletion
     /// is not content.
     fn whiteout(&mut self, path: &[u8]) -> Result<()> {
-        let written = self.tar.begin(&Entry {
-            path,
-            kind: Kind::File,
-            link: b"",
-            mode: 0,
-            uid: 0,
-            gid: 0,
-            mtime: 0,
-            size: 0,
-            xattrs: &[],
-            segments: None,
-        });
+        let written = self.tar.begin(&Entry::plain(path, Kind::File, 0));
         written.map_err(|error| self.io_error("archive", path, error))
     }
 
@@ -434,19 +373,20 @@ impl<W: Write> TarWalker<W> {
         let io_error = |error| self.io_error("read the extended attributes of", path, error);
         let mut attributes = Attributes::new();
         let mut opaque = false;
-        for name in found.attribute_names().map_err(io_error)? {
+        let place = found.proc_path();
+        for name in xattr::names(|buffer| llistxattr(&place, buffer)).map_err(io_error)? {
+            let name = name.into_bytes();
             if is_allowed_xattr(&name) {
-                let value = found.attribute(OsStr::from_bytes(&name)).map_err(io_error)?;
+                let value = found.attribute(&name).map_err(io_error)?;
                 attributes.push((name, value));
             } else if let Some(suffix) = overlay_name(&name) {
-                opaque |= suffix == b"opaque" && found.attribute(OsStr::from_bytes(&name)).map_err(io_error)? == b"y";
+                opaque |= suffix == b"opaque" && found.attribute(&name).map_err(io_error)? == b"y";
                 self.strip_overlay_xattr(path, found, &name, suffix)?;
             }
         }
         if opaque && self.mode != DiffMode::ReadOnly {
             lsetxattr(found.proc_path(), XATTR_OPAQUE, b"y", XattrFlags::empty()).map_err(io_error)?;
         }
-        attributes.sort();
         Ok((attributes, opaque))
     }
 

@@ -1,7 +1,6 @@
 //! `Store::compressed`: prepares an image for a push. Layers are stored locally as they were created, because CPU is
 //! scarcer than bandwidth within a cluster; towards a registry it is usually the reverse.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,15 +14,12 @@ use crate::document::{Document, to_json};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;
 use crate::lease::{GcNode, Lease};
-use crate::store::Store;
+use crate::store::{CompressedBlobs, Store};
 
 /// The media type suffix of an uncompressed layer, in both OCI and Docker formats.
 const PLAIN: &str = ".tar";
 /// The suffix appended for gzip, by media type prefix.
 const GZIP: [(&str, &str); 2] = [("application/vnd.oci.", "+gzip"), ("application/vnd.docker.", ".gzip")];
-
-/// Maps layers compressed since the store was opened to their compressed blobs, which may have been deleted since.
-pub(crate) type CompressedBlobs = BTreeMap<Digest, Digest>;
 
 impl Store {
     /// Returns the digest of an equivalent image or index whose uncompressed layers are gzipped. The lease retains the

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
+use gantry_archive::{Entry, Kind, TarWriter};
 use gantry_image_spec::{Descriptor, MANIFEST_OCI};
 use gantry_model::{Digest, ImageReference};
 use serde::Serialize;
@@ -34,7 +35,7 @@ pub enum Format {
 /// An image or index to save, with its tags.
 struct SavedImage {
     target: Descriptor,
-    references: Vec<ImageReference>,
+    references: BTreeSet<ImageReference>,
     /// The image listed for Docker, which does not support indexes in archives.
     image: Option<Manifest>,
 }
@@ -64,7 +65,27 @@ impl Store {
     /// # Errors
     /// Fails if an image is missing or `sink` fails.
     pub fn save(&self, images: &[Selector], sink: impl Write, format: Format) -> Result<()> {
-        let mut images = self.images_to_save(images)?;
+        let mut names: BTreeMap<Digest, BTreeSet<ImageReference>> = BTreeMap::new();
+        for selector in images {
+            let names = names.entry(select(&self.state().catalog, selector)?).or_default();
+            if let Selector::Reference(reference) = selector {
+                names.insert(reference.clone());
+            }
+        }
+        self.save_as(names, sink, format)
+    }
+
+    /// Writes images or indexes as one tar, each under the given tags. The tags of the store are neither read nor changed.
+    ///
+    /// # Errors
+    /// Fails if an image is missing or `sink` fails.
+    pub fn save_as(
+        &self,
+        names: BTreeMap<Digest, BTreeSet<ImageReference>>,
+        sink: impl Write,
+        format: Format,
+    ) -> Result<()> {
+        let mut images = self.images_to_save(names)?;
         let mut members = BTreeMap::new();
         for image in &mut images {
             if format == Format::DockerArchive && self.decompress_zstd_layers(image, &mut members)? {
@@ -74,49 +95,39 @@ impl Store {
             self.add_blobs(image.target.digest, &mut blobs);
             members.extend(blobs.into_iter().map(|digest| (digest, Member::Blob)));
         }
-        let mut archive = Archive {
-            tar: tar::Builder::new(sink),
-        };
-        archive.dir("blobs/")?;
-        archive.dir("blobs/sha256/")?;
+        let mut archive = TarWriter::new(sink);
+        for dir in ["blobs/", "blobs/sha256/"] {
+            archive
+                .begin(&Entry::plain(dir.as_bytes(), Kind::Directory, 0o755))
+                .map_err(sink_error)?;
+        }
         for (digest, member) in members {
             let path = blob_path(digest);
             match member {
                 Member::Blob => {
                     let blob = self.read_blob(digest, 0)?;
-                    archive.file(&path, blob.size(), blob)?;
+                    append_file(&mut archive, &path, blob.size(), blob)?;
                 }
-                Member::Document(bytes) => archive.document(&path, &bytes)?,
-                Member::Plain(staged) => archive.file(&path, staged.size, staged.open()?)?,
+                Member::Document(bytes) => append_document(&mut archive, &path, &bytes)?,
+                Member::Plain(staged) => append_file(&mut archive, &path, staged.size, staged.open()?)?,
             }
         }
-        archive.document("index.json", &to_json(&index(&images)))?;
+        append_document(&mut archive, "index.json", &to_json(&index(&images)))?;
         if format == Format::DockerArchive {
-            archive.document("manifest.json", &to_json(&docker_manifest(&images)))?;
+            append_document(&mut archive, "manifest.json", &to_json(&docker_manifest(&images)))?;
         }
-        archive.document("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
-        archive.finish()
+        append_document(&mut archive, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
+        archive.finish().and_then(|mut sink| sink.flush()).map_err(sink_error)
     }
 
-    fn images_to_save(&self, selectors: &[Selector]) -> Result<Vec<SavedImage>> {
-        let mut names: BTreeMap<Digest, BTreeSet<ImageReference>> = BTreeMap::new();
-        {
-            let state = self.state();
-            for selector in selectors {
-                let names = names.entry(select(&state.catalog, selector)?).or_default();
-                if let Selector::Reference(reference) = selector
-                    && reference.tag().is_some()
-                {
-                    names.insert(reference.clone().without_digest());
-                }
-            }
-        }
+    fn images_to_save(&self, names: BTreeMap<Digest, BTreeSet<ImageReference>>) -> Result<Vec<SavedImage>> {
         let outgoing = names.into_iter().map(|(target, references)| {
+            let tagged = references.into_iter().filter(|reference| reference.tag().is_some());
             let bytes = self.blobs.read_document(target)?;
             let image = self.state().catalog.image_of(target);
             Ok(SavedImage {
                 target: Descriptor::new(ManifestInfo::parse(&bytes)?.media_type, target, bytes.len() as u64),
-                references: references.into_iter().collect(),
+                references: tagged.map(ImageReference::without_digest).collect(),
                 image: match image {
                     Some(image) => Some(Manifest::parse(image, &self.blobs.read_document(image)?)?),
                     None => None,
@@ -237,48 +248,18 @@ fn docker_manifest(images: &[SavedImage]) -> Vec<DockerImage> {
     images.iter().filter_map(image).collect()
 }
 
-struct Archive<W: Write> {
-    tar: tar::Builder<W>,
-}
-
-impl<W: Write> Archive<W> {
-    fn document(&mut self, path: &str, bytes: &[u8]) -> Result<()> {
-        self.file(path, bytes.len() as u64, bytes)
-    }
-
-    fn file(&mut self, path: &str, size: u64, data: impl Read) -> Result<()> {
-        let mut header = tar::Header::new_ustar();
-        header.set_size(size);
-        header.set_mode(0o644);
-        self.append(header, path, data.take(size))
-    }
-
-    fn dir(&mut self, path: &str) -> Result<()> {
-        let mut header = tar::Header::new_ustar();
-        header.set_entry_type(tar::EntryType::Directory);
-        header.set_size(0);
-        header.set_mode(0o755);
-        self.append(header, path, io::empty())
-    }
-
-    fn append(&mut self, mut header: tar::Header, path: &str, data: impl Read) -> Result<()> {
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        self.tar.append_data(&mut header, path, data).map_err(sink_error)
-    }
-
-    fn finish(self) -> Result<()> {
-        self.tar
-            .into_inner()
-            .and_then(|mut sink| sink.flush())
-            .map_err(sink_error)
-    }
-}
-
 fn sink_error(source: io::Error) -> ImageError {
     ImageError::Sink {
         what: WHAT.to_string(),
         source,
     }
+}
+
+fn append_document(archive: &mut TarWriter<impl Write>, path: &str, bytes: &[u8]) -> Result<()> {
+    append_file(archive, path, bytes.len() as u64, bytes)
+}
+
+fn append_file(archive: &mut TarWriter<impl Write>, path: &str, size: u64, data: impl Read) -> Result<()> {
+    let entry = Entry::plain(path.as_bytes(), Kind::File, 0o644);
+    archive.append(&Entry { size, ..entry }, data).map_err(sink_error)
 }

@@ -28,7 +28,6 @@ use gantry_model::{ByteSize, Digest, DurationMs, ImageReference, Timestamp};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use crate::batch::{Batch, NewImage};
 use crate::blobs::{Blobs, create_dir};
 use crate::catalog::Catalog;
 use crate::config::ImageConfig;
@@ -36,8 +35,7 @@ use crate::document::Document;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedLock;
 use crate::lease::{GcNode, Lease, LeaseId, Leases};
-use crate::push_compression::CompressedBlobs;
-use crate::uploads::Uploads;
+use crate::open_uploads::Uploads;
 
 /// Summary of an image in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +134,9 @@ pub struct Store {
     pub(crate) compressed_blobs: Mutex<CompressedBlobs>,
     _lock: File,
 }
+
+/// Maps layers compressed since the store was opened to their compressed blobs, which may have been deleted since.
+pub(crate) type CompressedBlobs = BTreeMap<Digest, Digest>;
 
 impl std::fmt::Debug for Store {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -435,16 +436,6 @@ impl Store {
     /// Fails if the blob is missing.
     pub fn open_blob(&self, digest: Digest) -> Result<File> {
         self.blobs.open_blob(digest)
-    }
-
-    /// Registers an image whose blobs are all present, or an index with its complete images. Use [`Store::tag`] to tag
-    /// it.
-    ///
-    /// # Errors
-    /// Fails if blobs are missing or the image's documents are inconsistent.
-    pub fn commit_image(&self, digest: Digest) -> Result<ImageInfo> {
-        Batch::new(self).commit(vec![NewImage::named(digest, Vec::new())])?;
-        self.info(digest)
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {

@@ -5,13 +5,10 @@
 //!
 //! **Invariant:** a chunk is accepted only at the current end of the upload.
 
-use std::collections::BTreeMap;
-use std::fmt;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::io::{self, BufReader, Read, Write};
 use std::path::PathBuf;
-use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_model::{ByteSize, Digest, DurationMs};
 use sha2::{Digest as _, Sha256};
@@ -20,54 +17,10 @@ use crate::blobs::check_digest;
 use crate::error::{ImageError, Result};
 use crate::import::read_source;
 use crate::lease::{GcNode, Lease};
+use crate::open_uploads::{Upload, UploadId, unknown};
 use crate::store::Store;
 
 const BUFFER_BYTES: usize = 128 << 10;
-
-/// Identifies an upload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct UploadId(u64);
-
-impl fmt::Display for UploadId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:016x}", self.0)
-    }
-}
-
-impl FromStr for UploadId {
-    type Err = ImageError;
-
-    fn from_str(text: &str) -> Result<Self> {
-        let is_id = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
-        id.map(Self).ok_or_else(|| unknown(text))
-    }
-}
-
-/// An open upload.
-#[derive(Debug)]
-struct Upload {
-    file: File,
-    hasher: Sha256,
-    size: u64,
-}
-
-/// The uploads that this process has opened.
-#[derive(Debug, Default)]
-pub(crate) struct Uploads(Mutex<BTreeMap<UploadId, Arc<Mutex<Upload>>>>);
-
-impl Uploads {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<UploadId, Arc<Mutex<Upload>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn unknown(id: impl ToString) -> ImageError {
-    ImageError::NotFound {
-        what: "upload",
-        name: id.to_string(),
-    }
-}
 
 impl Store {
     /// Starts an upload.

@@ -6,6 +6,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -20,6 +21,8 @@ use nix::sys::stat::{
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, unlinkat};
 use rustix::fs::{XattrFlags, fsetxattr, lgetxattr, llistxattr, lsetxattr};
+
+use crate::xattr;
 
 /// The mode of implicitly created parent directories.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;
@@ -156,21 +159,12 @@ impl EntryAt {
 
     /// Returns all extended attributes, sorted by name.
     pub fn xattrs(&self) -> io::Result<Vec<(OsString, Vec<u8>)>> {
-        use std::os::unix::ffi::OsStrExt;
         let path = self.proc_path();
-        let list = match read_growing(|buffer| llistxattr(&path, buffer)) {
-            Err(rustix::io::Errno::OPNOTSUPP) => Vec::new(),
-            outcome => outcome?,
-        };
         let mut xattrs = Vec::new();
-        for name in list.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-            let name = OsStr::from_bytes(name);
-            xattrs.push((
-                name.to_os_string(),
-                read_growing(|buffer| lgetxattr(&path, name, buffer))?,
-            ));
+        for name in xattr::names(|buffer| llistxattr(&path, buffer))? {
+            let value = xattr::value(|buffer| lgetxattr(&path, &name, buffer))?;
+            xattrs.push((OsString::from_vec(name.into_bytes()), value));
         }
-        xattrs.sort();
         Ok(xattrs)
     }
 
@@ -260,19 +254,5 @@ impl EntryAt {
             &time,
             UtimensatFlags::NoFollowSymlink,
         )?)
-    }
-}
-
-/// Reads with a buffer that grows until it is large enough. The kernel limits attributes and their list to 64 KiB.
-fn read_growing(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
-    let mut bytes = vec![0; 1024];
-    loop {
-        match read(&mut bytes) {
-            Err(rustix::io::Errno::RANGE) => bytes = vec![0; bytes.len() * 8],
-            outcome => {
-                bytes.truncate(outcome?);
-                return Ok(bytes);
-            }
-        }
     }
 }

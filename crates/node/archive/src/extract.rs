@@ -1,5 +1,7 @@
 //! The tar extractor behind image layers, `cp` in both directions, `ADD`, build contexts and build outputs.
 
+pub(crate) mod whiteout;
+
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -16,7 +18,7 @@ use nix::sys::stat::{SFlag, makedev};
 
 use crate::entry_at::{EntryAt, Metadata, ensure_directory};
 use crate::tarball::{Kind, Member, Segment, TarError, TarReader};
-use crate::whiteout::{self, WHITEOUT_PREFIX};
+use whiteout::WHITEOUT_PREFIX;
 
 /// File data is copied in chunks of this size.
 const COPY_BUFFER_BYTES: usize = 128 << 10;

@@ -12,11 +12,11 @@ mod entry_at;
 mod extract;
 pub mod limits;
 mod tarball;
-mod whiteout;
+pub mod xattr;
 
 pub use copy::{CopyMode, copy_tree};
 pub use entry_at::{EntryAt, Metadata, ensure_directory};
+pub use extract::whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
 pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, clean, is_allowed_xattr};
 pub use gantry_sys::path::Resolve;
-pub use tarball::{Entry, Kind, Member, Segment, TarError, TarReader, TarWriter};
-pub use whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
+pub use tarball::{Entry, Kind, Member, Segment, TarError, TarReader, TarWriter, is_tar_header};

@@ -1,7 +1,7 @@
 //! Limits on tar archives, so that a malicious or corrupt archive fails with a clear error instead of exhausting disk
 //! or memory.
 
-pub use gantry_sys::path::PATH_BYTES_MAX;
+pub use gantry_sys::tree::PATH_BYTES_MAX;
 
 /// Maximum decompressed size of a layer, including tar headers. The largest public images (machine learning) have
 /// layers of about 20 GiB. Too low a limit rejects legitimate images; too high a limit lets a decompression bomb fill

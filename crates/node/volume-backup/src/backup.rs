@@ -60,7 +60,7 @@ pub fn file(store: &Store, series: &str, name: &str, input: &mut dyn Read) -> Re
     }
     let cancel = AtomicBool::new(false);
     Lock::shared(store, &cancel)?.hold(|lock| {
-        let time = store::now();
+        let time = crate::now();
         let writer = Writer::new(store, lock);
         let mut content = Content::default();
         let mut archiver = Archiver::new(store, &std::env::temp_dir(), &cancel)?;
@@ -109,7 +109,7 @@ impl<'a> Backup<'a> {
             clones: clone_directory(request.scratch),
             latest: None,
             flush: None,
-            time: store::now(),
+            time: crate::now(),
         })
     }
 
@@ -173,7 +173,7 @@ impl<'a> Backup<'a> {
 
     /// Replaces `latest`. Returns an entry that changed during the pass, if there is one.
     fn pass(&mut self, large_files: LargeFiles<'_>, spool: Option<&Spool>) -> Result<Option<PathBuf>> {
-        self.time = store::now();
+        self.time = crate::now();
         self.writer.run(spool, |queue| {
             let mut scan = Scan {
                 archiver: &mut self.archiver,

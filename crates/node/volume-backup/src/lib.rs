@@ -46,6 +46,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use gantry_dialer::Dialer;
+use gantry_env::{Env, System};
 
 pub use error::{Error, Result};
 pub use location::{Credentials, Location};
@@ -256,4 +257,8 @@ impl Repository {
         let freed_bytes = prune::run(&self.store)?;
         Ok(Forgotten { removed, freed_bytes })
     }
+}
+
+fn now() -> jiff::Timestamp {
+    jiff::Timestamp::from_millisecond(System.now().0.cast_signed()).unwrap_or_default()
 }

@@ -5,11 +5,13 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::reader::BLOB_BYTES_MAX;
 use crate::store::{from_json, to_json};
 use crate::{Error, Result};
 
 const START: &[u8] = b"{\"nodes\":[";
+
+/// The largest blob, which is a directory of about two million entries.
+pub const BLOB_BYTES_MAX: usize = 512 << 20;
 
 pub struct Listing {
     json: Vec<u8>,

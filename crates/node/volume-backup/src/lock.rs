@@ -99,7 +99,7 @@ impl<'a> Lock<'a> {
 
     fn verify_file(&self, (id, time): (Id, Timestamp)) -> Result<()> {
         let exists = self.store.backend.read(Name::File(Section::Locks, id), None)?.is_some();
-        (exists && store::now().duration_since(time) < LOST_AFTER)
+        (exists && crate::now().duration_since(time) < LOST_AFTER)
             .then_some(())
             .ok_or(Error::LockLost)
     }
@@ -126,7 +126,7 @@ impl Drop for Lock<'_> {
 }
 
 fn write(store: &Store, exclusive: bool) -> Result<(Id, Timestamp)> {
-    let time = store::now();
+    let time = crate::now();
     let file = LockFile {
         time: time.to_string(),
         exclusive,
@@ -155,7 +155,7 @@ fn check_conflicts(store: &Store, exclusive: bool, own: Option<Id>) -> Result<()
                 Err(error) => return Err(error),
             };
             let time = store::parse_time(&other.time, Name::File(Section::Locks, id))?;
-            if store::now().duration_since(time) > STALE_AFTER {
+            if crate::now().duration_since(time) > STALE_AFTER {
                 store.delete(Section::Locks, id)?;
             } else if exclusive || other.exclusive {
                 let holder = format!("process {} on {:?} (lock written at {time})", other.pid, other.hostname);
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn a_stale_lock_is_deleted() {
         let (_directory, store) = temporary();
-        let time = (store::now() - SignedDuration::from_mins(31)).to_string();
+        let time = (crate::now() - SignedDuration::from_mins(31)).to_string();
         store
             .save(
                 Section::Locks,

@@ -3,12 +3,12 @@
 //! Entries are addressed as `/proc/self/fd/N`. That works for `O_PATH` descriptors, and refers to a symlink itself
 //! even in system calls that follow symlinks.
 
-use std::ffi::CStr;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use data_encoding::BASE64;
+use gantry_archive::xattr;
 use gantry_sys::path::proc_path;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
@@ -17,13 +17,6 @@ use crate::error::Context;
 use crate::node::{Attribute, Kind, Node, encode_mode, encode_time, escape};
 use crate::store::parse_time;
 use crate::{Error, Result};
-
-/// Prefixes of attributes that are neither saved nor restored: labels and signatures of the node's security modules,
-/// XFS's second name for ACLs, and Btrfs's storage options.
-const LOCAL_XATTRS: [&str; 4] = ["security.selinux", "security.evm", "trusted.SGI_ACL_", "btrfs."];
-
-/// The largest list of names and the largest value that the kernel returns (`xattr(7)`).
-const XATTR_RESULT_BYTES_MAX: usize = 64 << 10;
 
 /// The most attribute data of one entry, in Base64.
 const XATTR_BYTES_MAX: usize = 2 << 20;
@@ -80,7 +73,7 @@ pub fn apply(node: &Node, entry: &File, path: &Path) -> Result<()> {
         .extended_attributes
         .iter()
         .flatten()
-        .filter(|xattr| !is_local(&xattr.name))
+        .filter(|attribute| !xattr::is_node_specific(attribute.name.as_bytes()))
     {
         let value = decode(node, value.as_deref().unwrap_or_default())?;
         fs::setxattr(&handle, name, &value, XattrFlags::empty()).context("set an extended attribute of", path)?;
@@ -110,30 +103,19 @@ fn timespec(text: &str, path: &Path) -> Result<Timespec> {
     })
 }
 
-fn is_local(name: &str) -> bool {
-    LOCAL_XATTRS.iter().any(|prefix| name.starts_with(prefix))
-}
-
 fn xattr_names(handle: &Path, path: &Path) -> Result<Vec<String>> {
-    let list = match read_sized(|buffer| fs::listxattr(handle, buffer)) {
-        Err(Errno::NOTSUP) => Vec::new(),
-        result => result.context("list the extended attributes of", path)?,
-    };
-    let names = list
-        .split_inclusive(|byte| *byte == 0)
-        .flat_map(CStr::from_bytes_with_nul);
-    let names: Option<Vec<String>> = names.map(|name| name.to_str().ok().map(Into::into)).collect();
-    let mut names = names.ok_or_else(|| Error::unsupported(path, "the name of an extended attribute is not UTF-8"))?;
-    names.retain(|name| !is_local(name));
-    names.sort();
-    Ok(names)
+    let names = xattr::names(|buffer| fs::listxattr(handle, buffer));
+    let mut names = names.context("list the extended attributes of", path)?;
+    names.retain(|name| !xattr::is_node_specific(name.to_bytes()));
+    let names: Option<Vec<String>> = names.into_iter().map(|name| name.into_string().ok()).collect();
+    names.ok_or_else(|| Error::unsupported(path, "the name of an extended attribute is not UTF-8"))
 }
 
 fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<Attribute>> {
     let mut xattrs = Vec::new();
     let mut bytes = 0;
     for name in xattr_names(handle, path)? {
-        let value = match read_sized(|buffer| fs::getxattr(handle, &name, buffer)) {
+        let value = match xattr::value(|buffer| fs::getxattr(handle, &name, buffer)) {
             Err(Errno::NODATA) => continue,
             result => BASE64.encode(&result.context("read an extended attribute of", path)?),
         };
@@ -147,13 +129,4 @@ fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<Attribute>> {
         });
     }
     Ok(xattrs)
-}
-
-/// Calls `read` with a small buffer and, if that is too small, with one that always suffices.
-fn read_sized(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
-    let attempt = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
-    match attempt(&mut [0; 256]) {
-        Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_RESULT_BYTES_MAX]),
-        result => result,
-    }
 }

@@ -180,7 +180,7 @@ struct Pack {
 }
 
 impl Pack {
-    /// Lengths fit in 32 bits because of [`crate::reader::BLOB_BYTES_MAX`].
+    /// Lengths fit in 32 bits because of [`crate::listing::BLOB_BYTES_MAX`].
     fn add(&mut self, store: &Store, blob: Blob, compressed: Option<Vec<u8>>) {
         let compressed = compressed.filter(|compressed| compressed.len() < blob.plaintext.len());
         let offset = self.content.len();

@@ -6,12 +6,9 @@ use std::ops::Range;
 use crate::backend::{Name, Section};
 use crate::id::Id;
 use crate::index::{BlobType, Index};
-use crate::listing::Listing;
+use crate::listing::{BLOB_BYTES_MAX, Listing};
 use crate::store::Store;
 use crate::{Error, Result};
-
-/// The largest blob, which is a directory of about two million entries.
-pub const BLOB_BYTES_MAX: usize = 512 << 20;
 
 /// Small blobs are read with their neighbours, in aligned windows that overlap by the size of a small blob.
 const SMALL_BLOB_BYTES_MAX: u64 = 128 << 10;

@@ -262,7 +262,7 @@ mod tests {
             uid,
             gid,
             linktarget: Some("../outside".into()),
-            ..Node::synthetic("", kind, store::now())
+            ..Node::synthetic("", kind, crate::now())
         }
     }
 
@@ -297,8 +297,8 @@ mod tests {
                 },
             )
         })?;
-        let summary = Summary::default().finished(store::now(), writer.finish()?);
-        let snapshot = SnapshotFile::new("series", store::now(), tree, summary).save(&store, &lock)?;
+        let summary = Summary::default().finished(crate::now(), writer.finish()?);
+        let snapshot = SnapshotFile::new("series", crate::now(), tree, summary).save(&store, &lock)?;
         drop(lock);
         let [into, outside] = ["into", "outside"].map(|name| top.path().join(name));
         [&into, &outside]

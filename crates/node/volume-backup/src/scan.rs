@@ -9,7 +9,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use gantry_sys::Errno;
-use gantry_sys::path::{PATH_BYTES_MAX, Resolve, proc_path};
+use gantry_sys::path::{Resolve, proc_path};
+use gantry_sys::tree::PATH_BYTES_MAX;
 use nix::fcntl::OFlag;
 use rustix::fs::ioctl_ficlone;
 use serde::{Deserialize, Serialize};

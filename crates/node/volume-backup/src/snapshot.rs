@@ -43,7 +43,7 @@ impl Summary {
     pub fn finished(self, start: Timestamp, added_bytes: u64) -> Self {
         Self {
             backup_start: start.to_string(),
-            backup_end: store::now().to_string(),
+            backup_end: crate::now().to_string(),
             data_added_packed: added_bytes,
             ..self
         }

@@ -11,7 +11,6 @@ use rustix::fs::{FsWord, fstatfs, syncfs};
 use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
-use crate::store;
 
 /// The magic numbers of ext4, XFS and Btrfs (`statfs(2)`), whose write faults update the change time.
 const RELIABLE_FILE_SYSTEMS: [FsWord; 3] = [0xEF53, 0x5846_5342, 0x9123_683E];
@@ -31,7 +30,7 @@ pub struct Flush {
 impl Flush {
     /// Writes back the file system of `root`. Returns `None` if that fails or proves nothing.
     pub fn perform(root: &File) -> Option<Self> {
-        let settled_before = store::now().as_second() - SETTLE_SECONDS;
+        let settled_before = crate::now().as_second() - SETTLE_SECONDS;
         let reliable = RELIABLE_FILE_SYSTEMS.contains(&fstatfs(root).ok()?.f_type) && syncfs(root).is_ok();
         reliable.then_some(Self {
             boot_id: boot_id()?,

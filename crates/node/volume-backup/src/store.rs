@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use gantry_dialer::Dialer;
-use gantry_env::{Env, System};
+use gantry_env::Env;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::backend::{self, Backend, Name, Section};
 use crate::crypto::{Key, KeyFile, random};
 use crate::error::Context;
 use crate::id::Id;
-use crate::{Credentials, Error, Location, Result, chunker};
+use crate::{Credentials, Error, Location, Result, chunker, now};
 
 /// The first byte of a compressed JSON file.
 const COMPRESSED: u8 = 2;
@@ -186,10 +186,6 @@ pub fn to_json(value: &impl Serialize) -> Vec<u8> {
 
 pub fn from_json<T: DeserializeOwned>(json: &[u8], object: impl ToString) -> Result<T> {
     serde_json::from_slice(json).map_err(|error| Error::damaged(object, error))
-}
-
-pub fn now() -> Timestamp {
-    Timestamp::from_millisecond(System.now().0.cast_signed()).unwrap_or_default()
 }
 
 /// Parses an RFC 3339 time in `object`.

@@ -7,6 +7,7 @@ use std::ffi::{CStr, CString};
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use gantry_archive::xattr;
 use gantry_sys::path::proc_path;
 use rustix::fs::{self, AtFlags, CWD, FileType, Mode, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 use rustix::io::Errno;
@@ -16,13 +17,6 @@ use crate::error::Context;
 use crate::limits::XATTR_BYTES_MAX;
 use crate::tree::{Status, Time};
 use crate::{Error, Result};
-
-/// Prefixes of attributes that are neither copied nor removed: labels and signatures of the node's security modules,
-/// XFS's second name for ACLs, and Btrfs's storage options.
-const LOCAL_XATTRS: [&[u8]; 4] = [b"security.selinux", b"security.evm", b"trusted.SGI_ACL_", b"btrfs."];
-
-/// The largest list of names and the largest value that the kernel returns (`xattr(7)`).
-const XATTR_RESULT_BYTES_MAX: usize = 64 << 10;
 
 /// The attributes that are preserved.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +45,11 @@ impl Metadata {
     /// Sets the attributes, reads them back, and returns whether they are equal. The modification time is exempt,
     /// because file systems differ in its range and resolution.
     pub fn apply(&self, entry: impl AsFd, path: &Path) -> Result<bool> {
-        if self.xattrs.iter().any(|(name, _)| is_local(name)) {
+        if self
+            .xattrs
+            .iter()
+            .any(|(name, _)| xattr::is_node_specific(name.to_bytes()))
+        {
             return Err(Error::Protocol("an extended attribute is specific to the node"));
         }
         let current = Self::read(&entry, path)?;
@@ -82,22 +80,14 @@ impl Metadata {
     }
 }
 
-fn is_local(name: &CStr) -> bool {
-    LOCAL_XATTRS.iter().any(|prefix| name.to_bytes().starts_with(prefix))
-}
-
 fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<(CString, Vec<u8>)>> {
-    let names = match read_sized(|buffer| fs::listxattr(handle, buffer)) {
-        Err(Errno::NOTSUP) => Vec::new(),
-        result => result.context("list the extended attributes of", path)?,
-    };
+    let names = xattr::names(|buffer| fs::listxattr(handle, buffer));
+    let mut names = names.context("list the extended attributes of", path)?;
     let mut xattrs = Vec::new();
-    let mut bytes = names.len();
-    let names = names
-        .split_inclusive(|byte| *byte == 0)
-        .flat_map(CStr::from_bytes_with_nul);
-    for name in names.filter(|name| !is_local(name)) {
-        let value = match read_sized(|buffer| fs::getxattr(handle, name, buffer)) {
+    let mut bytes: usize = names.iter().map(|name| name.as_bytes_with_nul().len()).sum();
+    names.retain(|name| !xattr::is_node_specific(name.to_bytes()));
+    for name in names {
+        let value = match xattr::value(|buffer| fs::getxattr(handle, &name, buffer)) {
             Err(Errno::NODATA) => continue,
             result => result.context("read an extended attribute of", path)?,
         };
@@ -109,19 +99,9 @@ fn read_xattrs(handle: &Path, path: &Path) -> Result<Vec<(CString, Vec<u8>)>> {
                 unit: "bytes of extended attributes",
             });
         }
-        xattrs.push((name.to_owned(), value));
+        xattrs.push((name, value));
     }
-    xattrs.sort();
     Ok(xattrs)
-}
-
-/// Calls `read` with a small buffer and, if that is too small, with one that always suffices.
-fn read_sized(read: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
-    let attempt = |buffer: &mut [u8]| read(buffer).map(|length| buffer[..length].to_vec());
-    match attempt(&mut [0; 256]) {
-        Err(Errno::RANGE) => attempt(&mut vec![0; XATTR_RESULT_BYTES_MAX]),
-        result => result,
-    }
 }
 
 /// An entry that is neither a regular file nor a directory.

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use gantry_archive::limits::Limits;
-use gantry_archive::{ExtractError, ExtractOptions, Extractor, TarReader};
+use gantry_archive::{ExtractError, ExtractOptions, Extractor, TarReader, is_tar_header};
 
 use crate::cancel::Cancel;
 use crate::copy::{Owner, ensure_dir};
@@ -64,19 +64,6 @@ pub(crate) fn is_archive(file: &mut File) -> io::Result<bool> {
         .and_then(|reader| reader.take(BLOCK as u64).read_to_end(&mut block));
     file.seek(SeekFrom::Start(0))?;
     Ok(read.is_ok() && is_tar_header(&block))
-}
-
-fn is_tar_header(block: &[u8]) -> bool {
-    let Ok(bytes) = <&[u8; BLOCK]>::try_from(block) else {
-        return false;
-    };
-    let header = tar::Header::from_byte_slice(bytes);
-    let sum: u32 = bytes[..148]
-        .iter()
-        .chain(&bytes[156..])
-        .map(|byte| u32::from(*byte))
-        .sum();
-    bytes[0] != 0 && header.cksum().is_ok_and(|found| found == sum + 8 * u32::from(b' '))
 }
 
 /// Extracts an archive into `destination`, creating it if needed. `owner` overrides the owners in the archive.

@@ -13,11 +13,11 @@ use gantry_model::spec::BuildSpec;
 use gantry_registry_client::Downloader;
 use hyper::body::{Bytes, Incoming};
 use hyper::{Response, StatusCode};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::ENTITLEMENT_HINT;
 use crate::builder::Builder;
+use crate::cache::CachedDownload;
 use crate::cancel::Cancel;
 use crate::contents::Contents;
 use crate::error::{BuildError, Result};
@@ -54,17 +54,6 @@ impl Download {
             link: None,
         }
     }
-}
-
-/// HTTP cache validators and digest of a previously downloaded file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CachedDownload {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    etag: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    last_modified: Option<String>,
-    digest: Digest,
-    size: u64,
 }
 
 impl CachedDownload {

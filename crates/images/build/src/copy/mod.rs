@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use gantry_archive::{EntryAt, Metadata, Resolve};
-use gantry_dockerfile::{Chmod, Diagnostic, IgnoreRules, InlineFile};
+use gantry_dockerfile::{Chmod, InlineFile};
 use gantry_shim::users;
 use gantry_sys::path::open_in_root;
 use nix::fcntl::OFlag;
@@ -29,34 +29,13 @@ use nix::sys::stat::Mode;
 use crate::cancel::Cancel;
 use crate::error::{BuildError, Result};
 use crate::overlay::View;
-use crate::tree::{Node, NodeKind, SourceMatch, Tree, Visit, Walk};
+use crate::tree::{ExcludeRules, Node, NodeKind, SourceMatch, Tree, Visit, Walk};
 
 use destination::apply_to_dir;
 pub(crate) use destination::{Destination, ensure_dir};
 
 /// Mode of here-document files.
 const INLINE_MODE: u32 = 0o644;
-
-/// `--exclude` patterns, matched against paths relative to the copied directory or against a file's name.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct ExcludeRules(IgnoreRules);
-
-impl ExcludeRules {
-    pub(crate) fn new(patterns: &[String]) -> Result<Self> {
-        let rules = IgnoreRules::from_patterns(patterns.iter().map(String::as_str));
-        rules
-            .map(Self)
-            .map_err(|error| BuildError::Dockerfile(Diagnostic::error(None, error.to_string())))
-    }
-
-    pub(crate) fn excludes(&self, path: &Path) -> bool {
-        !self.0.is_empty() && self.0.is_ignored(&path.to_string_lossy())
-    }
-
-    pub(crate) fn has_exceptions(&self) -> bool {
-        self.0.has_exceptions()
-    }
-}
 
 /// A numeric user and group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,7 +24,6 @@ use crate::client::NetworkAttachment;
 use crate::error::{BuildError, Result};
 use crate::work::BuildJob;
 
-pub(crate) use mounts::CacheMounts;
 use mounts::PreparedMounts;
 use output::Follower;
 

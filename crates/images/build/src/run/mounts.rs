@@ -1,129 +1,25 @@
 //! Prepares the mounts of `RUN --mount`.
 
-use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::sync::Arc;
 
-use gantry_dockerfile::{Mount, Run, Sharing, Source};
+use gantry_dockerfile::{Mount, Run, Source};
 use gantry_image_store::Workspace;
 use gantry_model::spec::Propagation;
 use gantry_runtime::{ResolvedMount, ResolvedMountKind};
-use gantry_sys::tree::size_bytes;
-use sha2::{Digest as _, Sha256};
 
+use crate::cache_mounts::CacheMountGuard;
 use crate::error::{BuildError, Result};
 use crate::overlay::{Layers, Mounted, View};
 use crate::work::BuildJob;
 
-/// How often to check for cancellation while waiting for a cache mount.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SECRET_MODE: u32 = 0o400;
 const SOCKET_MODE: u32 = 0o600;
 const SCRIPT_MODE: u32 = 0o755;
 const CACHE_MODE: u32 = 0o755;
-
-/// The directories of `type=cache` mounts and their locks.
-#[derive(Debug)]
-pub(crate) struct CacheMounts {
-    dir: PathBuf,
-    in_use: Mutex<BTreeSet<PathBuf>>,
-    freed: Condvar,
-}
-
-/// A cache mount in use. Released on drop.
-#[derive(Debug)]
-struct CacheMountGuard<'a> {
-    dirs: &'a CacheMounts,
-    path: PathBuf,
-    is_exclusive: bool,
-}
-
-impl Drop for CacheMountGuard<'_> {
-    fn drop(&mut self) {
-        if self.is_exclusive {
-            let mut in_use = self.dirs.in_use.lock().unwrap_or_else(PoisonError::into_inner);
-            in_use.remove(&self.path);
-            self.dirs.freed.notify_all();
-        }
-    }
-}
-
-impl CacheMounts {
-    pub(crate) fn open(dir: PathBuf) -> Result<Self> {
-        fs::create_dir_all(&dir).map_err(BuildError::io("create directory", &dir))?;
-        Ok(Self {
-            dir,
-            in_use: Mutex::default(),
-            freed: Condvar::new(),
-        })
-    }
-
-    fn path(&self, id: &str, number: u32) -> PathBuf {
-        let name = Sha256::digest(id)
-            .iter()
-            .take(16)
-            .fold(String::new(), |name, byte| name + &format!("{byte:02x}"));
-        self.dir.join(format!("{name}-{number}"))
-    }
-
-    fn acquire(&self, id: &str, sharing: Sharing, work: &BuildJob<'_>) -> Result<CacheMountGuard<'_>> {
-        let held = |path, is_exclusive| CacheMountGuard {
-            dirs: self,
-            path,
-            is_exclusive,
-        };
-        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
-        match sharing {
-            Sharing::Shared => Ok(held(self.path(id, 0), false)),
-            Sharing::Private => {
-                let free = (0..)
-                    .map(|number| self.path(id, number))
-                    .find(|path| !in_use.contains(path));
-                let path = free.expect("the range is unbounded");
-                in_use.insert(path.clone());
-                Ok(held(path, true))
-            }
-            Sharing::Locked => loop {
-                let path = self.path(id, 0);
-                if in_use.insert(path.clone()) {
-                    return Ok(held(path, true));
-                }
-                work.cancel.check()?;
-                in_use = self
-                    .freed
-                    .wait_timeout(in_use, CANCEL_POLL_INTERVAL)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0;
-            },
-        }
-    }
-
-    /// Returns the total size in bytes.
-    pub(crate) fn size(&self) -> Result<u64> {
-        Ok(size_bytes(&self.dir))
-    }
-
-    /// Removes unused directories and returns the bytes freed.
-    pub(crate) fn prune(&self, dry_run: bool) -> Result<u64> {
-        let in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut freed = 0;
-        for entry in fs::read_dir(&self.dir).map_err(BuildError::io("list", &self.dir))? {
-            let path = entry.map_err(BuildError::io("list", &self.dir))?.path();
-            if in_use.contains(&path) {
-                continue;
-            }
-            freed += size_bytes(&path);
-            if !dry_run {
-                gantry_sys::tree::remove_all(&path).map_err(BuildError::io("remove", &path))?;
-            }
-        }
-        Ok(freed)
-    }
-}
 
 /// The mounts of one command. Their resources are released on drop.
 pub(super) struct PreparedMounts<'a> {
@@ -276,7 +172,7 @@ impl<'a> PreparedMounts<'a> {
         let id = work
             .namespace()
             .map_or_else(|| id.clone(), |namespace| format!("{namespace}\0{id}"));
-        let held = work.builder.cache_mounts.acquire(&id, *sharing, work)?;
+        let held = work.builder.cache_mounts.acquire(&id, *sharing, work.cancel)?;
         if !held.path.exists() {
             let fresh = workspace.create_subdir("cache")?;
             if let Some(from) = from {

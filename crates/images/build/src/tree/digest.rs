@@ -8,9 +8,8 @@ use std::path::Path;
 use gantry_model::Digest;
 use sha2::{Digest as _, Sha256};
 
-use super::{Node, NodeKind, SourceMatch, Tree, Visit, Walk};
+use super::{ExcludeRules, Node, NodeKind, SourceMatch, Tree, Visit, Walk};
 use crate::contents::digest_of;
-use crate::copy::ExcludeRules;
 use crate::error::{BuildError, Result};
 
 /// Digests the non-excluded files matched by a source.

@@ -5,6 +5,7 @@
 
 mod context;
 mod digest;
+mod exclude;
 mod glob;
 mod root;
 mod walk;
@@ -19,6 +20,7 @@ use crate::error::Result;
 
 pub(crate) use context::ContextTree;
 pub(crate) use digest::{digest_matches, digest_subtree};
+pub(crate) use exclude::ExcludeRules;
 pub(crate) use glob::{SourceMatch, pick};
 pub(crate) use root::RootTree;
 pub(crate) use walk::{Visit, Walk};

@@ -24,6 +24,16 @@ fn copy_image(from: &Store, to: &Store, name: &str) {
     to.tag(&reference(name), target).expect("tagged");
 }
 
+/// Copies an exported cache to another store, as a push and pull would.
+fn copy_cache(from: &Store, to: &Store, name: &str, exported: &[String]) {
+    assert_eq!(from.target(&reference(name)), None, "an export sets no tag");
+    let target = reference(&exported[0]).digest().expect("a digest");
+    assert_eq!(exported, [format!("{name}@{target}")]);
+    copy_blobs(from, to, target);
+    to.commit_image(target).expect("complete");
+    to.tag(&reference(name), target).expect("tagged");
+}
+
 fn copy_blobs(from: &Store, to: &Store, digest: Digest) {
     loop {
         let missing = to.missing(digest).expect("a manifest");
@@ -57,11 +67,16 @@ fn exporter_and_importer(cache_to: &str, cache: &str) -> (Lab, Lab) {
     let mut first = Lab::with_busybox();
     first.write("late/a", "a");
     first.request.spec.cache_to = vec![cache_to.to_string()];
-    assert_eq!(first.build(DOCKERFILE).recording.executed().len(), 4);
+    let built = first.build(DOCKERFILE);
+    assert_eq!(built.recording.executed().len(), 4);
     let mut second = Lab::new();
     second.write("late/a", "a");
     copy_image(&first.store, &second.store, "busybox");
-    copy_image(&first.store, &second.store, cache);
+    match built.result.caches.as_slice() {
+        [] => copy_image(&first.store, &second.store, cache),
+        exported => copy_cache(&first.store, &second.store, cache, exported),
+    }
+    drop(built);
     second.request.spec.cache_from = vec![format!("type=registry,ref={cache}")];
     (first, second)
 }
@@ -107,7 +122,7 @@ fn imported_linked_layer_is_reused_on_another_base() {
     let mut second = Lab::new();
     second.write("late/a", "a");
     copy_image(&first.store, &second.store, "busybox");
-    copy_image(&first.store, &second.store, cache);
+    copy_cache(&first.store, &second.store, cache, &first_build.result.caches);
     second.request.spec.cache_from = vec![format!("type=registry,ref={cache}")];
     let built = second.build(&dockerfile("two", "COPY --link"));
     assert_eq!(

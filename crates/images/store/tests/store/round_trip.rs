@@ -328,3 +328,39 @@ fn images_are_found_by_tag_and_digest_prefix() {
     world.store.tag(&other, image.digest).expect("tagged");
     assert_eq!(world.store.list()[0].references, [reference("a"), other]);
 }
+
+#[test]
+fn saving_under_other_tags_leaves_those_of_the_store_alone() {
+    /// Fails, as a crash would, before the archive is complete.
+    struct Observer<'a>(&'a TestStore, Vec<Option<gantry_model::Digest>>);
+    impl std::io::Write for Observer<'_> {
+        fn write(&mut self, _bytes: &[u8]) -> std::io::Result<usize> {
+            self.1.push(self.0.store.target(&reference("app:1")));
+            Err(std::io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    let from = TestStore::new();
+    let import = |content, name| {
+        let tar = TarBuilder::default().file("file", content).end();
+        from.import(&tar, name).expect("imported").digest
+    };
+    let tagged = import("old", "app:1");
+    let exported = import("new", "other:1");
+    let names = || [(exported, [reference("app:1")].into())].into();
+
+    let mut observer = Observer(&from, Vec::new());
+    assert!(from.store.save_as(names(), &mut observer, Format::Oci).is_err());
+    assert_eq!(observer.1, [Some(tagged)]);
+
+    let mut archive = Vec::new();
+    from.store.save_as(names(), &mut archive, Format::Oci).expect("saved");
+    let to = TestStore::new();
+    to.store.load(archive.as_slice()).expect("loaded");
+    assert_eq!(to.store.target(&reference("app:1")), Some(exported));
+    assert_eq!(to.store.target(&reference("other:1")), None);
+    assert_eq!(from.store.target(&reference("app:1")), Some(tagged));
+}

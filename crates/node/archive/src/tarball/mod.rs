@@ -75,3 +75,9 @@ impl TarError {
         }
     }
 }
+
+/// Returns whether `block` is the header of a member, as the first 512 bytes of an archive are.
+#[must_use]
+pub fn is_tar_header(block: &[u8]) -> bool {
+    <&[u8; 512]>::try_from(block).is_ok_and(|block| block[0] != 0 && header::checksum_matches(block, &block[148..156]))
+}

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read};
 
+use rustix::fs::FileType;
 use tar::{EntryType, GnuExtSparseHeader, Header};
 
 use super::TarError;
@@ -37,6 +38,24 @@ pub enum Kind {
     },
     /// A named pipe.
     Fifo,
+}
+
+impl Kind {
+    /// Returns the kind of a file with this `st_mode` and `st_rdev`, or `None` for a socket, which tar cannot represent.
+    #[must_use]
+    pub fn of_file(mode: u32, device: u64) -> Option<Self> {
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
+        match FileType::from_raw_mode(mode) {
+            FileType::RegularFile => Some(Self::File),
+            FileType::Directory => Some(Self::Directory),
+            FileType::Symlink => Some(Self::Symlink),
+            FileType::Fifo => Some(Self::Fifo),
+            FileType::CharacterDevice => Some(Self::CharDevice { major, minor }),
+            FileType::BlockDevice => Some(Self::BlockDevice { major, minor }),
+            FileType::Socket | FileType::Unknown => None,
+        }
+    }
 }
 
 /// A tar member with its extension headers applied. Its data can be read from the [`TarReader`] until the next member

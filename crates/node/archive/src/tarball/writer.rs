@@ -4,7 +4,7 @@
 //! attributes, holes) is written as pax records sorted by key, as Go's writer does, so that Docker and containerd can
 //! read it.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 
 use tar::{EntryType, Header};
 
@@ -43,7 +43,37 @@ pub struct Entry<'a> {
     pub segments: Option<&'a [Segment]>,
 }
 
+impl<'a> Entry<'a> {
+    /// Returns the fields of an empty member that root owns, with the time 0.
+    #[must_use]
+    pub const fn plain(path: &'a [u8], kind: Kind, mode: u32) -> Self {
+        Self {
+            path,
+            kind,
+            link: b"",
+            mode,
+            uid: 0,
+            gid: 0,
+            mtime: 0,
+            size: 0,
+            xattrs: &[],
+            segments: None,
+        }
+    }
+}
+
 /// Writes a tar stream.
+///
+/// ```
+/// use gantry_archive::{Entry, Kind, TarWriter};
+///
+/// let mut writer = TarWriter::new(Vec::new());
+/// let file = Entry { size: 5, ..Entry::plain(b"greeting", Kind::File, 0o644) };
+/// writer.append(&file, b"hello".as_slice())?;
+/// // A header, a block of data, and two blocks that end the archive.
+/// assert_eq!(writer.finish()?.len(), 4 * 512);
+/// # Ok::<(), std::io::Error>(())
+/// ```
 pub struct TarWriter<W> {
     sink: W,
     /// Data bytes of the current member still to be written.
@@ -93,6 +123,15 @@ impl<W: Write> TarWriter<W> {
             .checked_sub(bytes.len() as u64)
             .ok_or_else(|| io::Error::other("file grew while being read"))?;
         self.sink.write_all(bytes)?;
+        self.end_of_body()
+    }
+
+    /// Writes a whole member, with its declared amount of data from `source`.
+    pub fn append(&mut self, entry: &Entry<'_>, source: impl Read) -> io::Result<()> {
+        self.begin(entry)?;
+        let mut source = source.take(self.body);
+        self.body -= io::copy(&mut source, &mut self.sink)?;
+        self.check_complete()?;
         self.end_of_body()
     }
 
@@ -224,8 +263,7 @@ fn records(entry: &Entry<'_>, stored: u64) -> Vec<u8> {
     if stored > SIZE_MAX {
         add("size", decimal(stored));
     }
-    if u64::try_from(entry.mtime).is_ok_and(|mtime| mtime <= SIZE_MAX) {
-    } else {
+    if !u64::try_from(entry.mtime).is_ok_and(|mtime| mtime <= SIZE_MAX) {
         add("mtime", entry.mtime.to_string().into_bytes());
     }
     for (name, value) in entry.xattrs {

@@ -8,13 +8,13 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use gantry_archive::{Entry, Kind, TarWriter};
 use gantry_sys::path::{Resolve, open_in_root};
 use gantry_sys::tree::{Visit, check_path_length, file_type, open_directory, walk};
 use nix::fcntl::{AtFlags, OFlag, readlinkat};
 use nix::libc::stat as Status;
-use nix::sys::stat::{Mode, SFlag, fstat, fstatat, major, minor};
+use nix::sys::stat::{Mode, SFlag, fstat, fstatat};
 use rustix::fs::fgetxattr;
-use tar::{Builder, EntryType, Header};
 
 use super::view::RootView;
 use super::{CopyError, PathStat};
@@ -46,7 +46,7 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
     let failed = |errno| CopyError::from_errno("open", path, errno);
     let mut packer = Packer {
         view,
-        builder: Builder::new(stream),
+        tar: TarWriter::new(stream),
         links: BTreeMap::new(),
     };
     let name = PathBuf::from(name_of(path));
@@ -60,7 +60,7 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
             if file_type(&status) == SFlag::S_IFDIR {
                 packer.tree(open_directory(&dir, last).map_err(failed)?.as_fd(), &name)
             } else {
-                packer.leaf(dir.as_fd(), last, &status, &name)
+                packer.append(dir.as_fd(), last, &status, &name)
             }
         }
         // The root, the contents of a directory, or a path that ends in `..`.
@@ -71,105 +71,73 @@ pub(super) fn pack(view: &RootView, path: &Path, stream: impl Write) -> Result<(
         }
     };
     result
-        .and_then(|()| packer.builder.into_inner()?.flush())
+        .and_then(|()| packer.tar.finish()?.flush())
         .map_err(CopyError::io("read", path))
 }
 
 struct Packer<'a, W: Write> {
     view: &'a RootView,
-    builder: Builder<W>,
+    tar: TarWriter<W>,
     /// The first packed path of each file with several hard links, by device and inode.
     links: BTreeMap<(u64, u64), PathBuf>,
 }
 
 impl<W: Write> Packer<'_, W> {
     fn tree(&mut self, root: BorrowedFd<'_>, entry_name: &Path) -> io::Result<()> {
-        self.directory(&fstat(root)?, entry_name)?;
+        self.append(root, OsStr::new("."), &fstat(root)?, entry_name)?;
+        let parent = entry_name.strip_prefix(".").unwrap_or(entry_name);
         walk(root, |entry| {
-            let entry_name = entry_name.join(entry.path);
+            let entry_name = parent.join(entry.path);
             // No tool could extract an overlong path, and the stream would grow quadratically with the depth.
             check_path_length(&entry_name)?;
             match entry.visit {
-                Visit::Enter => self.directory(entry.status, &entry_name),
-                Visit::Leaf => self.leaf(entry.parent, entry.name, entry.status, &entry_name),
+                Visit::Enter | Visit::Leaf => self.append(entry.parent, entry.name, entry.status, &entry_name),
                 Visit::Leave => Ok(()),
             }
         })
     }
 
-    fn leaf(&mut self, dir: BorrowedFd<'_>, name: &OsStr, status: &Status, entry_name: &Path) -> io::Result<()> {
-        let kind = file_type(status);
-        if self.append_hard_link(status, entry_name)? {
+    fn append(&mut self, dir: BorrowedFd<'_>, name: &OsStr, status: &Status, entry_name: &Path) -> io::Result<()> {
+        // Sockets are useless without their process.
+        let Some(kind) = Kind::of_file(status.st_mode, status.st_rdev) else {
             return Ok(());
-        }
-        let mut header = self.header(status);
-        if kind == SFlag::S_IFREG {
-            let file = File::from(Resolve::NoSymlinks.open_regular(dir, Path::new(name))?);
-            let length = u64::try_from(status.st_size).unwrap_or(0);
-            header.set_entry_type(EntryType::Regular);
-            header.set_size(length);
-            if let Some(capability) = capability_of(&file) {
-                let record = ("SCHILY.xattr.security.capability", capability.as_slice());
-                self.builder.append_pax_extensions([record])?;
-            }
-            // The header already contains the size, so a file that shrinks concurrently is padded with zeros.
-            return self
-                .builder
-                .append_data(&mut header, entry_name, file.chain(io::repeat(0)).take(length));
-        }
-        header.set_size(0);
-        if kind == SFlag::S_IFLNK {
-            header.set_entry_type(EntryType::Symlink);
-            return self
-                .builder
-                .append_link(&mut header, entry_name, readlinkat(dir, name)?);
-        }
-        header.set_entry_type(match kind {
-            SFlag::S_IFCHR => EntryType::Char,
-            SFlag::S_IFBLK => EntryType::Block,
-            SFlag::S_IFIFO => EntryType::Fifo,
-            // Sockets are useless without their process.
-            _ => return Ok(()),
-        });
-        if kind != SFlag::S_IFIFO {
-            header.set_device_major(major(status.st_rdev) as u32)?;
-            header.set_device_minor(minor(status.st_rdev) as u32)?;
-        }
-        self.builder.append_data(&mut header, entry_name, io::empty())
-    }
-
-    fn directory(&mut self, status: &Status, entry_name: &Path) -> io::Result<()> {
-        let mut header = self.header(status);
-        header.set_entry_type(EntryType::Directory);
-        header.set_size(0);
-        self.builder.append_data(&mut header, entry_name, io::empty())
-    }
-
-    /// Appends a hard link and returns true if the file is already in the stream under another name.
-    fn append_hard_link(&mut self, status: &Status, entry_name: &Path) -> io::Result<bool> {
-        if status.st_nlink < 2 {
-            return Ok(false);
-        }
-        let key = (status.st_dev, status.st_ino);
-        let Some(first) = self.links.get(&key).cloned() else {
-            self.links.insert(key, entry_name.to_path_buf());
-            return Ok(false);
         };
-        let mut header = self.header(status);
-        header.set_entry_type(EntryType::Link);
-        header.set_size(0);
-        self.builder.append_link(&mut header, entry_name, first)?;
-        Ok(true)
+        let (uid, gid) = self.view.to_container_ids(status.st_uid, status.st_gid);
+        let mut entry = Entry {
+            uid,
+            gid,
+            mtime: status.st_mtime.max(0),
+            ..Entry::plain(entry_name.as_os_str().as_bytes(), kind, status.st_mode)
+        };
+        if let Some(first) = self.first_link(status, entry_name) {
+            let link = first.as_os_str().as_bytes();
+            entry.kind = Kind::HardLink;
+            return self.tar.begin(&Entry { link, ..entry });
+        }
+        if kind == Kind::Symlink {
+            let target = readlinkat(dir, name)?;
+            let link = target.as_bytes();
+            return self.tar.begin(&Entry { link, ..entry });
+        }
+        if kind != Kind::File {
+            return self.tar.begin(&entry);
+        }
+        let file = File::from(Resolve::NoSymlinks.open_regular(dir, Path::new(name))?);
+        let capability = capability_of(&file).map(|value| (b"security.capability".to_vec(), value));
+        let xattrs = capability.as_slice();
+        entry.size = u64::try_from(status.st_size).unwrap_or(0);
+        // The header already contains the size, so a file that shrinks concurrently is padded with zeros.
+        self.tar.append(&Entry { xattrs, ..entry }, file.chain(io::repeat(0)))
     }
 
-    fn header(&self, status: &Status) -> Header {
-        let mut header = Header::new_gnu();
-        let (uid, gid) = self.view.to_container_ids(status.st_uid, status.st_gid);
-        header.set_uid(uid.into());
-        header.set_gid(gid.into());
-        header.set_mode(status.st_mode & 0o7777);
-        header.set_mtime(u64::try_from(status.st_mtime).unwrap_or(0));
-        header
+    /// Returns the name under which a file with several hard links is already in the stream.
+    fn first_link(&mut self, status: &Status, entry_name: &Path) -> Option<PathBuf> {
+        if status.st_nlink < 2 || file_type(status) == SFlag::S_IFDIR {
+            return None;
+        }
+        let inode = (status.st_dev, status.st_ino);
+        let first = self.links.entry(inode).or_insert_with(|| entry_name.to_path_buf());
+        (first.as_path() != entry_name).then(|| first.clone())
     }
 }
 

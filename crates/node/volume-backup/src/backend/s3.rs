@@ -18,7 +18,7 @@ use ureq::{Agent, Proxy, http};
 
 use super::{Backend, FILE_BYTES_MAX, Name, Section};
 use crate::id::Id;
-use crate::{Credentials, Error, Location, Result, store};
+use crate::{Credentials, Error, Location, Result};
 
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -173,7 +173,7 @@ impl Bucket {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
         loop {
             let last = backoff.failures() + 1 >= ATTEMPTS_MAX;
-            let url = action.sign_with_time(SIGNATURE_LIFETIME, &store::now());
+            let url = action.sign_with_time(SIGNATURE_LIFETIME, &crate::now());
             let mut builder = http::Request::builder().method(A::METHOD.to_str()).uri(url.as_str());
             for (name, value) in headers.iter() {
                 builder = builder.header(name, value);

@@ -17,13 +17,13 @@ use super::context::EngineContext;
 use super::networks::{self, Attachment};
 use super::record::{Addresses, Record};
 use crate::container::attach::AttachRequest;
+use crate::container::files;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
     InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, StartedContainer, VolumeOwner,
     volumes,
 };
 use crate::host::blocking;
-use crate::replica::files;
 
 /// Maximum size of a name resolution file copied from another container.
 const RESOLUTION_BYTES_MAX: u64 = 1 << 20;

@@ -16,9 +16,9 @@ use gantry_model::{ApiError, ErrorCode, ReplicaId};
 use super::context::{EngineContext, namespace_of};
 use super::membership;
 use super::record::{Addresses, Record};
+use crate::container::files::HostInfo;
 use crate::host::blocking;
 use crate::host::resolv_conf::ResolvConf;
-use crate::replica::files::HostInfo;
 
 /// A container's network namespace and addresses.
 #[derive(Debug, Clone)]

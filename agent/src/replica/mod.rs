@@ -3,12 +3,11 @@
 mod connections;
 mod drain;
 mod error;
-pub(crate) mod files;
 mod joins;
 mod prepare;
 mod project_files;
 pub(crate) mod supervisor;
-pub(crate) mod template;
+mod template;
 mod traffic;
 mod values;
 mod volumes;

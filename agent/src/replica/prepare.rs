@@ -15,11 +15,11 @@ use gantry_model::{DurationMs, Name};
 use gantry_runtime::LaunchOptions;
 
 use super::error::PrepareError;
-use super::files::{self, DataError, HostInfo};
 use super::template::TemplateContext;
 use super::values::{Values, resolve_user};
 use super::volumes::{MountSteps, check_host_paths, prepare_shared};
 use super::{joins, project_files};
+use crate::container::files::{self, DataError, HostInfo};
 use crate::data_dir::Record;
 use crate::drivers::{
     InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes,

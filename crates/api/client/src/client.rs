@@ -1,15 +1,19 @@
 //! The cluster API client. It selects a server automatically and decodes messages into model types.
 
 mod access;
+pub(crate) mod calls;
 mod cluster;
 mod events;
 mod forward;
 mod keys;
 mod kubernetes;
 mod objects;
+mod query;
 mod servers;
 mod volumes;
 mod watch;
+
+use std::time::Duration;
 
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
@@ -21,16 +25,15 @@ use gantry_rpc::renewal::Authority;
 use gantry_rpc::{
     Bearer, BearerChannel, Channels, Credentials, Idempotency, RetryPolicy, ServerPool, WithLimits, status,
 };
-use std::time::Duration;
 use tonic::{Response, Status, Streaming};
+
+use crate::context::{self, Config, Context};
 
 pub use self::cluster::ProjectDirectory;
 pub use self::events::EventWatch;
 pub use self::kubernetes::{KubernetesRequest, KubernetesResponse};
-pub use self::objects::{Listed, Query};
+pub use self::query::{Listed, Query};
 pub use self::watch::{Update, Watch};
-use crate::context::{self, Config, Context};
-
 /// Maximum time that certificate renewal may delay [`Client::open`].
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -121,22 +124,6 @@ impl Client {
         })
     }
 
-    /// Sends a request to any available server.
-    ///
-    /// # Errors
-    /// Returns the server's error, or the reason why no server is reachable.
-    pub async fn call<T, F, Fut>(&self, repeat: Idempotency, call: F) -> Result<T, ApiError>
-    where
-        F: Fn(ClusterClient<BearerChannel>) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.pool
-            .call(repeat, |channel| {
-                call(ClusterClient::new(self.bearer.attach(channel)).with_limits())
-            })
-            .await
-    }
-
     /// Returns a client for a currently reachable server, for calls whose input cannot be resent.
     ///
     /// # Errors
@@ -196,6 +183,24 @@ async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
         Err(status) if is_transient(&stream_problem(&status)) => Ok(None),
         Err(status) => Err(stream_problem(&status)),
     }
+}
+
+/// Returns the next message of a stream, or `None` at its end.
+///
+/// # Errors
+/// Fails if the peer reports an error, or the connection breaks.
+pub async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
+    stream.message().await.map_err(|status| stream_problem(&status))
+}
+
+/// Returns the reply to a call that was sent to one peer.
+///
+/// # Errors
+/// Fails if the peer reports an error, or the connection breaks.
+pub fn reply_of<T>(response: Result<Response<T>, Status>) -> Result<T, ApiError> {
+    response
+        .map(Response::into_inner)
+        .map_err(|status| stream_problem(&status))
 }
 
 /// Converts the status of a broken or rejected stream into an error.

@@ -6,15 +6,16 @@ use gantry_model::container::Container;
 use gantry_model::object::Replica;
 use gantry_model::{ApiError, ErrorCode, NodeId};
 use gantry_proto::Convert;
-use gantry_proto::api::ContainerRequest;
 use gantry_proto::api::engine_client::EngineClient;
+use gantry_proto::api::{self, ContainerRequest};
 use gantry_rpc::{Bearer, BearerChannel, WithLimits};
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
+use tonic::Streaming;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Endpoint;
 
-use crate::client::Client;
+use crate::client::{Client, reply_of};
 use crate::context::Config;
 
 /// The agent's default runtime directory, which holds its socket.
@@ -138,15 +139,17 @@ impl Engine {
         let Some(engine) = Self::local().await else {
             return Ok(None);
         };
-        let request = ContainerRequest {
-            container: container.to_string(),
-        };
-        let response = engine.client().inspect_container(engine.request(request)).await;
-        let found = response
-            .ok()
-            .map(|response| Container::from_proto(response.into_inner()));
-        let is_standalone = matches!(found, Some(Ok(Container { service: None, .. })));
-        Ok(is_standalone.then_some(engine))
+        Ok(engine.is_standalone(container).await.then_some(engine))
+    }
+
+    /// Returns whether the node has a container with this name that belongs to no service.
+    pub async fn is_standalone(&self, container: &str) -> bool {
+        let container = container.to_string();
+        let found = self.inspect_container(ContainerRequest { container }).await;
+        matches!(
+            found.map(Container::from_proto),
+            Ok(Ok(Container { service: None, .. }))
+        )
     }
 
     /// Returns whether a server selects the node, because the user has named none and this machine has no agent.
@@ -206,4 +209,60 @@ fn no_agent(error: &ApiError) -> ApiError {
     );
     ApiError::new(ErrorCode::Unavailable, "node", reason)
         .hint("start one with `gantry dev`, or join a cluster with `gantry cluster join`")
+}
+
+/// Defines one method of [`Engine`] per call. Those whose input is a stream use [`Engine::client`].
+macro_rules! calls {
+    ($($method:ident($request:ident) -> $reply:ty;)*) => {
+        impl Engine {$(
+            #[doc = concat!("Calls `", stringify!($method), "` on the node.")]
+            pub async fn $method(&self, request: api::$request) -> Result<$reply, ApiError> {
+                reply_of(self.client().$method(self.request(request)).await)
+            }
+        )*}
+    };
+}
+
+calls! {
+    create_container(CreateContainerRequest) -> api::StandaloneContainer;
+    start_container(ContainerRequest) -> api::StandaloneContainer;
+    stop_container(StopContainerRequest) -> api::StandaloneContainer;
+    restart_container(StopContainerRequest) -> api::StandaloneContainer;
+    kill_container(KillContainerRequest) -> api::StandaloneContainer;
+    pause_container(ContainerRequest) -> api::StandaloneContainer;
+    unpause_container(ContainerRequest) -> api::StandaloneContainer;
+    wait_container(WaitContainerRequest) -> api::WaitContainerReply;
+    remove_container(RemoveContainerRequest) -> api::Empty;
+    rename_container(RenameContainerRequest) -> api::StandaloneContainer;
+    connect_network(ConnectNetworkRequest) -> api::StandaloneContainer;
+    disconnect_network(DisconnectNetworkRequest) -> api::StandaloneContainer;
+    update_container(UpdateContainerRequest) -> api::StandaloneContainer;
+    list_containers(ListContainersRequest) -> api::ListContainersReply;
+    inspect_container(ContainerRequest) -> api::StandaloneContainer;
+    prune_containers(PruneContainersRequest) -> api::PruneContainersReply;
+    watch_events(WatchEventsRequest) -> Streaming<api::EngineEvents>;
+    list_volumes(ListVolumesRequest) -> api::ListVolumesReply;
+    create_volume(CreateVolumeRequest) -> api::LocalVolume;
+    inspect_volume(VolumeRequest) -> api::LocalVolume;
+    remove_volume(RemoveVolumeRequest) -> api::Empty;
+    undelete_volume(VolumeRequest) -> api::LocalVolume;
+    prune_volumes(PruneVolumesRequest) -> api::PruneVolumesReply;
+    top_container(TopContainerRequest) -> api::TopContainerReply;
+    stats_containers(StatsContainersRequest) -> Streaming<api::StatsContainersReply>;
+    diff_container(ContainerRequest) -> api::DiffContainerReply;
+    copy_from(CopyFromRequest) -> Streaming<api::Chunk>;
+    export_container(ContainerRequest) -> Streaming<api::Chunk>;
+    commit_container(CommitContainerRequest) -> api::ImportImageReply;
+    logs(LogsRequest) -> Streaming<api::LogRecord>;
+    pull_image(PullImageRequest) -> Streaming<api::TransferProgress>;
+    push_image(PushImageRequest) -> Streaming<api::TransferProgress>;
+    list_images(Empty) -> api::ListLocalImagesReply;
+    inspect_image(ImageRequest) -> api::InspectImageReply;
+    image_history(ImageRequest) -> api::ImageHistoryReply;
+    tag_image(TagImageRequest) -> api::Empty;
+    prune_images(PruneImagesRequest) -> api::PruneImagesReply;
+    disk_usage(Empty) -> api::DiskUsageReply;
+    ingress_report(Empty) -> api::IngressReportReply;
+    verify_images(VerifyImagesRequest) -> api::VerifyImagesReply;
+    prune_build_cache(PruneImagesRequest) -> api::PruneImagesReply;
 }

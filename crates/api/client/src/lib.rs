@@ -26,9 +26,10 @@ mod context;
 mod engine;
 mod error;
 
+pub use client::calls::{AccessCalls, ClusterCalls, KeysCalls, ResourcesCalls};
 pub use client::{
     Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
-    diagnose, stream_problem,
+    diagnose, next_message, reply_of, stream_problem,
 };
 pub use context::{Config, Context, named};
 pub use engine::{AGENT_RUN_DIR, Engine};

@@ -10,10 +10,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Config;
 use gantry_model::container::PullPolicy;
+use serde_json::Value;
 
 use crate::complete;
-use crate::output::Format;
+use crate::failure::Outcome;
 use crate::output::template::FormatTemplate;
+use crate::output::{self, Format, Table};
 
 // Global options.
 #[derive(Debug, Clone, Default, Args)]
@@ -85,6 +87,16 @@ impl Global {
         if let Some(text) = self.format.take() {
             self.output = format_of(&text);
         }
+    }
+
+    /// Prints a list in the selected format. `if_empty` is printed to stderr instead of an empty table.
+    pub fn print_list(&self, table: &Table, if_empty: &str) -> Outcome {
+        Ok(output::list(self.output, table, if_empty)?)
+    }
+
+    /// Prints one object in the selected format. `human` produces the human-readable form.
+    pub fn print(&self, name: &str, json: &Value, human: impl FnOnce() -> String) -> Outcome {
+        Ok(output::object(self.output, name, json, human)?)
     }
 
     /// Returns the requested namespace, or an empty string for all namespaces.

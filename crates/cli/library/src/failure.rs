@@ -42,12 +42,17 @@ impl Failure {
     pub fn report(&self) -> u8 {
         match self {
             Self::Problem(error) => {
-                output::note_lines(&render(error, style::on_stderr()));
+                print(error);
                 EXIT_FAILED
             }
             Self::Exit(code) => *code,
         }
     }
+}
+
+/// Prints an error to stderr.
+pub fn print(error: &ApiError) {
+    output::note_lines(&render(error, style::on_stderr()));
 }
 
 /// Formats an error as `error: OBJECT: reason` and `help: hint`.

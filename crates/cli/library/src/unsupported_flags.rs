@@ -11,7 +11,7 @@ pub trait UnsupportedSet: Send + Sync + 'static {
     /// The name, the reason and a hint for each option.
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)];
     /// The options that may be given without a value.
-    const FLAGS: &'static [&'static str];
+    const FLAGS: &'static [&'static str] = &[];
     /// Values that match Gantry's behaviour and are therefore accepted.
     const ACCEPTED_VALUES: &'static [(&'static str, &'static str)] = &[];
 }

@@ -4,10 +4,6 @@ use gantry_auth::{resource, verb};
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api;
-use gantry_proto::api::access_client::AccessClient;
-use gantry_proto::api::resources_client::ResourcesClient;
-use gantry_rpc::{BearerChannel, Idempotency, WithLimits};
-use tonic::{Response, Status};
 
 use super::Client;
 
@@ -15,36 +11,6 @@ use super::Client;
 const ATTEMPTS_MAX: usize = 10;
 
 impl Client {
-    /// Like [`Client::call`], for the `Access` service. Each attempt gets a copy of the request.
-    pub async fn access<R: Clone, T, F, Fut>(&self, repeat: Idempotency, request: &R, call: F) -> Result<T, ApiError>
-    where
-        F: Fn(AccessClient<BearerChannel>, R) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let sent = self.pool.call(repeat, |channel| {
-            let client = AccessClient::new(self.bearer.attach(channel)).with_limits();
-            call(client, request.clone())
-        });
-        sent.await
-    }
-
-    pub(super) async fn resources<R: Clone, T, F, Fut>(
-        &self,
-        repeat: Idempotency,
-        request: &R,
-        call: F,
-    ) -> Result<T, ApiError>
-    where
-        F: Fn(ResourcesClient<BearerChannel>, R) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let sent = self.pool.call(repeat, |channel| {
-            let client = ResourcesClient::new(self.bearer.attach(channel)).with_limits();
-            call(client, request.clone())
-        });
-        sent.await
-    }
-
     /// Returns a resource and its version, or `None` if it does not exist.
     pub async fn get_resource(
         &self,
@@ -80,10 +46,7 @@ impl Client {
             name: name.to_string(),
             generic_type: None,
         };
-        let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
-            client.get(request).await
-        });
-        match reply.await {
+        match self.resources().get(&request).await {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.code == ErrorCode::NotFound => Ok(None),
             Err(error) => Err(error),
@@ -109,11 +72,7 @@ impl Client {
         };
         let mut resources = Vec::new();
         loop {
-            let page = self
-                .resources(Idempotency::Idempotent, &request, |mut client, request| async move {
-                    client.list(request).await
-                })
-                .await?;
+            let page = self.resources().list(&request).await?;
             for mut message in page.resources {
                 if let Some(api::resource::Spec::Secret(secret)) = &mut message.spec {
                     secret.redacted = false;
@@ -131,19 +90,13 @@ impl Client {
     /// Creates a resource.
     pub async fn create_resource(&self, resource: &Resource) -> Result<(), ApiError> {
         let request = write_request(resource, 0);
-        let reply = self.resources(Idempotency::NonIdempotent, &request, |mut client, request| async move {
-            client.create(request).await
-        });
-        reply.await.map(drop)
+        self.resources().create(&request).await.map(drop)
     }
 
     /// Replaces a resource if it still has the given version.
     pub async fn update_resource(&self, resource: &Resource, version: u64) -> Result<(), ApiError> {
         let request = write_request(resource, version);
-        let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
-            client.update(request).await
-        });
-        reply.await.map(drop)
+        self.resources().update(&request).await.map(drop)
     }
 
     /// Applies `change` to the stored resource with the key of `initial`, or to `initial` if there is none, and writes
@@ -183,27 +136,18 @@ impl Client {
             name: name.to_string(),
             ..api::DeleteRequest::default()
         };
-        let reply = self.resources(Idempotency::NonIdempotent, &request, |mut client, request| async move {
-            client.delete(request).await
-        });
-        reply.await.map(drop)
+        self.resources().delete(&request).await.map(drop)
     }
 
     /// Returns the caller's identity.
     pub async fn who_am_i(&self) -> Result<api::WhoAmIResponse, ApiError> {
         let request = api::WhoAmIRequest {};
-        let reply = self.access(Idempotency::Idempotent, &request, |mut client, request| async move {
-            client.who_am_i(request).await
-        });
-        reply.await
+        self.access().who_am_i(&request).await
     }
 
     /// Returns whether the caller, or the user that the request names, has a permission.
     pub async fn review(&self, request: &api::ReviewAccessRequest) -> Result<api::ReviewAccessResponse, ApiError> {
-        let reply = self.access(Idempotency::Idempotent, request, |mut client, request| async move {
-            client.review_access(request).await
-        });
-        reply.await
+        self.access().review_access(request).await
     }
 
     /// Returns whether the caller has a cluster-wide permission. Only users need a request to find out.

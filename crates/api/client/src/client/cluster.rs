@@ -4,10 +4,9 @@ use gantry_model::object::{IdentityRecord, ImageRecord, RegistryToken, TagRecord
 use gantry_model::spec::{Application, ProjectMount};
 use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
-use gantry_proto::api::cluster_client::ClusterClient;
 use gantry_proto::api::{self, Empty};
-use gantry_rpc::{BearerChannel, Idempotency};
-use tonic::{Response, Status, Streaming};
+use gantry_rpc::Idempotency;
+use tonic::Streaming;
 
 use super::{Client, RECONNECT, RECONNECT_DELAY, is_transient};
 
@@ -23,25 +22,12 @@ pub struct ProjectDirectory {
 }
 
 impl Client {
-    /// Sends a request that may be repeated. Each attempt gets a copy of it.
-    pub(super) async fn query<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
-    where
-        F: Fn(ClusterClient<BearerChannel>, R) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let reply = self.call(Idempotency::Idempotent, |cluster| call(cluster, request.clone()));
-        reply.await
-    }
-
     /// Returns the summary of one namespace, or of all if `namespace` is empty.
     pub async fn namespaces(&self, namespace: &str) -> Result<Vec<api::NamespaceSummary>, ApiError> {
         let request = api::ListNamespacesRequest {
             namespace: namespace.to_string(),
         };
-        let reply = self.query(&request, |mut cluster, request| async move {
-            cluster.list_namespaces(request).await
-        });
-        Ok(reply.await?.namespaces)
+        Ok(self.cluster().list_namespaces(&request).await?.namespaces)
     }
 
     /// Applies an application to its namespace. With `prune`, the namespace's other services are deleted.
@@ -68,35 +54,13 @@ impl Client {
             true => Idempotency::NonIdempotent,
             false => Idempotency::Idempotent,
         };
-        let reply = self.call(repeat, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.apply(request).await }
-        });
-        reply.await
+        self.cluster().with(repeat).apply(&request).await
     }
 
-    /// Returns what an apply or the removal of nodes would change.
-    pub async fn plan(&self, request: api::PlanRequest) -> Result<api::PlanReply, ApiError> {
-        let reply = self.query(
-            &request,
-            |mut cluster, request| async move { cluster.plan(request).await },
-        );
-        reply.await
-    }
-
-    /// Opens a stream of log records.
-    pub async fn logs(&self, request: &api::LogsRequest) -> Result<Streaming<api::LogRecord>, ApiError> {
-        let records = self.query(
-            request,
-            |mut cluster, request| async move { cluster.logs(request).await },
-        );
-        records.await
-    }
-
-    /// As [`Self::logs`], after a stream has broken. Like a watch, it waits for a server that restarts.
+    /// Opens a stream of log records after one has broken. Like a watch, it waits for a server that restarts.
     pub async fn reopen_logs(&self, request: &api::LogsRequest) -> Result<Streaming<api::LogRecord>, ApiError> {
         tokio::time::sleep(RECONNECT_DELAY).await;
-        RECONNECT.retry(is_transient, || self.logs(request)).await
+        RECONNECT.retry(is_transient, || self.cluster().logs(request)).await
     }
 
     /// Returns where the writable project directories of a namespace are stored.
@@ -104,9 +68,7 @@ impl Client {
         let request = api::ListProjectDirectoriesRequest {
             namespace: namespace.to_string(),
         };
-        let reply = self.query(&request, |mut cluster, request| async move {
-            cluster.list_project_directories(request).await
-        });
+        let reply = self.cluster().list_project_directories(&request);
         let decode = |message: api::ProjectDirectory| -> Result<ProjectDirectory, ApiError> {
             Ok(ProjectDirectory {
                 node: Convert::from_proto(message.node)?,
@@ -119,34 +81,28 @@ impl Client {
 
     /// Returns the cluster's images and tags.
     pub async fn images(&self) -> Result<(Vec<ImageRecord>, Vec<TagRecord>), ApiError> {
-        let reply = self.query(&Empty {}, |mut cluster, request| async move {
-            cluster.list_images(request).await
-        });
-        let api::ImageCatalog { images, tags } = reply.await?;
+        let api::ImageCatalog { images, tags } = self.cluster().list_images(&Empty {}).await?;
         Ok((Convert::from_proto(images)?, Convert::from_proto(tags)?))
     }
 
     /// Returns the join tokens.
     pub async fn join_tokens(&self) -> Result<Vec<TokenRecord>, ApiError> {
-        let reply = self.query(&Empty {}, |mut cluster, request| async move {
-            cluster.list_tokens(request).await
-        });
-        Ok(Convert::from_proto(reply.await?.tokens)?)
+        Ok(Convert::from_proto(
+            self.cluster().list_tokens(&Empty {}).await?.tokens,
+        )?)
     }
 
     /// Returns the tokens of the built-in registry.
     pub async fn registry_tokens(&self) -> Result<Vec<RegistryToken>, ApiError> {
-        let reply = self.query(&Empty {}, |mut cluster, request| async move {
-            cluster.list_registry_tokens(request).await
-        });
-        Ok(Convert::from_proto(reply.await?.tokens)?)
+        Ok(Convert::from_proto(
+            self.cluster().list_registry_tokens(&Empty {}).await?.tokens,
+        )?)
     }
 
     /// Returns all issued identities, including revoked ones.
     pub async fn identities(&self) -> Result<Vec<IdentityRecord>, ApiError> {
-        let reply = self.query(&Empty {}, |mut cluster, request| async move {
-            cluster.list_identities(request).await
-        });
-        Ok(Convert::from_proto(reply.await?.identities)?)
+        Ok(Convert::from_proto(
+            self.cluster().list_identities(&Empty {}).await?.identities,
+        )?)
     }
 }

@@ -30,10 +30,7 @@ impl Client {
         };
         let mut events = Vec::new();
         loop {
-            let batch = self.query(&watch.request, |mut cluster, request| async move {
-                cluster.list_events(request).await
-            });
-            let batch = batch.await?;
+            let batch = self.cluster().list_events(&watch.request).await?;
             let has_more = batch.has_more;
             events.extend(watch.advance(batch)?);
             if !has_more {
@@ -53,11 +50,7 @@ impl EventWatch {
             let Some(stream) = &mut self.stream else {
                 let client = &self.client;
                 let request = &self.request;
-                let open = || {
-                    client.query(request, |mut cluster, request| async move {
-                        cluster.watch_events(request).await
-                    })
-                };
+                let open = || client.cluster().watch_events(request);
                 let stream = RECONNECT.retry(is_transient, open).await?;
                 self.stream = Some(stream);
                 continue;

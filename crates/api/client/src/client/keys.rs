@@ -4,30 +4,12 @@ use std::path::Path;
 
 use gantry_model::ApiError;
 use gantry_model::object::Role;
-use gantry_proto::api::keys_client::KeysClient;
-use gantry_rpc::{BearerChannel, Credentials, Idempotency, REPLY_BYTES_MAX, ServerPool, renewal};
-use tonic::{Response, Status};
+use gantry_rpc::{Credentials, ServerPool, renewal};
 
 use super::Client;
 use crate::context::{self, Config, Context};
 
 impl Client {
-    /// Like [`Client::call`], for the `Keys` service, whose methods are all idempotent. Each attempt gets a copy of the request.
-    ///
-    /// # Errors
-    /// Returns the server's error, or the reason why no server is reachable.
-    pub async fn keys<R: Clone, T, F, Fut>(&self, request: &R, call: F) -> Result<T, ApiError>
-    where
-        F: Fn(KeysClient<BearerChannel>, R) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let sent = self.pool.call(Idempotency::Idempotent, |channel| {
-            let client = KeysClient::new(self.bearer.attach(channel)).max_decoding_message_size(REPLY_BYTES_MAX);
-            call(client, request.clone())
-        });
-        sent.await
-    }
-
     /// Gives the context the cluster's roots, and a certificate of the root that signs now. Returns false, and does nothing, if a
     /// bearer token takes precedence over the context.
     ///

@@ -2,85 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::object::{Node, Replica, RevisionRecord, Service, ServiceStatus};
-use gantry_model::{ApiError, ErrorCode, NodeId};
-use gantry_proto::Convert;
-use gantry_proto::api::{self, resource::Spec};
-use gantry_rpc::{Idempotency, status};
+use gantry_model::object::{Node, Replica, RevisionRecord, Service};
+use gantry_model::{ApiError, NodeId};
+use gantry_proto::{Convert, api};
+use gantry_rpc::status;
 
 use super::Client;
+use super::query::{Listed, Query};
 use super::watch::Update;
 
 /// The largest page that a server returns.
 const PAGE_SIZE: u32 = 5_000;
-
-/// A model type that can be listed and watched.
-pub trait Listed: Sized {
-    /// Its kind.
-    const KIND: api::Kind;
-
-    /// Decodes a resource of that kind.
-    ///
-    /// # Errors
-    /// Fails if the resource has another kind or an invalid field.
-    fn decode(resource: api::Resource) -> Result<Self, ApiError>;
-}
-
-macro_rules! listed {
-    ($($model:ty => $kind:ident),*) => {$(
-        impl Listed for $model {
-            const KIND: api::Kind = api::Kind::$kind;
-
-            fn decode(resource: api::Resource) -> Result<Self, ApiError> {
-                let Some(Spec::$kind(message)) = resource.spec else {
-                    return Err(ApiError::new(ErrorCode::Internal, "response", "has a resource of another kind"));
-                };
-                Ok(Self::from_proto(message)?)
-            }
-        }
-    )*};
-}
-
-listed!(Service => Service, Replica => Replica, RevisionRecord => Revision, Node => Node);
-
-/// A service and its status, which is absent until the leader has first processed the service.
-impl Listed for (Service, Option<ServiceStatus>) {
-    const KIND: api::Kind = api::Kind::Service;
-
-    fn decode(mut resource: api::Resource) -> Result<Self, ApiError> {
-        let status = resource.service_status.take().map(ServiceStatus::from_proto);
-        Ok((Service::decode(resource)?, status.transpose()?))
-    }
-}
-
-/// The objects to list or watch. Empty fields select everything.
-#[derive(Debug, Clone, Default)]
-pub struct Query {
-    /// The namespace.
-    pub namespace: String,
-    /// A label selector, such as `tier=web,!canary`.
-    pub labels: String,
-    /// The name, service and node.
-    pub fields: api::FieldSelector,
-}
-
-impl Query {
-    /// Selects the objects of a namespace, or all objects if it is empty.
-    #[must_use]
-    pub fn namespace(namespace: &str) -> Self {
-        Self {
-            namespace: namespace.to_string(),
-            ..Self::default()
-        }
-    }
-
-    /// Narrows the query to one service and what belongs to it.
-    #[must_use]
-    pub fn of_service(mut self, service: &str) -> Self {
-        self.fields.service = service.to_string();
-        self
-    }
-}
 
 impl Client {
     /// Returns one object. Services and nodes may also be named by id.
@@ -91,10 +23,7 @@ impl Client {
             name: name.to_string(),
             generic_type: None,
         };
-        let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
-            client.get(request).await
-        });
-        T::decode(reply.await?)
+        T::decode(self.resources().get(&request).await?)
     }
 
     /// Returns the selected objects, all at the same version.
@@ -109,10 +38,7 @@ impl Client {
         };
         let mut objects = Vec::new();
         loop {
-            let reply = self.resources(Idempotency::Idempotent, &request, |mut client, request| async move {
-                client.list(request).await
-            });
-            let page = match reply.await {
+            let page = match self.resources().list(&request).await {
                 Err(error) if status::is_version_too_old(&error) => return self.initial_state(query).await,
                 page => page?,
             };
@@ -158,10 +84,9 @@ impl Client {
             namespace: namespace.to_string(),
             name: name.to_string(),
         };
-        let reply = self.query(&request, |mut cluster, request| async move {
-            cluster.find_replicas(request).await
-        });
-        Ok(Convert::from_proto(reply.await?.replicas)?)
+        Ok(Convert::from_proto(
+            self.cluster().find_replicas(&request).await?.replicas,
+        )?)
     }
 
     /// Returns the revisions of a service, oldest first.

@@ -53,7 +53,7 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let cluster = ClusterClient::new(self.bearer.attach(self.pool.channel(address))).with_limits();
-        reply_of(address, timeout, call(cluster)).await
+        reply_within(address, timeout, call(cluster)).await
     }
 
     /// Asks one server for its measurements.
@@ -64,7 +64,7 @@ impl Client {
         let channel = self.bearer.attach(self.pool.channel(address));
         let mut client = DiagnosticsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
         let timeout = if request.nodes { NODES_TIMEOUT } else { STATUS_TIMEOUT };
-        reply_of(address, timeout, client.diagnose(request)).await
+        reply_within(address, timeout, client.diagnose(request)).await
     }
 
     /// Asks all servers at once and returns the first status that has a leader, since one server may be cut off while the others work.
@@ -123,7 +123,7 @@ impl Client {
     }
 }
 
-async fn reply_of<T>(
+async fn reply_within<T>(
     address: &str,
     timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,

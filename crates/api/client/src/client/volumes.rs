@@ -5,45 +5,16 @@ use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_proto::api::{self, SummariesRequest, VolumeSummaries, VolumeSummary, Window};
 use gantry_rpc::{Idempotency, WithLimits};
 
-use super::{Client, RECONNECT, is_transient, stream_problem};
+use super::{Client, RECONNECT, is_transient, reply_of, stream_problem};
 
 /// The largest window that a server returns.
 const WINDOW_ROWS: u32 = 500;
 
 impl Client {
-    /// Starts a move, or returns the one that is under way to the same node.
-    pub async fn move_volume(&self, request: &api::MoveVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
-        let reply = self.query(request, |mut cluster, request| async move {
-            cluster.move_volume(request).await
-        });
-        reply.await
-    }
-
-    /// Lists the copies of a volume, and starts to adopt the one that the request chooses.
-    pub async fn adopt_volume(&self, request: &api::AdoptVolumeRequest) -> Result<api::AdoptVolumeReply, ApiError> {
-        let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.adopt_volume(request).await }
-        });
-        reply.await
-    }
-
-    /// Aborts the move of a volume.
-    pub async fn cancel_volume_move(
-        &self,
-        request: &api::CancelVolumeMoveRequest,
-    ) -> Result<api::VolumeMoveReply, ApiError> {
-        let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.cancel_volume_move(request).await }
-        });
-        reply.await
-    }
-
     /// Backs a volume up, and waits for the snapshot without a deadline.
     pub async fn back_up_volume(&self, request: api::VolumeBackupRequest) -> Result<api::VolumeBackupReply, ApiError> {
         let reply = self.connect().await?.back_up_volume(request).await;
-        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner())
+        reply_of(reply)
     }
 
     /// Cancels the running backup of a volume, without waiting for its end.
@@ -58,7 +29,7 @@ impl Client {
         request: api::VolumeBackupRequest,
     ) -> Result<Vec<api::VolumeSnapshot>, ApiError> {
         let reply = self.connect().await?.list_volume_snapshots(request).await;
-        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner().snapshots)
+        Ok(reply_of(reply)?.snapshots)
     }
 
     /// Starts to replace a volume with a snapshot. The server limits the wait for the repository.
@@ -67,26 +38,13 @@ impl Client {
         request: api::RestoreVolumeRequest,
     ) -> Result<api::RestoreVolumeReply, ApiError> {
         let reply = self.connect().await?.restore_volume(request).await;
-        Ok(reply.map_err(|status| stream_problem(&status))?.into_inner())
-    }
-
-    /// Starts to replace a volume with its standby copy.
-    pub async fn promote_volume(&self, request: &api::PromoteVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
-        let reply = self.call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.promote_volume(request).await }
-        });
-        reply.await
+        reply_of(reply)
     }
 
     /// Returns the progress of a move. Like a watch, it waits for an election or a server that restarts.
     pub async fn volume_move(&self, id: MoveId) -> Result<api::VolumeMoveReply, ApiError> {
         let request = api::GetVolumeMoveRequest { id: id.to_string() };
-        let get = || {
-            self.query(&request, |mut cluster, request| async move {
-                cluster.get_volume_move(request).await
-            })
-        };
+        let get = || self.cluster().get_volume_move(&request);
         RECONNECT.retry(is_transient, get).await
     }
 

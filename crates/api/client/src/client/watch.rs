@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 
 use gantry_model::ApiError;
 use gantry_proto::api::{EventType, WatchEvent, WatchRequest};
-use gantry_rpc::{Idempotency, status};
+use gantry_rpc::status;
 use tonic::Streaming;
 
-use super::objects::{Listed, Query};
+use super::query::{Listed, Query};
 use super::{Client, RECONNECT, RECONNECT_DELAY, is_transient, receive};
 
 /// One step of a watch.
@@ -121,11 +121,7 @@ impl<T: Listed> Watch<T> {
             ..self.request.clone()
         };
         let client = &self.client;
-        let open = || {
-            client.resources(Idempotency::Idempotent, request, |mut client, request| async move {
-                client.watch(request).await
-            })
-        };
+        let open = || client.resources().watch(request);
         let stream = RECONNECT.retry(is_transient, open).await?;
         self.stream = Some(stream);
         if self.request.send_initial_state {

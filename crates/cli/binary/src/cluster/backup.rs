@@ -116,7 +116,7 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
     json["taken_at"] = json!(summary.taken_at_ms);
     json["encrypted"] = json!(is_encrypted(&file) || args.to.is_some());
     let text = || format!("Saved revision {revision} to {place}: {bytes} bytes, {protection}.\n");
-    Ok(output::object(global.output, &name, &json, text)?)
+    global.print(&name, &json, text)
 }
 
 /// Writes a backup to its file or repository. Returns its name, and where it is as text and as JSON.
@@ -199,8 +199,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
         plural(replicas, "replica"),
     );
     if args.dry_run {
-        output::object(global.output, &name, &json, || description)?;
-        return Ok(());
+        return global.print(&name, &json, || description);
     }
     let config = Config::from(global);
     let ca = certificate_der(&cluster.root.certificate_pem).map_err(ApiError::from)?;
@@ -238,7 +237,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
         saved.map_err(|error| error.hint("empty the data directory, and restore again with a writable --context"))?;
     json["advertise"] = json!(advertise);
     json["context"] = json!(dir);
-    output::object(global.output, &name, &json, || {
+    global.print(&name, &json, || {
         format!(
             "{description}Changes after it are lost, including revocations, and its servers and join tokens are revoked. Your identity is in {}.\n\n\
              Start the server here; it contacts the nodes:\n    gantry server --data-dir {} --advertise {advertise}\n\n\
@@ -246,8 +245,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
             dir.display(),
             args.data_dir.display(),
         )
-    })?;
-    Ok(())
+    })
 }
 
 /// Returns the content of the backup file, decrypted, and its name in errors.

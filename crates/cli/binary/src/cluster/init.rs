@@ -191,7 +191,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
         Some(daemon::SERVER_DIR) => String::new(),
         _ => format!(" --data-dir {}", args.data_dir.display()),
     };
-    output::object(global.output, &args.name, &json, || {
+    global.print(&args.name, &json, || {
         format!(
             "Cluster {} is ready to start; your identity is in {}.\n\n\
              Start its first server here:\n    gantry server{dir_flag} --advertise {advertise}\n\n\
@@ -205,8 +205,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
             report.server_token,
             age::short(report.tokens_expire_after),
         )
-    })?;
-    Ok(())
+    })
 }
 
 /// Returns the flags on the command line that the other machine's `gantry cluster init` needs.

@@ -176,9 +176,9 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
     };
     let reply = client
         // Retrying is safe, because a second token is harmless. A new leader may still be storing the cluster object.
-        .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.create_token(request).await
-        })
+        .cluster()
+        .with(Idempotency::Idempotent)
+        .create_token(&request)
         .await?;
     Ok(Some(Join {
         servers: vec![address.to_string()],
@@ -188,11 +188,7 @@ async fn join(global: &Global, agent_dir: &Path, address: &str) -> Result<Option
 
 async fn wait_for_leader(client: &Client) {
     loop {
-        let status = client
-            .call(Idempotency::Idempotent, |mut cluster| async move {
-                cluster.cluster_status(Empty {}).await
-            })
-            .await;
+        let status = client.cluster().cluster_status(&Empty {}).await;
         // The name is empty until the leader has stored the cluster object, and tokens cannot be created before then.
         if status.is_ok_and(|status| !status.leader.is_empty() && !status.name.is_empty()) {
             return;

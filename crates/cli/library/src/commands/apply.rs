@@ -66,9 +66,7 @@ pub async fn apply(global: &Global, args: &ApplyArgs) -> Outcome {
     let reply = client.apply(&application, args.prune).await?;
     let namespace = application.namespace.to_string();
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
-    output::object(global.output, &namespace, &json, || {
-        changes_text(&namespace, &reply.changes, "")
-    })?;
+    global.print(&namespace, &json, || changes_text(&namespace, &reply.changes, ""))?;
     let names: Vec<String> = application.services.keys().map(ToString::to_string).collect();
     if names.is_empty() {
         return Ok(());
@@ -122,7 +120,7 @@ pub async fn delete(global: &Global, args: &DeleteArgs) -> Outcome {
     }
     let reply = request_deletion(&client, &request).await?;
     let json = json!({ "namespace": namespace, "revision": reply.revision, "changes": changes_json(&reply.changes) });
-    output::object(global.output, &namespace, &json, || {
+    global.print(&namespace, &json, || {
         changes_text(&namespace, &reply.changes, "nothing to delete\n")
     })?;
     if of_manifest && services.is_empty() {

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use gantry_client::Client;
-use gantry_env::{Env, System};
 use gantry_model::audit::AuditRecord;
 use gantry_model::{ApiError, ErrorCode, Timestamp, plural};
 use gantry_proto::api::{AuditOutcome, ListAuditRecordsRequest};
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
+use crate::values::parse_time;
 
 const COLUMNS: [&str; 7] = ["TIME", "USER", "VERB", "RESOURCE", "NAMESPACE", "NAME", "OUTCOME"];
 
@@ -44,10 +43,6 @@ enum OutcomeFilter {
     Denied,
 }
 
-fn parse_time(text: &str) -> Result<Timestamp, String> {
-    age::parse_time(text, System.now())
-}
-
 /// Prints audit records, oldest first.
 pub async fn run(global: &Global, args: &AuditArgs) -> Outcome {
     let client = Client::open(global).await?;
@@ -67,26 +62,19 @@ pub async fn run(global: &Global, args: &AuditArgs) -> Outcome {
     if args.follow {
         return follow(global, &client, request).await;
     }
-    let columns = COLUMNS.map(Column::new);
-    let wide = ["METHOD", "SOURCE", "CREDENTIAL"].map(Column::wide);
-    let mut table = Table::new(columns.into_iter().chain(wide).collect());
+    let mut table = Table::new(&COLUMNS).wide(&["METHOD", "SOURCE", "CREDENTIAL"]);
     let (records, _) = list(&client, request).await?;
     for record in records {
         table.push(record.sequence.to_string(), cells(&record), json!(record));
     }
-    output::list(global.output, &table, "no audit records found")?;
-    Ok(())
+    global.print_list(&table, "no audit records found")
 }
 
 /// Returns the records of all pages, and the sequence number up to which they cover the log.
 async fn list(client: &Client, mut request: ListAuditRecordsRequest) -> Result<(Vec<AuditRecord>, u64), ApiError> {
     let mut records = Vec::new();
     loop {
-        let page = client
-            .access(Idempotency::Idempotent, &request, |mut access, request| async move {
-                access.list_audit_records(request).await
-            })
-            .await?;
+        let page = client.access().list_audit_records(&request).await?;
         for message in page.records {
             records.push(AuditRecord::try_from(message)?);
         }

@@ -60,7 +60,7 @@ async fn can_i(global: &Global, client: &Client, args: CanIArgs) -> Outcome {
     let reply = client.review(&request).await?;
     let answer = if reply.allowed { "yes" } else { "no" };
     let json = json!({ "allowed": reply.allowed, "reason": reply.reason });
-    output::object(global.output, answer, &json, || format!("{answer}\n"))?;
+    global.print(answer, &json, || format!("{answer}\n"))?;
     if reply.allowed { Ok(()) } else { Err(Failure::REPORTED) }
 }
 
@@ -80,7 +80,7 @@ async fn whoami(global: &Global, client: &Client) -> Outcome {
             items.join(", ")
         }
     };
-    output::object(global.output, &reply.user, &json, || {
+    global.print(&reply.user, &json, || {
         format!(
             "User        {}\nGroups      {}\nNamespaces  {}\nCredential  {}\n",
             reply.user,
@@ -88,8 +88,7 @@ async fn whoami(global: &Global, client: &Client) -> Outcome {
             list(&reply.namespaces),
             reply.credential
         )
-    })?;
-    Ok(())
+    })
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::kubernetes;
 use crate::operations::manifest::{self, Manifest, ManifestArgs};
-use crate::output;
 
 // Arguments of `gantry check`.
 #[derive(Debug, Args)]
@@ -48,10 +47,7 @@ pub fn run(global: &Global, args: &CheckArgs) -> Outcome {
         json["builds"] = json!(builds);
     }
     let name = application.namespace.to_string();
-    output::object(global.output, &name, &json, || {
-        summary(&application, builds.len(), is_deployable)
-    })?;
-    Ok(())
+    global.print(&name, &json, || summary(&application, builds.len(), is_deployable))
 }
 
 fn summary(application: &Application, builds: usize, is_deployable: bool) -> String {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -60,11 +60,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
 
 fn list(global: &Global) -> Outcome {
     let current_dir = Config::from(global).read_dir_path();
-    let mut table = Table::new(
-        ["NAME", "CURRENT", "CLUSTER", "ROLE", "SERVERS"]
-            .map(Column::new)
-            .into(),
-    );
+    let mut table = Table::new(&["NAME", "CURRENT", "CLUSTER", "ROLE", "SERVERS"]);
     for (name, dir) in named::all() {
         let Ok(identity) = Identity::load(&dir) else { continue };
         let Context { cluster, servers } = Context::read(&dir).unwrap_or_default();
@@ -83,10 +79,5 @@ fn list(global: &Global) -> Outcome {
         ];
         table.push(name, cells, json);
     }
-    output::list(
-        global.output,
-        &table,
-        "no contexts found; create one with `gantry cluster join`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no contexts found; create one with `gantry cluster join`")
 }

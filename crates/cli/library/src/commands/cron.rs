@@ -8,13 +8,12 @@ use gantry_model::spec::CronSpec;
 use gantry_proto::api::ControlCronJobRequest;
 use gantry_proto::api::control_cron_job_request::Action;
 use gantry_reconcile::{local_time, next_run};
-use gantry_rpc::Idempotency;
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::names;
 use crate::operations::services::{self, ServiceArg};
-use crate::output::{self, Column, Table, age};
+use crate::output::{Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -45,15 +44,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 
 async fn list(global: &Global, client: &Client) -> Outcome {
     let now = System.now();
-    let mut table = Table::new(vec![
-        Column::new("NAME"),
-        Column::new("SCHEDULE"),
-        Column::new("TIME ZONE"),
-        Column::new("LAST SCHEDULE"),
-        Column::new("LAST SUCCESS"),
-        Column::new("NEXT"),
-        Column::wide("CONCURRENCY"),
-    ]);
+    let mut table =
+        Table::new(&["NAME", "SCHEDULE", "TIME ZONE", "LAST SCHEDULE", "LAST SUCCESS", "NEXT"]).wide(&["CONCURRENCY"]);
     for service in client.services(&global.namespace()).await? {
         let Some(cron) = service.spec.cron.clone() else {
             continue;
@@ -71,12 +63,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         ];
         table.push(name, cells, serde_json::json!(service));
     }
-    output::list(
-        global.output,
-        &table,
-        "no cron jobs found; add x-gantry.cron to a job to create one",
-    )?;
-    Ok(())
+    global.print_list(&table, "no cron jobs found; add x-gantry.cron to a job to create one")
 }
 
 fn next(cron: &CronSpec, now: Timestamp) -> String {
@@ -94,7 +81,7 @@ async fn runs(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
     runs.retain(|run| run.owner == Some(cron.id));
     runs.sort_by_key(|run| std::cmp::Reverse(run.created_at));
     let now = System.now();
-    let mut table = Table::new(vec![Column::new("RUN"), Column::new("STARTED"), Column::new("STATE")]);
+    let mut table = Table::new(&["RUN", "STARTED", "STATE"]);
     for run in runs {
         let state = match services::format_state(&run) {
             state if state.is_empty() => "running".to_string(),
@@ -103,8 +90,7 @@ async fn runs(global: &Global, client: &Client, args: &ServiceArg) -> Outcome {
         let cells = [run.name.to_string(), age::ago(now, run.created_at), state];
         table.push(run.name.to_string(), cells, serde_json::json!(run));
     }
-    output::list(global.output, &table, "no runs found")?;
-    Ok(())
+    global.print_list(&table, "no runs found")
 }
 
 async fn send_action(global: &Global, client: &Client, args: &ServiceArg, action: Action, done: &str) -> Outcome {
@@ -114,12 +100,7 @@ async fn send_action(global: &Global, client: &Client, args: &ServiceArg, action
         service,
         action: action.into(),
     };
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.control_cron_job(request).await }
-        })
-        .await?;
+    let reply = client.cluster().control_cron_job(&request).await?;
     services::report_change(&reply, done)?;
     Ok(())
 }

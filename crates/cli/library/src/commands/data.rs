@@ -19,7 +19,7 @@ use crate::filter::Filters;
 use crate::operations::batch::inspect_each;
 use crate::operations::names;
 use crate::operations::resources::{namespace_of, parse_name};
-use crate::output::{self, Column, Format, InspectedObject, Table, age};
+use crate::output::{self, Format, InspectedObject, Table, age};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::labels;
 
@@ -78,7 +78,6 @@ impl UnsupportedSet for Unsupported {
             "expand the template before you pass the content",
         ),
     ];
-    const FLAGS: &'static [&'static str] = &[];
 }
 
 // Arguments of `update`.
@@ -265,7 +264,7 @@ fn read(path: &str) -> Result<Bytes64, ApiError> {
 
 async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> Outcome {
     let filters = Filters::parse(&args.filter, &["id", "name", "label"])?;
-    let mut table = Table::new(["NAME", "NAMESPACE", "KEYS", "CREATED"].map(Column::new).into());
+    let mut table = Table::new(&["NAME", "NAMESPACE", "KEYS", "CREATED"]);
     let now = System.now();
     let mut names = String::new();
     for resource in client.list_resources(kind, &global.namespace()).await? {
@@ -290,7 +289,7 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
     }
     match args.quiet {
         true => output::emit(&names)?,
-        false => output::list(global.output, &table, &format!("no {} found", kind.plural()))?,
+        false => global.print_list(&table, &format!("no {} found", kind.plural()))?,
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! **Invariant:** past events are printed once and in time order. Later events are printed as they arrive.
 
 use clap::Args;
-use gantry_client::{Client, Engine, EventWatch, stream_problem};
+use gantry_client::{Client, Engine, EventWatch, next_message};
 use gantry_env::{Env, System};
 use gantry_model::event::Event;
 use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject, Timestamp};
@@ -16,6 +16,7 @@ use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::operations::{names, replicas};
 use crate::output::{self, Format, age};
+use crate::values::parse_time;
 
 // Arguments of `gantry events`.
 #[derive(Debug, Args)]
@@ -34,10 +35,6 @@ pub struct EventsArgs {
     /// Filter output: type=container, event=die, container=NAME, service=NAME, image=NAME, volume=NAME, label=KEY[=VALUE]
     #[arg(long, value_name = "FILTER")]
     filter: Vec<String>,
-}
-
-fn parse_time(text: &str) -> Result<Timestamp, String> {
-    age::parse_time(text, System.now())
 }
 
 /// An event formatted for output.
@@ -65,7 +62,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     let (past, mut cluster) = cluster.unzip();
     let mut past = format_cluster_events(past.unwrap_or_default(), args, &subjects);
     if let Some(stream) = &mut node {
-        past.extend(node_events(receive(stream).await?.unwrap_or_default())?);
+        past.extend(node_events(next_message(stream).await?.unwrap_or_default())?);
     }
     past.sort_by_key(|formatted| formatted.at);
     for formatted in past {
@@ -95,16 +92,12 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Outcome {
     Ok(())
 }
 
-async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
-    stream.message().await.map_err(|status| stream_problem(&status))
-}
-
 /// Returns the next message, setting the stream to `None` when it ends. Never resolves if the stream is already `None`.
 async fn next<T>(stream: &mut Option<Streaming<T>>) -> Result<Option<T>, ApiError> {
     let Some(open) = stream else {
         return std::future::pending().await;
     };
-    let message = receive(open).await?;
+    let message = next_message(open).await?;
     if message.is_none() {
         *stream = None;
     }
@@ -127,10 +120,7 @@ async fn watch_node(global: &Global, args: &EventsArgs) -> Result<Option<Streami
         filters: args.filter.clone(),
         only_past: !args.follow,
     };
-    let response = engine.client().watch_events(engine.request(request)).await;
-    response
-        .map(|response| Some(response.into_inner()))
-        .map_err(|status| stream_problem(&status))
+    engine.watch_events(request).await.map(Some)
 }
 
 /// The past events of the cluster, and a watch of the later ones.
@@ -194,8 +184,7 @@ fn print(format: Format, args: &EventsArgs, formatted: &FormattedEvent) -> Outco
         } = formatted;
         if format.is_docker_json() && docker.is_object() {
             // Docker's JSON output uses different field names than its templates.
-            output::emit(&format!("{}\n", docker_json_names(docker)))?;
-            return Ok(());
+            return Ok(output::emit(&format!("{}\n", docker_json_names(docker)))?);
         }
         output::stream_item(format, object, (json, docker), || line.clone())?;
     }

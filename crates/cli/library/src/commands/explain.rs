@@ -9,7 +9,6 @@ use gantry_model::resource::Kind;
 use gantry_model::{ApiError, ErrorCode, plural};
 use gantry_proto::Convert;
 use gantry_proto::api::{ExplainReply, ExplainRequest, NodeVerdict};
-use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use crate::args::Global;
@@ -17,7 +16,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::endpoints::problems;
 use crate::operations::names;
-use crate::output::{self, style};
+use crate::output::style;
 
 // Arguments of `gantry explain`.
 #[derive(Debug, Args)]
@@ -40,12 +39,7 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
         nodes: args.nodes,
         ..ExplainRequest::default()
     };
-    let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.explain(request).await }
-        })
-        .await;
+    let reply = client.cluster().explain(&request).await;
     let reply = match reply {
         Err(error) if error.code == ErrorCode::NotFound => explain_endpoints(&client, &request).await.ok_or(error)?,
         reply => reply?,
@@ -59,8 +53,7 @@ pub async fn run(global: &Global, args: &ExplainArgs) -> Outcome {
         let node = |item: &NodeVerdict| json!({ "node": item.node, "fits": item.rejection.is_empty(), "reason": item.rejection });
         json["nodes"] = reply.nodes.iter().map(node).collect();
     }
-    output::object(global.output, &reply.object, &json, || text(&reply, style::on_stdout()))?;
-    Ok(())
+    global.print(&reply.object, &json, || text(&reply, style::on_stdout()))
 }
 
 /// Explains the frontend, or else the route, that the request names. Returns `None` unless the caller can list exactly one.

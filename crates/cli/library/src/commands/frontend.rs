@@ -12,7 +12,7 @@ use crate::operations::endpoints::{
     cell, create, get, inspect, owner, qualified, ready, remove, show_stored, to_json, warn,
 };
 use crate::operations::resources::namespace_of;
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -153,7 +153,7 @@ fn parse_port(text: &str) -> Result<PortMapping, &'static str> {
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let columns = [
+    let mut table = Table::new(&[
         "NAME",
         "NAMESPACE",
         "SELECTOR",
@@ -162,8 +162,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "PUBLISHED",
         "ENDPOINTS",
         "OWNER",
-    ];
-    let mut table = Table::new(columns.map(Column::new).into());
+    ]);
     let frontends = client.list_with_endpoints(Kind::Frontend, &global.namespace()).await?;
     for (resource, endpoints) in &frontends {
         let Spec::Frontend(spec) = &resource.spec else { continue };
@@ -181,7 +180,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         ];
         table.push(resource.metadata.name.as_str(), cells, to_json(resource, endpoints));
     }
-    output::list(global.output, &table, "no frontends found")?;
+    global.print_list(&table, "no frontends found")?;
     warn(frontends.iter().flat_map(|(_, endpoints)| endpoints));
     Ok(())
 }

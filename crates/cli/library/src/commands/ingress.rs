@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine};
 use gantry_model::object::NodeStatus;
 use gantry_model::resource::{Kind, RouteRule, Spec};
 use gantry_model::spec::{IngressRule, IngressTls};
@@ -15,7 +15,7 @@ use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::endpoints::target;
 use crate::operations::resources::namespace_of;
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -44,16 +44,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 
 async fn list(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
-    let mut table = Table::new(vec![
-        Column::new("HOST"),
-        Column::new("PATH"),
-        Column::new("SERVICE"),
-        Column::new("TARGET"),
-        Column::new("TLS"),
-        Column::wide("STICKY"),
-        Column::wide("TIMEOUT"),
-        Column::wide("RETRIES"),
-    ]);
+    let mut table = Table::new(&["HOST", "PATH", "SERVICE", "TARGET", "TLS"]).wide(&["STICKY", "TIMEOUT", "RETRIES"]);
     let mut owned = BTreeSet::new();
     for service in client.services(&global.namespace()).await? {
         let name = format!("{}/{}", service.namespace, service.name);
@@ -83,12 +74,10 @@ async fn list(global: &Global) -> Outcome {
             table.push(rule.to_string(), cells(&name, rule, secret), json);
         }
     }
-    output::list(
-        global.output,
+    global.print_list(
         &table,
         "no ingress rules found; add one with `x-gantry: {ingress: [{host: …, port: …}]}`",
-    )?;
-    Ok(())
+    )
 }
 
 fn cells(frontend: &str, rule: &IngressRule, secret: Option<String>) -> [String; 8] {
@@ -117,22 +106,10 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
         Some(name) => vec![name],
         None => ready_nodes(global).await?,
     };
-    let mut table = Table::new(vec![
-        Column::new("NODE"),
-        Column::new("RULE"),
-        Column::new("SERVICE"),
-        Column::new("REPLICAS"),
-        Column::new("REQUESTS"),
-        Column::new("2XX"),
-        Column::new("3XX"),
-        Column::new("4XX"),
-        Column::new("5XX"),
-        Column::new("RETRIES"),
-        Column::new("P50"),
-        Column::new("P99"),
-        Column::wide("UNSERVED"),
-        Column::wide("UPGRADES"),
-    ]);
+    let mut table = Table::new(&[
+        "NODE", "RULE", "SERVICE", "REPLICAS", "REQUESTS", "2XX", "3XX", "4XX", "5XX", "RETRIES", "P50", "P99",
+    ])
+    .wide(&["UNSERVED", "UPGRADES"]);
     for name in names {
         let report = report(global, &name).await?;
         for warning in &report.problems {
@@ -167,12 +144,7 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
             table.push(format!("{name} {rule}"), cells, json);
         }
     }
-    output::list(
-        global.output,
-        &table,
-        "no ingress rules are being served; see `gantry ingress ls`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no ingress rules are being served; see `gantry ingress ls`")
 }
 
 async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
@@ -184,6 +156,5 @@ async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
 
 async fn report(global: &Global, node: &str) -> Result<IngressReportReply, ApiError> {
     let engine = Engine::open(global, Some(node)).await?;
-    let response = engine.client().ingress_report(engine.request(Empty {})).await;
-    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
+    Ok(engine.ingress_report(Empty {}).await?)
 }

@@ -10,7 +10,7 @@ use gantry_proto::api::NamespaceSummary;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::access::warn_of_host_access;
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -157,8 +157,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         ("link-local", allows_link_local.then(|| "allowed".to_string())),
     ];
     let lines = settings.map(|(key, value)| format!("{key:<14}{}\n", value.as_deref().unwrap_or("not set")));
-    output::object(global.output, name, &json, || lines.concat())?;
-    Ok(())
+    global.print(name, &json, || lines.concat())
 }
 
 /// Returns the summaries of all namespaces, or else of those in which the user has a role, even if they are empty.
@@ -183,11 +182,7 @@ async fn summaries(client: &Client) -> Result<Vec<NamespaceSummary>, ApiError> {
 
 async fn list(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
-    let mut table = Table::new(vec![
-        Column::new("NAME"),
-        Column::new("SERVICES"),
-        Column::new("REPLICAS"),
-    ]);
+    let mut table = Table::new(&["NAME", "SERVICES", "REPLICAS"]);
     for NamespaceSummary {
         name,
         services,
@@ -199,10 +194,5 @@ async fn list(global: &Global) -> Outcome {
         let cells = [name.clone(), services.to_string(), format!("{ready}/{replicas}")];
         table.push(name, cells, json);
     }
-    output::list(
-        global.output,
-        &table,
-        "no namespaces found; create one with `gantry apply`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no namespaces found; create one with `gantry apply`")
 }

@@ -1,7 +1,7 @@
 //! `gantry network`: manages networks.
 
 use clap::{Args, Subcommand};
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine};
 use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
 use gantry_model::net::Ipv4Net;
@@ -11,10 +11,10 @@ use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
 use serde_json::json;
 
 use crate::args::{Global, NodeArgs, ShortFormat};
-use crate::failure::{Failure, Outcome};
-use crate::operations::batch::inspect_each;
+use crate::failure::Outcome;
+use crate::operations::batch::{self, inspect_each};
 use crate::operations::networks::{Network, docker, fetch_details, is_unused, remove_unused};
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 use crate::prompt::confirm;
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::labels;
@@ -176,8 +176,7 @@ async fn connect(global: &Global, args: &ConnectArgs) -> Outcome {
         network: args.network.clone(),
         aliases: args.alias.clone(),
     };
-    let response = engine.client().connect_network(engine.request(request)).await;
-    response.map_err(|status| stream_problem(&status))?;
+    engine.connect_network(request).await?;
     Ok(())
 }
 
@@ -188,8 +187,7 @@ async fn disconnect(global: &Global, args: &DisconnectArgs) -> Outcome {
         network: args.network.clone(),
         force: args.force,
     };
-    let response = engine.client().disconnect_network(engine.request(request)).await;
-    response.map_err(|status| stream_problem(&status))?;
+    engine.disconnect_network(request).await?;
     Ok(())
 }
 
@@ -210,16 +208,9 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
     }
     if args.quiet {
         let names = networks.iter().map(|network| format!("{}\n", network.name));
-        output::emit(&names.collect::<String>())?;
-        return Ok(());
+        return Ok(output::emit(&names.collect::<String>())?);
     }
-    let mut table = Table::new(vec![
-        Column::new("NAME"),
-        Column::new("SERVICES"),
-        Column::new("CONTAINERS"),
-        Column::new("ATTACHABLE"),
-        Column::new("CREATED"),
-    ]);
+    let mut table = Table::new(&["NAME", "SERVICES", "CONTAINERS", "ATTACHABLE", "CREATED"]);
     let now = System.now();
     for network in networks {
         let fields = docker(&network);
@@ -235,12 +226,10 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
         table.push(network.name, cells, json);
         table.add_docker(fields);
     }
-    output::list(
-        global.output,
+    global.print_list(
         &table,
         "no networks found; they are created with services, or by `gantry network create`",
-    )?;
-    Ok(())
+    )
 }
 
 /// A `docker network ls --filter` value.
@@ -306,8 +295,7 @@ async fn create(global: &Global, args: &CreateArgs) -> Outcome {
     let mut network = Resource::new(None, name, spec);
     network.metadata.labels = labels(&args.label)?.into_iter().collect();
     client.create_resource(&network).await?;
-    output::emit(&format!("{}\n", args.name))?;
-    Ok(())
+    Ok(output::emit(&format!("{}\n", args.name))?)
 }
 
 async fn inspect(global: &Global, args: &InspectArgs) -> Outcome {
@@ -317,15 +305,9 @@ async fn inspect(global: &Global, args: &InspectArgs) -> Outcome {
 
 async fn remove(global: &Global, args: &NamesArgs) -> Outcome {
     let client = Client::open(global).await?;
-    let mut failed = false;
-    for name in &args.networks {
-        match client.delete_resource(Kind::Network, "", name).await {
-            Ok(()) => output::emit(&format!("{name}\n"))?,
-            Err(error) => {
-                let _ = Failure::Problem(error).report();
-                failed = true;
-            }
-        }
-    }
-    if failed { Err(Failure::REPORTED) } else { Ok(()) }
+    batch::for_each(&args.networks, async |name: &str| {
+        let deleted = client.delete_resource(Kind::Network, "", name).await;
+        deleted.map(|()| format!("{name}\n"))
+    })
+    .await
 }

@@ -14,7 +14,6 @@ use crate::operations::deploy::plan::{impacts_json, impacts_text, moves_json, mo
 use crate::operations::deploy::prepare;
 use crate::operations::kubernetes;
 use crate::operations::manifest::{self, ManifestArgs};
-use crate::output;
 
 // Arguments of `gantry plan`.
 #[derive(Debug, Args)]
@@ -38,12 +37,11 @@ pub struct PlanArgs {
 pub async fn run(global: &Global, args: &PlanArgs) -> Outcome {
     if !args.without.is_empty() && !args.manifest.has_files() && !args.what_if {
         let client = Client::open(global).await?;
-        let reply = client.plan(request(args)).await?;
+        let reply = client.cluster().plan(&request(args)).await?;
         let json = json!({ "node_removal": impacts_json(&reply.removal_impacts), "volume_moves": moves_json(&reply.volume_moves) });
-        output::object(global.output, "plan", &json, || {
+        return global.print("plan", &json, || {
             impacts_text(&reply.removal_impacts) + &moves_text(&reply.volume_moves)
-        })?;
-        return Ok(());
+        });
     }
     let options = [
         ("--prune", args.prune),

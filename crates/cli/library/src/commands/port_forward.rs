@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, next_message, reply_of};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::port_forward_input::Input;
 use gantry_proto::api::port_forward_output::Output;
@@ -21,9 +21,9 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 
 use crate::args::Global;
 use crate::complete;
-use crate::failure::{Failure, Outcome, render};
+use crate::failure::{self, Failure, Outcome};
 use crate::operations::names;
-use crate::output::{self, style};
+use crate::output;
 
 /// Maximum bytes per message, and the messages that are queued per connection.
 const READ_BYTES: usize = 32 * 1024;
@@ -99,7 +99,7 @@ pub async fn run(global: &Global, args: &PortForwardArgs) -> Outcome {
         };
         match result {
             Err(Failure::Problem(error)) if error.code == ErrorCode::Denied => return Err(error.into()),
-            Err(Failure::Problem(error)) => output::note(render(&error, style::on_stderr()).trim_end()),
+            Err(Failure::Problem(error)) => failure::print(&error),
             Ok(()) | Err(Failure::Exit(_)) => {}
         }
     }
@@ -158,7 +158,7 @@ async fn forward(global: &Global, socket: &mut TcpStream, start: PortForwardStar
     // With a shared connection, a few stalled streams would exhaust its flow control window and stall the others.
     let mut cluster = Client::open(global).await?.connect().await?;
     let response = cluster.port_forward(requests).await;
-    let mut outputs = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut outputs = reply_of(response)?;
     let (mut reader, mut writer) = socket.split();
     // A local client may reset its connection, which is no error of this command.
     let reset = |_: std::io::Error| Failure::REPORTED;
@@ -177,7 +177,7 @@ async fn forward(global: &Global, socket: &mut TcpStream, start: PortForwardStar
         }
     };
     let receiving = async {
-        while let Some(received) = outputs.message().await.map_err(|status| stream_problem(&status))? {
+        while let Some(received) = next_message(&mut outputs).await? {
             match received.output {
                 Some(Output::Data(data)) => writer.write_all(&data).await.map_err(reset)?,
                 Some(Output::Closed(_)) => writer.shutdown().await.map_err(reset)?,

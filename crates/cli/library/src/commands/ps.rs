@@ -56,13 +56,13 @@ pub async fn run(global: &Global, args: &PsArgs) -> Outcome {
     }
     match &replicas {
         Ok(replicas) if !replicas.rows.is_empty() => {
-            output::list(global.output, replicas, "")?;
+            global.print_list(replicas, "")?;
             output::emit("\nstandalone containers on this machine:\n")?;
         }
         // An agent runs containers even when no server is reachable.
         _ => output::note("standalone containers on this machine:"),
     }
-    output::list(global.output, &standalone, "")?;
+    global.print_list(&standalone, "")?;
     replicas.map(drop).map_err(Into::into)
 }
 

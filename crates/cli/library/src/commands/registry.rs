@@ -9,12 +9,11 @@ use gantry_model::object::RegistryAction;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateRegistryTokenRequest, CreateTokenReply, RevokeRegistryTokenRequest};
-use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -62,10 +61,10 @@ pub struct CreateArgs {
 /// Runs a `gantry registry` subcommand.
 pub async fn run(global: &Global, command: Command) -> Outcome {
     match command {
-        Command::Ca => {
-            output::emit(&format!("{}\n", Config::from(global).ca_pem()?.trim_end()))?;
-            Ok(())
-        }
+        Command::Ca => Ok(output::emit(&format!(
+            "{}\n",
+            Config::from(global).ca_pem()?.trim_end()
+        ))?),
         Command::Token(command) => token(global, command).await,
     }
 }
@@ -77,14 +76,8 @@ async fn token(global: &Global, command: TokenCommand) -> Outcome {
         TokenCommand::Ls => list(global, &client).await,
         TokenCommand::Revoke { token } => {
             let request = RevokeRegistryTokenRequest { token };
-            let reply = client
-                .call(Idempotency::NonIdempotent, |mut cluster| {
-                    let request = request.clone();
-                    async move { cluster.revoke_registry_token(request).await }
-                })
-                .await?;
-            output::emit(&format!("{} revoked\n", reply.revoked))?;
-            Ok(())
+            let reply = client.cluster().revoke_registry_token(&request).await?;
+            Ok(output::emit(&format!("{} revoked\n", reply.revoked))?)
         }
     }
 }
@@ -106,19 +99,14 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
         repositories: args.repository.clone(),
         ttl_ms: args.ttl.unwrap_or_default().0,
     };
-    client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.create_registry_token(request).await }
-        })
-        .await
+    client.cluster().create_registry_token(&request).await
 }
 
 /// Prints only the token to stdout, so that scripts can capture it.
 fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome {
     let expires_at = (reply.expires_at_ms > 0).then_some(reply.expires_at_ms);
     let json = json!({ "token": reply.token, "repositories": args.repository, "expires_at": expires_at });
-    output::object(global.output, &reply.token, &json, || format!("{}\n", reply.token))?;
+    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
     if matches!(global.output, Format::Table | Format::Wide) {
         let allowed = action_list(&actions(args));
         let expiry = match expires_at {
@@ -141,14 +129,7 @@ fn action_list(actions: &BTreeSet<RegistryAction>) -> String {
 async fn list(global: &Global, client: &Client) -> Outcome {
     let tokens = client.registry_tokens().await?;
     let now = System.now();
-    let mut table = Table::new(vec![
-        Column::new("ID"),
-        Column::new("NAME"),
-        Column::new("ACTIONS"),
-        Column::new("REPOSITORIES"),
-        Column::new("CREATED"),
-        Column::new("EXPIRES"),
-    ]);
+    let mut table = Table::new(&["ID", "NAME", "ACTIONS", "REPOSITORIES", "CREATED", "EXPIRES"]);
     for token in tokens {
         let expires = token.expires_at.map(|at| age::until(now, at));
         let cells = [
@@ -161,6 +142,5 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         ];
         table.push(token.id.to_string(), cells, json!(token));
     }
-    output::list(global.output, &table, "no registry tokens found")?;
-    Ok(())
+    global.print_list(&table, "no registry tokens found")
 }

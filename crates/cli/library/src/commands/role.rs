@@ -11,7 +11,7 @@ use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::access::{self, new_binding, selected_namespace};
 use crate::operations::resources::{namespace_of, parse_name, remove, show};
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -160,7 +160,7 @@ async fn create_and_show(global: &Global, client: &Client, resource: &Resource) 
 }
 
 async fn list_roles(global: &Global, client: &Client) -> Outcome {
-    let mut table = Table::new(["NAME", "NAMESPACE", "RULES"].map(Column::new).into());
+    let mut table = Table::new(&["NAME", "NAMESPACE", "RULES"]);
     for resource in client.list_resources(Kind::Role, &global.namespace()).await? {
         let Spec::Role(role) = &resource.spec else { continue };
         let name = resource.metadata.name.as_str();
@@ -171,12 +171,11 @@ async fn list_roles(global: &Global, client: &Client) -> Outcome {
             to_json(&resource),
         );
     }
-    output::list(global.output, &table, "no roles found")?;
-    Ok(())
+    global.print_list(&table, "no roles found")
 }
 
 async fn list_bindings(global: &Global, client: &Client) -> Outcome {
-    let mut table = Table::new(["NAME", "NAMESPACE", "ROLE", "USERS", "GROUPS"].map(Column::new).into());
+    let mut table = Table::new(&["NAME", "NAMESPACE", "ROLE", "USERS", "GROUPS"]);
     for resource in client.list_resources(Kind::RoleBinding, &global.namespace()).await? {
         let Spec::RoleBinding(binding) = &resource.spec else {
             continue;
@@ -191,8 +190,7 @@ async fn list_bindings(global: &Global, client: &Client) -> Outcome {
         ];
         table.push(resource.metadata.name.as_str(), cells, to_json(&resource));
     }
-    output::list(global.output, &table, "no role bindings found")?;
-    Ok(())
+    global.print_list(&table, "no role bindings found")
 }
 
 fn to_json(resource: &Resource) -> Value {

@@ -10,7 +10,7 @@ use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::endpoints::{create, inspect, owner, qualified, ready, remove, target, to_json, warn};
 use crate::operations::resources::namespace_of;
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -94,7 +94,7 @@ impl CreateArgs {
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {
-    let columns = [
+    let mut table = Table::new(&[
         "NAME",
         "NAMESPACE",
         "HOST",
@@ -104,8 +104,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         "TLS",
         "ENDPOINTS",
         "OWNER",
-    ];
-    let mut table = Table::new(columns.map(Column::new).into());
+    ]);
     let routes = client.list_with_endpoints(Kind::Route, &global.namespace()).await?;
     for (resource, endpoints) in &routes {
         let Spec::Route(spec) = &resource.spec else { continue };
@@ -127,7 +126,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             table.push(resource.metadata.name.as_str(), cells, json);
         }
     }
-    output::list(global.output, &table, "no routes found")?;
+    global.print_list(&table, "no routes found")?;
     warn(routes.iter().flat_map(|(_, endpoints)| endpoints));
     Ok(())
 }

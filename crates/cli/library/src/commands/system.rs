@@ -1,7 +1,7 @@
 //! `gantry system`: shows system information, and removes all unused data from a node.
 
 use clap::{Args, Subcommand};
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::{ApiError, ByteSize, ErrorCode};
 use gantry_proto::api::{PruneContainersRequest, PruneImagesRequest, PruneVolumesRequest};
 
@@ -78,11 +78,9 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         return Ok(());
     }
     let engine = Engine::open(global, args.node.name()).await?;
-    let mut client = engine.client();
     let filters = || args.filter.clone();
     let request = PruneContainersRequest { filters: filters() };
-    let response = client.prune_containers(engine.request(request)).await;
-    let containers = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let containers = engine.prune_containers(request).await?;
     let mut freed = containers.freed_bytes;
     print_removed("container", &containers.removed)?;
     if args.volumes {
@@ -93,8 +91,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
             all: false,
             now: false,
         };
-        let response = client.prune_volumes(engine.request(request)).await;
-        let volumes = response.map_err(|status| stream_problem(&status))?.into_inner();
+        let volumes = engine.prune_volumes(request).await?;
         freed += volumes.freed_bytes;
         print_removed("volume", &volumes.removed)?;
         volumes::note_unverified(&volumes.unverified);
@@ -109,8 +106,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         filters: filters(),
         ..PruneImagesRequest::default()
     };
-    let response = client.prune_images(engine.request(request.clone())).await;
-    let images = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let images = engine.prune_images(request.clone()).await?;
     if args.all {
         output::note(
             "images pinned on this node by the cluster were kept; use `gantry image prune --all --cluster` to remove unused ones",
@@ -119,8 +115,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     print_removed("image", &images.untagged)?;
     print_removed("image", &images.deleted)?;
     request.filters.clear();
-    let response = client.prune_build_cache(engine.request(request)).await;
-    let cache = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let cache = engine.prune_build_cache(request).await?;
     freed += images.freed_bytes + cache.freed_bytes;
     output::note(&format!("{} freed", ByteSize(freed)));
     Ok(())
@@ -128,6 +123,5 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
 
 fn print_removed(kind: &str, removed: &[String]) -> Outcome {
     let lines = removed.iter().map(|item| format!("{kind} {item}\n"));
-    output::emit(&lines.collect::<String>())?;
-    Ok(())
+    Ok(output::emit(&lines.collect::<String>())?)
 }

@@ -6,13 +6,12 @@ use gantry_env::{Env, System};
 use gantry_model::resource::{Kind, Resource, Spec, Subject, UserSpec};
 use gantry_model::{ApiError, DurationMs, Name, Timestamp};
 use gantry_proto::api::{CreateTokenRequest, CreateTokenResponse, TokenType};
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::{access, resources};
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -117,10 +116,7 @@ async fn create_token(client: &Client, args: &TokenArgs) -> Result<CreateTokenRe
         token_type: token_type.into(),
         ttl_ms: args.ttl.unwrap_or_default().0,
     };
-    let reply = client.access(Idempotency::NonIdempotent, &request, |mut access, request| async move {
-        access.create_token(request).await
-    });
-    reply.await
+    client.access().create_token(&request).await
 }
 
 /// Prints only the token to stdout, so that scripts can capture it.
@@ -135,7 +131,7 @@ fn show_token(global: &Global, args: &TokenArgs, reply: &CreateTokenResponse) ->
     let json = json!({
         "user": args.name, "token": reply.token, "id": reply.id, "type": token_type, "expires_at": reply.expires_at_ms,
     });
-    output::object(global.output, &reply.token, &json, || format!("{}\n", reply.token))?;
+    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
     if matches!(global.output, Format::Table | Format::Wide) {
         let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
         output::note(&format!("The token of user {} expires {expires}. {usage}.", args.name));
@@ -146,7 +142,7 @@ fn show_token(global: &Global, args: &TokenArgs, reply: &CreateTokenResponse) ->
 async fn list(global: &Global, client: &Client) -> Outcome {
     let users = client.list_resources(Kind::User, "").await?;
     let bindings = client.list_resources(Kind::RoleBinding, "").await?;
-    let mut table = Table::new(["NAME", "ROLES", "GROUPS", "CREATED"].map(Column::new).into());
+    let mut table = Table::new(&["NAME", "ROLES", "GROUPS", "CREATED"]);
     for Resource { metadata, spec } in users {
         let Spec::User(user) = spec else { continue };
         let groups: Vec<&str> = user.groups.iter().map(Name::as_str).collect();
@@ -161,12 +157,7 @@ async fn list(global: &Global, client: &Client) -> Outcome {
             json!({ "name": metadata.name, "groups": groups, "roles": roles, "created_at": metadata.created_at });
         table.push(metadata.name.as_str(), cells, json);
     }
-    output::list(
-        global.output,
-        &table,
-        "no users found; create one with `gantry user add`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no users found; create one with `gantry user add`")
 }
 
 /// Returns the roles that are bound to a user or its groups, as `NAMESPACE/ROLE` and as JSON.
@@ -193,7 +184,7 @@ fn roles_of(user: &str, groups: &[&str], bindings: &[Resource]) -> (Vec<String>,
 
 async fn list_tokens(global: &Global, client: &Client, user: Option<&str>) -> Outcome {
     let now = System.now();
-    let mut table = Table::new(["ID", "USER", "CREATED", "EXPIRES"].map(Column::new).into());
+    let mut table = Table::new(&["ID", "USER", "CREATED", "EXPIRES"]);
     for Resource { metadata, spec } in client.list_resources(Kind::AccessToken, "").await? {
         let Spec::AccessToken(token) = spec else { continue };
         if user.is_some_and(|user| user != token.user.name.as_str()) {
@@ -210,8 +201,7 @@ async fn list_tokens(global: &Global, client: &Client, user: Option<&str>) -> Ou
         });
         table.push(metadata.name.as_str(), cells, json);
     }
-    output::list(global.output, &table, "no tokens found")?;
-    Ok(())
+    global.print_list(&table, "no tokens found")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Attaches to a container: forwards its output, input, terminal size, signals and exit code.
 
-use gantry_client::{Engine, stream_problem};
+use gantry_client::{Engine, next_message, reply_of, stream_problem};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
@@ -60,7 +60,7 @@ pub async fn attach(
         .client()
         .attach(engine.request(ReceiverStream::new(receiver)))
         .await;
-    let mut outputs = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut outputs = reply_of(response)?;
     on_created(&wait_for_container(&mut outputs, options.quiet).await?).await?;
     // Enter raw mode only once the container exists, so that earlier errors print normally and Ctrl-C works until then.
     let is_raw = options.tty && options.input && terminal::stdin_is_tty();
@@ -82,7 +82,7 @@ async fn wait_for_container(outputs: &mut Streaming<AttachOutput>, quiet: bool) 
     let mut progress = Progress::new(quiet);
     let mut image_pulled = false;
     loop {
-        let message = outputs.message().await.map_err(|status| stream_problem(&status))?;
+        let message = next_message(outputs).await?;
         match message.and_then(|message| message.output) {
             Some(Output::Container(reply)) => {
                 progress.end();

@@ -1,10 +1,8 @@
 //! Commands with several names, which continue after a name has failed.
 
-use gantry_client::stream_problem;
 use gantry_model::{ApiError, ErrorCode};
-use tonic::Status;
 
-use crate::failure::{Failure, Outcome};
+use crate::failure::{self, Failure, Outcome};
 use crate::output::{self, Format, InspectedObject};
 
 /// Prints the objects that exist, then an error for each that does not.
@@ -26,7 +24,7 @@ pub async fn inspect_each(
         output::inspect_as_docker(format, &found)?;
     }
     for error in &missing {
-        let _ = Failure::Problem(error.clone()).report();
+        failure::print(error);
     }
     if missing.is_empty() {
         Ok(())
@@ -35,26 +33,17 @@ pub async fn inspect_each(
     }
 }
 
-/// Makes the call for each container and prints its result or error. Fails if any call failed.
-pub async fn for_each_container<T, F, Fut>(containers: &[String], call: F, show: impl Fn(&str, T) -> String) -> Outcome
-where
-    F: Fn(String) -> Fut,
-    Fut: Future<Output = Result<tonic::Response<T>, Status>>,
-{
-    let mut failed = false;
-    for container in containers {
-        match call(container.clone()).await {
-            Ok(response) => output::emit(&show(container, response.into_inner()))?,
-            Err(status) => {
-                let _ = Failure::Problem(stream_problem(&status)).report();
-                failed = true;
+/// Acts on each name, and prints the text that this returns, or its error. Fails if there was an error.
+pub async fn for_each(names: &[String], act: impl AsyncFn(&str) -> Result<String, ApiError>) -> Outcome {
+    let mut outcome = Ok(());
+    for name in names {
+        match act(name).await {
+            Ok(text) => output::emit(&text)?,
+            Err(error) => {
+                failure::print(&error);
+                outcome = Err(Failure::REPORTED);
             }
         }
     }
-    if failed { Err(Failure::REPORTED) } else { Ok(()) }
-}
-
-/// Formats a result as the container's name.
-pub fn name_line<T>(container: &str, _: T) -> String {
-    format!("{container}\n")
+    outcome
 }

@@ -9,7 +9,7 @@ use std::task::Poll;
 use clap::Args;
 use gantry_archive::limits::Limits;
 use gantry_archive::{ExtractOptions, Kind, Member, Resolve, TarReader};
-use gantry_client::{Engine, stream_problem};
+use gantry_client::{Engine, next_message, stream_problem};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::copy_to_input::Input;
 use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, CopyToStart};
@@ -103,8 +103,7 @@ async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str
         path: path.to_string(),
         follow_link: args.follow_link,
     };
-    let response = engine.client().copy_from(engine.request(request)).await;
-    let mut chunks = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut chunks = engine.copy_from(request).await?;
     if target == "-" {
         return to_output(&mut chunks).await;
     }
@@ -126,7 +125,7 @@ pub async fn to_output(chunks: &mut Streaming<Chunk>) -> Outcome {
         );
         return Err(error.hint("redirect the output to a file or pipe").into());
     }
-    while let Some(chunk) = chunks.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(chunk) = next_message(chunks).await? {
         emit_bytes(&chunk.data)?;
     }
     Ok(())
@@ -164,7 +163,7 @@ impl Read for PipeReader {
 }
 
 async fn receive(chunks: &mut Streaming<Chunk>, pipe: mpsc::Sender<bytes::Bytes>) -> Outcome {
-    while let Some(chunk) = chunks.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(chunk) = next_message(chunks).await? {
         if pipe.send(chunk.data).await.is_err() {
             // The thread has exited and returns its own error.
             return Ok(());
@@ -361,23 +360,20 @@ async fn stat_remote(
         path: path.to_string(),
         follow_link,
     };
-    let response = match engine.client().copy_from(engine.request(request)).await {
-        Ok(response) => response,
-        Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-        Err(status) => return Err(stream_problem(&status).into()),
+    let first = async {
+        let mut chunks = engine.copy_from(request).await?;
+        let mut prefix = Vec::new();
+        while let Some(chunk) = next_message(&mut chunks).await? {
+            prefix.extend_from_slice(&chunk.data);
+            if let Poll::Ready(member) = first_member(&prefix) {
+                return Ok(member);
+            }
+        }
+        Ok::<Option<Member>, ApiError>(None)
     };
-    let mut chunks = response.into_inner();
-    let mut prefix = Vec::new();
-    loop {
-        match chunks.message().await {
-            Ok(Some(chunk)) => prefix.extend_from_slice(&chunk.data),
-            Ok(None) => return Ok(None),
-            Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-            Err(status) => return Err(stream_problem(&status).into()),
-        }
-        if let Poll::Ready(member) = first_member(&prefix) {
-            return Ok(member);
-        }
+    match first.await {
+        Err(error) if error.code == ErrorCode::NotFound => Ok(None),
+        first => Ok(first?),
     }
 }
 

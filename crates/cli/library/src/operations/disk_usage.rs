@@ -1,7 +1,7 @@
 //! `gantry image du` and `gantry system df`: what uses the disk of a node.
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::ByteSize;
 use gantry_proto::api::Empty;
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::images;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 // Arguments of `gantry image du`.
 #[derive(Debug, Args)]
@@ -21,8 +21,7 @@ pub struct UsageArgs {
 /// Shows disk usage.
 pub async fn usage(global: &Global, args: &UsageArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let response = engine.client().disk_usage(engine.request(Empty {})).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.disk_usage(Empty {}).await?;
     let images = reply.images.iter().map(|image| {
         json!({
             "digest": image.digest, "references": image.references, "size": image.size_bytes, "shared": image.shared_bytes,
@@ -37,19 +36,12 @@ pub async fn usage(global: &Global, args: &UsageArgs) -> Outcome {
         "containers_reclaimable": reply.containers_reclaimable_bytes, "volumes": reply.volumes,
         "volumes_size": reply.volumes_bytes, "volumes_reclaimable": reply.volumes_reclaimable_bytes,
     });
-    output::object(global.output, "usage", &usage, || usage_table(&usage))?;
-    Ok(())
+    global.print("usage", &usage, || usage_table(&usage))
 }
 
 fn usage_table(usage: &Value) -> String {
     let size = |value: &Value| ByteSize(value.as_u64().unwrap_or_default()).to_string();
-    let mut table = Table::new(vec![
-        Column::new("IMAGE"),
-        Column::new("SIZE"),
-        Column::new("SHARED"),
-        Column::new("UNIQUE"),
-        Column::new("IN USE"),
-    ]);
+    let mut table = Table::new(&["IMAGE", "SIZE", "SHARED", "UNIQUE", "IN USE"]);
     for image in usage["images"].as_array().into_iter().flatten() {
         let names = image["references"].as_array().into_iter().flatten();
         let names: Vec<String> = names.filter_map(Value::as_str).map(images::familiar).collect();

@@ -121,8 +121,7 @@ pub async fn inspect(global: &Global, client: &Client, kind: Kind, names: &[Stri
             docker: Value::Null,
         });
     }
-    output::inspect(global.output, &objects)?;
-    Ok(())
+    Ok(output::inspect(global.output, &objects)?)
 }
 
 /// Deletes frontends or routes and prints their names.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine, reply_of, stream_problem};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::exec_input::Input;
 use gantry_proto::api::exec_output::Output;
@@ -98,7 +98,7 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
             client.connect().await?.exec(ReceiverStream::new(receiver)).await
         }
     };
-    let outputs = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let outputs = reply_of(response)?;
     // Enter raw mode only once the command runs, so that earlier errors print normally and Ctrl-C works until then.
     let raw = if tty && interactive {
         Some(RawMode::enter()?)

@@ -10,11 +10,10 @@ use gantry_client::{Client, Query, Update};
 use gantry_model::object::{JobOutcome, Service, ServiceStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
-use gantry_rpc::Idempotency;
 
-use crate::failure::{Failure, Outcome, render};
+use crate::failure::{self, Failure, Outcome};
+use crate::output;
 use crate::output::screen::Screen;
-use crate::output::{self, style};
 use crate::terminal;
 
 /// Delay before the watch is retried while no server is available.
@@ -255,7 +254,7 @@ impl Follower {
             .chain(self.missing())
             .collect();
         for error in &failed {
-            output::note(render(error, style::on_stderr()).trim_end());
+            failure::print(error);
         }
         if !failed.is_empty() {
             return Some(Err(Failure::REPORTED));
@@ -317,13 +316,7 @@ impl Follower {
                 object: service.name.to_string(),
                 ..ExplainRequest::default()
             };
-            let explained = client
-                .call(Idempotency::Idempotent, |mut cluster| {
-                    let request = request.clone();
-                    async move { cluster.explain(request).await }
-                })
-                .await
-                .unwrap_or_default();
+            let explained = client.cluster().explain(&request).await.unwrap_or_default();
             let reason = timeout_reason(
                 self.goal,
                 timeout,
@@ -332,7 +325,7 @@ impl Follower {
                 &explained,
             );
             let error = ApiError::new(ErrorCode::Timeout, service.object(), reason).hint(explained.hint);
-            output::note(render(&error, style::on_stderr()).trim_end());
+            failure::print(&error);
         }
         Err(Failure::REPORTED)
     }

@@ -2,11 +2,10 @@
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Engine, stream_problem};
-use gantry_model::{ApiError, ReplicaId, Timestamp};
+use gantry_client::{Client, Engine, next_message};
+use gantry_model::{ReplicaId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use serde_json::json;
-use tonic::{Response, Streaming};
 
 use super::names;
 use crate::args::{Global, NodeArgs};
@@ -76,11 +75,14 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         ..LogsRequest::default()
     };
     let is_single = standalone.is_some() || is_single_replica(&replica);
-    let mut stream = open(global, standalone, request).await?;
+    let mut stream = match standalone {
+        Some(engine) => engine.logs(request).await?,
+        None => Client::open(global).await?.cluster().logs(&request).await?,
+    };
     let mut printer = Printer::new(global.output);
     let prefix = (!args.no_prefix && !is_single).then(style::on_stdout);
     let mut is_empty = true;
-    while let Some(record) = stream.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(record) = next_message(&mut stream).await? {
         printer.print(&record, &head(&record, prefix, args.timestamps))?;
         is_empty = false;
     }
@@ -88,20 +90,6 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
         output::note(&format!("no node retains logs of {}", args.object));
     }
     Ok(())
-}
-
-async fn open(
-    global: &Global,
-    standalone: Option<Engine>,
-    request: LogsRequest,
-) -> Result<Streaming<LogRecord>, ApiError> {
-    if let Some(engine) = standalone {
-        let response = engine.client().logs(engine.request(request)).await;
-        return response
-            .map(Response::into_inner)
-            .map_err(|status| stream_problem(&status));
-    }
-    Client::open(global).await?.logs(&request).await
 }
 
 /// Returns whether the argument names a single replica, which makes a prefix redundant.

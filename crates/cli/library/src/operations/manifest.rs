@@ -16,7 +16,7 @@ use gantry_model::{ApiError, ErrorCode, Name, plural};
 use serde_json::json;
 
 use crate::args::Global;
-use crate::failure::{Failure, file_error};
+use crate::failure::{Failure, Outcome, file_error};
 use crate::output::{self, Format};
 
 // Manifest selection options.
@@ -207,11 +207,11 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
     Err(Failure::REPORTED)
 }
 
-pub fn emit_diagnostics(global: &Global, diagnostics: &[Diagnostic]) -> io::Result<()> {
+pub fn emit_diagnostics(global: &Global, diagnostics: &[Diagnostic]) -> Outcome {
     match global.output {
         Format::Json | Format::Yaml | Format::Template(_) => {
             let json = json!({ "diagnostics": diagnostics });
-            output::object(global.output, "", &json, String::new)
+            global.print("", &json, String::new)
         }
         Format::Table | Format::Wide | Format::Name => Ok(()),
     }

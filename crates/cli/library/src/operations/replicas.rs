@@ -14,7 +14,7 @@ use super::names;
 use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 // Replica selection.
 #[derive(Debug, Args)]
@@ -31,8 +31,7 @@ pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -
     let client = Client::open(global).await?;
     let replicas = replicas(global, &client, desired_name).await?;
     if is_quiet {
-        output::emit(&replicas.first_column())?;
-        return Ok(());
+        return Ok(output::emit(&replicas.first_column())?);
     }
     let namespace = global.namespace();
     let may_be_unknown = replicas.rows.is_empty() && desired_name.services.is_empty() && !namespace.is_empty();
@@ -43,8 +42,7 @@ pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -
     } else {
         "no running replicas; use -a to show exited ones".to_string()
     };
-    output::list(global.output, &replicas, &if_empty)?;
-    Ok(())
+    global.print_list(&replicas, &if_empty)
 }
 
 pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> Result<Table, ApiError> {
@@ -105,18 +103,8 @@ fn table(
     down_since: &BTreeMap<NodeId, Timestamp>,
     now: Timestamp,
 ) -> Table {
-    let mut table = Table::new(vec![
-        Column::new("ID"),
-        Column::new("NAME"),
-        Column::new("NODE"),
-        Column::new("STATUS"),
-        Column::new("RESTARTS"),
-        Column::new("MESSAGE"),
-        Column::wide("ADDRESS"),
-        Column::wide("REVISION"),
-        Column::wide("DESIRED"),
-        Column::wide("CREATED"),
-    ]);
+    let mut table = Table::new(&["ID", "NAME", "NODE", "STATUS", "RESTARTS", "MESSAGE"])
+        .wide(&["ADDRESS", "REVISION", "DESIRED", "CREATED"]);
     for replica in replicas {
         let node = replica
             .node

@@ -12,8 +12,7 @@ use crate::output;
 /// Prints the result of writing a resource.
 pub fn show(global: &Global, resource: &Resource, json: &Value, action: &str) -> Outcome {
     let human = || format!("{} {action}\n", resource.key());
-    output::object(global.output, resource.metadata.name.as_str(), json, human)?;
-    Ok(())
+    global.print(resource.metadata.name.as_str(), json, human)
 }
 
 /// Deletes resources and prints their names.

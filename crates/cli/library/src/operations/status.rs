@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 pub async fn status(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
@@ -21,9 +21,7 @@ pub async fn status(global: &Global) -> Outcome {
         return show(global, &reply);
     }
     // The list of servers may be out of date, so it is not saved.
-    output::object(global.output, &reply.name, &status_json(&reply), || {
-        format_status(&reply)
-    })?;
+    global.print(&reply.name, &status_json(&reply), || format_status(&reply))?;
     let reason = "no quorum: no server that responds has a leader with a majority of the servers";
     let hint = "bring back a majority of the servers; `gantry doctor` shows why they do not respond";
     Err(ApiError::new(ErrorCode::Unavailable, "cluster", reason)
@@ -33,8 +31,7 @@ pub async fn status(global: &Global) -> Outcome {
 
 pub fn show(global: &Global, reply: &ClusterStatusReply) -> Outcome {
     Context::from_status(reply).update_servers(&Config::from(global));
-    output::object(global.output, &reply.name, &status_json(reply), || format_status(reply))?;
-    Ok(())
+    global.print(&reply.name, &status_json(reply), || format_status(reply))
 }
 
 pub fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
@@ -74,14 +71,7 @@ fn format_status(reply: &ClusterStatusReply) -> String {
         "" => "no quorum and no leader; last known state".to_string(),
         leader => format!("leader {leader}, term {}", reply.term),
     };
-    let mut table = Table::new(vec![
-        Column::new("SERVER"),
-        Column::new("ADDRESS"),
-        Column::new("ROLE"),
-        Column::new("STATUS"),
-        Column::new("LOG"),
-        Column::new("VERSION"),
-    ]);
+    let mut table = Table::new(&["SERVER", "ADDRESS", "ROLE", "STATUS", "LOG", "VERSION"]);
     for server in &reply.servers {
         let role = match (server.leader, server.voter) {
             (true, _) => "leader",

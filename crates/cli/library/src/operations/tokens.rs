@@ -5,7 +5,6 @@ use gantry_model::object::Role;
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, RevokeTokensRequest};
-use gantry_rpc::Idempotency;
 
 /// Creates the join token of one machine, and returns it. Others may get to read it there.
 pub async fn create_single_use(client: &Client, role: Role, ttl: DurationMs) -> Result<String, ApiError> {
@@ -14,10 +13,7 @@ pub async fn create_single_use(client: &Client, role: Role, ttl: DurationMs) -> 
         ttl_ms: ttl.0,
         single_use: true,
     };
-    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| async move {
-        cluster.create_token(request).await
-    });
-    Ok(reply.await?.token)
+    Ok(client.cluster().create_token(&request).await?.token)
 }
 
 /// Revokes the tokens of a role or with an ID, and returns their number.
@@ -26,11 +22,6 @@ pub async fn revoke(client: &Client, role: Option<Role>, id: &str) -> Result<u32
         role: role.as_ref().map(Convert::to_proto),
         id: id.to_string(),
     };
-    let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.revoke_tokens(request).await }
-        })
-        .await?;
+    let reply = client.cluster().revoke_tokens(&request).await?;
     Ok(reply.revoked)
 }

@@ -5,7 +5,7 @@ use std::io::{self, PipeWriter, Read, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, reply_of};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ByteSize, DurationMs};
 use gantry_proto::api::import_image_chunk::Chunk;
@@ -49,7 +49,7 @@ pub async fn upload(
         }
         Ok(_) | Err(_) => {}
     }
-    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
+    Ok(reply_of(response)?)
 }
 
 fn read(

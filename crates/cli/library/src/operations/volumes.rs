@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt;
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine};
 use gantry_model::container::Volume;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::{Kind, Resource, Spec};
@@ -27,18 +27,11 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the directories of the node's volumes by name, or an empty map on error.
 pub async fn dirs(engine: &Engine) -> BTreeMap<String, String> {
-    let volumes = volumes_on(engine).await.into_iter();
+    let volumes = fetch(engine, &ListVolumesRequest::default())
+        .await
+        .into_iter()
+        .flatten();
     volumes.map(|found| (found.name, found.path)).collect()
-}
-
-/// Returns a node's volumes, or none if the request fails.
-async fn volumes_on(engine: &Engine) -> Vec<Volume> {
-    let response = engine
-        .client()
-        .list_volumes(engine.request(ListVolumesRequest::default()))
-        .await;
-    let items = response.map(|response| response.into_inner().items).unwrap_or_default();
-    items.into_iter().flat_map(Volume::from_proto).collect()
 }
 
 /// Returns a volume with Docker's field names, for both `ls` and `inspect`.
@@ -61,8 +54,7 @@ pub fn docker(volume: &Volume) -> Value {
 pub async fn fetch_details(global: &Global, node: Option<&str>, name: &str) -> Result<Vec<InspectedObject>, ApiError> {
     let engine = Engine::open(global, node).await?;
     let request = VolumeRequest { name: name.to_string() };
-    let response = engine.client().inspect_volume(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.inspect_volume(request).await?;
     let found = Volume::from_proto(reply)?;
     let mut docker = docker(&found);
     docker["Labels"] = json!(found.labels);
@@ -130,8 +122,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the volumes of one node.
 pub async fn fetch(engine: &Engine, request: &ListVolumesRequest) -> Result<Vec<Volume>, ApiError> {
-    let response = engine.client().list_volumes(engine.request(request.clone())).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.list_volumes(request.clone()).await?;
     Ok(Convert::from_proto(reply.items)?)
 }
 
@@ -200,13 +191,12 @@ pub async fn purge(client: &Client, volumes: &[DeletedVolume]) -> Outcome {
             CopyKind::of(&copy.name) == CopyKind::Deleted && original(copy) == Some(volume.name.as_str())
         };
         if let Some(Volume { name, .. }) = copies.filter(is_own).max_by_key(expiry) {
-            let request = engine.request(RemoveVolumeRequest {
+            let request = RemoveVolumeRequest {
                 name,
                 force: true,
                 now: true,
-            });
-            let response = engine.client().remove_volume(request).await;
-            response.map_err(|status| stream_problem(&status))?;
+            };
+            engine.remove_volume(request).await?;
         }
     }
     Ok(())

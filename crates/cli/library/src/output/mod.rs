@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use crate::terminal;
 
-pub use table::{Column, Table, columns};
+pub use table::{Table, columns};
 
 /// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     fn table() -> Table {
-        let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS"), Column::wide("KERNEL")]);
+        let mut table = Table::new(&["NAME", "STATUS"]).wide(&["KERNEL"]);
         table.push(
             "alpha",
             ["alpha", "ready", "6.1"],
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_after_escaping() {
-        let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS")]);
+        let mut table = Table::new(&["NAME", "STATUS"]);
         table.push("a", ["\x1b[2J", "ready"], Value::Null);
         assert_eq!(table.render(false), "NAME        STATUS\n\\u001b[2J   ready\n");
     }

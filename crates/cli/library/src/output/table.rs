@@ -5,7 +5,6 @@ use comfy_table::{ContentArrangement, Table as Drawn};
 use serde_json::Value;
 
 use super::escape;
-use super::template::camel;
 
 /// Spaces between two columns.
 const GAP: u16 = 3;
@@ -15,21 +14,10 @@ const EMPTY: &str = "-";
 
 /// A table column.
 #[derive(Debug, Clone)]
-pub struct Column {
+struct Column {
     title: &'static str,
+    /// Whether it is shown only with `-o wide`.
     wide: bool,
-}
-
-impl Column {
-    /// Creates a column that is always shown.
-    pub const fn new(title: &'static str) -> Self {
-        Self { title, wide: false }
-    }
-
-    /// Creates a column that is shown only with `-o wide`.
-    pub const fn wide(title: &'static str) -> Self {
-        Self { title, wide: true }
-    }
 }
 
 /// A row: human-readable cells and the underlying object.
@@ -46,6 +34,14 @@ pub struct Row {
 }
 
 /// A list of objects.
+///
+/// ```
+/// use gantry_cli_library::output::Table;
+///
+/// let mut table = Table::new(&["NAME", "IMAGE"]).wide(&["NODE"]);
+/// table.push("web", ["web", "nginx", "alpha"], serde_json::json!({ "name": "web" }));
+/// assert_eq!(table.render(false), "NAME   IMAGE\nweb    nginx\n");
+/// ```
 #[derive(Debug, Clone)]
 pub struct Table {
     columns: Vec<Column>,
@@ -54,12 +50,26 @@ pub struct Table {
 }
 
 impl Table {
-    /// Creates an empty table.
-    pub const fn new(columns: Vec<Column>) -> Self {
+    /// Creates an empty table with columns that are always shown.
+    pub fn new(titles: &[&'static str]) -> Self {
+        let columns = titles.iter().map(|&title| Column { title, wide: false });
         Self {
-            columns,
+            columns: columns.collect(),
             rows: Vec::new(),
         }
+    }
+
+    /// Adds columns that are shown only with `-o wide`.
+    #[must_use]
+    pub fn wide(self, titles: &[&'static str]) -> Self {
+        titles.iter().fold(self, |table, &title| table.column(title, false))
+    }
+
+    /// Adds a column, which needs `-o wide` unless `is_shown`.
+    #[must_use]
+    pub fn column(mut self, title: &'static str, is_shown: bool) -> Self {
+        self.columns.push(Column { title, wide: !is_shown });
+        self
     }
 
     /// Adds a row, which must have one cell per column.
@@ -133,4 +143,19 @@ fn cell(text: &str) -> String {
         return EMPTY.to_string();
     }
     text.replace(['\n', '\r', '\t'], " ")
+}
+
+/// Initialisms, which Go writes in upper case.
+const INITIALISMS: [&str; 5] = ["id", "ip", "cpu", "url", "vip"];
+
+pub(super) fn camel(name: &str) -> String {
+    // Docker's documents already use this style.
+    if !name.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_') {
+        return name.to_string();
+    }
+    let words = name.split('_').map(|word| match word {
+        word if INITIALISMS.contains(&word) => word.to_ascii_uppercase(),
+        word => word[..word.len().min(1)].to_ascii_uppercase() + word.get(1..).unwrap_or_default(),
+    });
+    words.collect()
 }

@@ -10,13 +10,10 @@ use serde_json::{Map, Value as Json, json};
 
 use super::Table;
 use super::escape::trust_colors;
-use super::table::columns;
+use super::table::{camel, columns};
 
 /// The prefix of a template whose output is aligned in columns with a header.
 const TABLE: &str = "table ";
-
-/// Initialisms, which Go writes in upper case.
-const INITIALISMS: [&str; 5] = ["id", "ip", "cpu", "url", "vip"];
 
 /// Fields that are maps with user-defined keys, which must not be renamed.
 const USER_KEYED_FIELDS: [&str; 9] = [
@@ -145,18 +142,6 @@ fn with_go_names(own: &Json) -> Json {
         Json::Array(items) => items.iter().map(with_go_names).collect(),
         other => other.clone(),
     }
-}
-
-pub(super) fn camel(name: &str) -> String {
-    // Docker's documents already use this style.
-    if !name.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_') {
-        return name.to_string();
-    }
-    let words = name.split('_').map(|word| match word {
-        word if INITIALISMS.contains(&word) => word.to_ascii_uppercase(),
-        word => word[..word.len().min(1)].to_ascii_uppercase() + word.get(1..).unwrap_or_default(),
-    });
-    words.collect()
 }
 
 fn parse(text: &str) -> Result<Template, String> {
@@ -336,10 +321,9 @@ fn words(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::Column;
 
     fn list(text: &str) -> Result<String, String> {
-        let mut table = Table::new(vec![Column::new("NAME")]);
+        let mut table = Table::new(&["NAME"]);
         for (id, name) in [("c1", "web"), ("c2", "worker")] {
             let own = json!({"id": id, "name": name, "created_at": 5, "state": {"exit_code": 0}, "tags": ["x", "y"]});
             table.push(name, [name], own);
@@ -369,9 +353,9 @@ mod tests {
 
     #[test]
     fn one_template_renders_lists_of_different_kinds() {
-        let mut replicas = Table::new(vec![Column::new("NAME")]);
+        let mut replicas = Table::new(&["NAME"]);
         replicas.push("shop/web.1", ["shop/web.1"], json!({"revision": 2}));
-        let mut containers = Table::new(vec![Column::new("NAME")]);
+        let mut containers = Table::new(&["NAME"]);
         containers.push("hand", ["hand"], json!({"image": "busybox"}));
         let shown = |text: &str| FormatTemplate::new(text.to_string()).lists(&[&replicas, &containers]);
         for (text, expected, omitted) in [
@@ -386,7 +370,7 @@ mod tests {
             assert_eq!(shown(text), Ok((expected.to_string(), omitted)), "{text}");
         }
         assert!(shown("{{.Revision}} {{.Image}}").is_err(), "no list has both");
-        let empty = Table::new(vec![Column::new("NAME")]);
+        let empty = Table::new(&["NAME"]);
         let shown = FormatTemplate::new("{{.Revision}}".to_string()).lists(&[&empty, &containers]);
         assert_eq!(shown, Ok((String::new(), 1)), "an empty list may match the template");
     }

@@ -64,8 +64,7 @@ pub async fn run(global: &Global, args: BuildArgs) -> Outcome {
         };
         format!("built {}{names}\n", result.digest)
     };
-    output::object(global.output, &result.config_digest, &json!(result), human)?;
-    Ok(())
+    global.print(&result.config_digest, &json!(result), human)
 }
 
 /// Returns the metadata in the format of `docker buildx build --metadata-file`.
@@ -83,8 +82,7 @@ fn check(job: &BuildJob) -> Outcome {
     let text = dockerfile::read(&job.spec, &contexts)?;
     let found = dockerfile::check(&text, &job.spec, &contexts)?;
     if found.is_empty() {
-        output::emit("no warnings\n")?;
-        return Ok(());
+        return Ok(output::emit("no warnings\n")?);
     }
     output::emit(&dockerfile::render(&text, &found, output::style::on_stdout()))?;
     let errors = found.iter().filter(|item| item.severity == Severity::Error).count();

@@ -10,7 +10,7 @@ use crate::failure::{Failure, Outcome};
 use crate::operations::build::BuildJob;
 use crate::operations::build::context::Contexts;
 use crate::operations::build::dockerfile::{self, DockerfileSource};
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 fn read(job: &BuildJob) -> Result<(DockerfileSource, Graph), Failure> {
     let contexts = Contexts::open(&job.spec)?;
@@ -26,14 +26,13 @@ pub fn targets(global: &Global, job: &BuildJob) -> Outcome {
     let targets = graph.targets();
     let json = |offer: &OutlineEntry| json!({ "name": offer.name, "description": offer.description, "default": offer.name == default });
     let json: Vec<Value> = targets.iter().map(json).collect();
-    output::object(global.output, "targets", &json!({ "targets": json }), || {
+    global.print("targets", &json!({ "targets": json }), || {
         let rows = targets.iter().map(|offer| {
             let mark = if offer.name == default { " (default)" } else { "" };
             [format!("{}{mark}", offer.name), offer.description.clone()]
         });
         table(["TARGET", "DESCRIPTION"], rows)
-    })?;
-    Ok(())
+    })
 }
 
 /// Lists the arguments, secrets and SSH agents that the target uses.
@@ -54,7 +53,7 @@ pub fn outline(global: &Global, job: &BuildJob) -> Outcome {
         "args": outline.arguments.iter().map(argument).collect::<Vec<_>>(),
         "secrets": needs(&outline.secrets), "ssh": needs(&outline.ssh),
     });
-    output::object(global.output, &outline.target.name, &json, || {
+    global.print(&outline.target.name, &json, || {
         let mut text = table(
             ["TARGET", "DESCRIPTION"],
             [[outline.target.name.clone(), outline.target.description.clone()]].into_iter(),
@@ -81,12 +80,11 @@ pub fn outline(global: &Global, job: &BuildJob) -> Outcome {
             }
         }
         text
-    })?;
-    Ok(())
+    })
 }
 
 fn table<const N: usize>(titles: [&'static str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let mut table = Table::new(titles.into_iter().map(Column::new).collect());
+    let mut table = Table::new(&titles);
     for row in rows {
         table.push(row[0].clone(), row, Value::Null);
     }

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::encryption;
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -48,7 +48,7 @@ pub struct RotateArgs {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
     match command {
-        Command::Status => show(global, &status(&client).await?),
+        Command::Status => show(global, &client.keys().get_ca(&Empty {}).await?),
         Command::Rotate(args) => rotate(global, &client, &args).await,
     }
 }
@@ -82,7 +82,7 @@ async fn rotate(global: &Global, client: &Client, args: &RotateArgs) -> Outcome 
 async fn wait_for_renewals(client: &Client, args: &RotateArgs, deadline: DurationMs) -> Result<CaStatus, ApiError> {
     let mut printed = String::new();
     loop {
-        let status = status(client).await?;
+        let status = client.keys().get_ca(&Empty {}).await?;
         let blocking = status
             .pending
             .iter()
@@ -116,17 +116,7 @@ async fn step(client: &Client, args: &RotateArgs, step: Step, new_root: &str) ->
         ca_installed: args.ca_installed,
         force: args.force,
     };
-    let sent = client.keys(
-        &request,
-        |mut keys, request| async move { keys.rotate_ca(request).await },
-    );
-    sent.await
-}
-
-/// Returns the roots, and the state of a rotation.
-pub async fn status(client: &Client) -> Result<CaStatus, ApiError> {
-    let sent = client.keys(&Empty {}, |mut keys, request| async move { keys.get_ca(request).await });
-    sent.await
+    client.keys().rotate_ca(&request).await
 }
 
 fn role(identity: &PendingIdentity) -> Option<Role> {
@@ -147,7 +137,7 @@ fn remedy(status: &CaStatus, identity: &PendingIdentity) -> &'static str {
 }
 
 fn show(global: &Global, status: &CaStatus) -> Outcome {
-    let mut table = Table::new(["ID", "WAITING FOR", "REMEDY"].map(Column::new).into());
+    let mut table = Table::new(&["ID", "WAITING FOR", "REMEDY"]);
     let mut pending = Vec::new();
     for identity in &status.pending {
         let cells = [
@@ -167,7 +157,7 @@ fn show(global: &Global, status: &CaStatus) -> Outcome {
         })
     });
     let json = json!({ "root": status.root, "ca_pem": status.ca_pem, "rotation": rotation });
-    output::object(global.output, &status.root, &json, || {
+    global.print(&status.root, &json, || {
         let mut text = format!("Root       {}\n", status.root);
         if status.new_root.is_empty() {
             return text;
@@ -184,6 +174,5 @@ fn show(global: &Global, status: &CaStatus) -> Outcome {
             true => format!("{text}\nRun `gantry cluster ca rotate` to finish.\n"),
             false => format!("{text}\n{}", table.render(true)),
         }
-    })?;
-    Ok(())
+    })
 }

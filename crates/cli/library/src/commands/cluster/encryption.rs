@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -41,7 +41,7 @@ pub struct WaitArgs {
 /// Runs a `gantry cluster encryption` subcommand.
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = Client::open(global).await?;
-    let before = list(&client).await?;
+    let before = client.keys().list_server_keys(&Empty {}).await?;
     match command {
         Command::Status => show(global, &before),
         Command::Rotate(args) => show(global, &rotate(&client, &before, None, &args).await?),
@@ -69,10 +69,7 @@ async fn set_unlock_key(client: &Client, before: &ListServerKeysReply, args: &Wa
 }
 
 async fn print_unlock_key(client: &Client) -> Outcome {
-    let sent = client.keys(&Empty {}, |mut keys, request| async move {
-        keys.get_unlock_key(request).await
-    });
-    let key = sent.await?.unlock_key;
+    let key = client.keys().get_unlock_key(&Empty {}).await?.unlock_key;
     if key.is_empty() {
         return Err(ApiError::new(ErrorCode::NotFound, "cluster", "has no unlock key")
             .hint("set one with `gantry cluster encryption set-unlock-key`")
@@ -89,10 +86,7 @@ async fn rotate(
 ) -> Result<ListServerKeysReply, ApiError> {
     let generation = before.generation + 1;
     let request = RotateDataKeysRequest { generation, unlock_key };
-    let sent = client.keys(&request, |mut keys, request| async move {
-        keys.rotate_data_keys(request).await
-    });
-    sent.await?;
+    client.keys().rotate_data_keys(&request).await?;
     wait_for_servers(client, System.monotonic() + args.timeout, |server| {
         progress(server, generation)
     })
@@ -128,7 +122,7 @@ pub async fn wait_for_servers(
 ) -> Result<ListServerKeysReply, ApiError> {
     let mut printed = String::new();
     loop {
-        let reply = list(client).await?;
+        let reply = client.keys().list_server_keys(&Empty {}).await?;
         let describe = |server: &ServerKeys| {
             Some(format!(
                 "server {} ({})",
@@ -155,16 +149,8 @@ pub async fn wait_for_servers(
     }
 }
 
-async fn list(client: &Client) -> Result<ListServerKeysReply, ApiError> {
-    let sent = client.keys(&Empty {}, |mut keys, request| async move {
-        keys.list_server_keys(request).await
-    });
-    sent.await
-}
-
 fn show(global: &Global, reply: &ListServerKeysReply) -> Outcome {
-    let columns = ["SERVER", "ADDRESS", "GENERATION", "RESTART", "STATUS"];
-    let mut table = Table::new(columns.map(Column::new).into());
+    let mut table = Table::new(&["SERVER", "ADDRESS", "GENERATION", "RESTART", "STATUS"]);
     let mut servers = Vec::new();
     for server in &reply.servers {
         let state = state_of(server, |server| progress(server, reply.generation));
@@ -189,12 +175,11 @@ fn show(global: &Global, reply: &ListServerKeysReply) -> Outcome {
         true => "set",
         false => "none: each server stores its data key beside its data",
     };
-    output::object(global.output, "cluster", &json, || {
+    global.print("cluster", &json, || {
         format!(
             "Generation   {}\nUnlock key   {unlock_key}\n\n{}",
             reply.generation,
             table.render(true)
         )
-    })?;
-    Ok(())
+    })
 }

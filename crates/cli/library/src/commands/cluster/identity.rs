@@ -7,12 +7,11 @@ use gantry_model::ApiError;
 use gantry_model::object::{IdentityRecord, Role};
 use gantry_proto::Convert;
 use gantry_proto::api::RevokeIdentityRequest;
-use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -56,11 +55,7 @@ fn list(global: &Global, mut records: Vec<IdentityRecord>) -> Outcome {
         .map(|(own, _)| own.id)
         .unwrap_or_default();
     let now = System.now();
-    let mut table = Table::new(
-        ["ID", "ROLE", "NAME", "STATUS", "ISSUED", "EXPIRES"]
-            .map(Column::new)
-            .into(),
-    );
+    let mut table = Table::new(&["ID", "ROLE", "NAME", "STATUS", "ISSUED", "EXPIRES"]);
     records.sort_by_key(|record| (record.role, record.issued_at));
     for record in records {
         let json = json!(record);
@@ -80,19 +75,13 @@ fn list(global: &Global, mut records: Vec<IdentityRecord>) -> Outcome {
         ];
         table.push(record.id, cells, json);
     }
-    output::list(global.output, &table, "no identities found")?;
-    Ok(())
+    global.print_list(&table, "no identities found")
 }
 
 async fn revoke(global: &Global, client: &Client, request: RevokeIdentityRequest) -> Outcome {
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.revoke_identity(request).await }
-        })
-        .await?;
+    let reply = client.cluster().revoke_identity(&request).await?;
     let record = IdentityRecord::from_proto(reply).map_err(ApiError::from)?;
-    output::object(global.output, &record.id, &json!(record), || match &record.user {
+    global.print(&record.id, &json!(record), || match &record.user {
         Some(user) => format!("identity {} of user {} revoked\n", record.id, user.name),
         None => format!("{} {} revoked\n", record.role, record.id),
     })?;

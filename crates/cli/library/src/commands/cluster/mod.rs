@@ -211,13 +211,12 @@ async fn join(global: &Global, args: &JoinArgs) -> Outcome {
     } else {
         None
     };
-    output::emit(&format!(
+    Ok(output::emit(&format!(
         "Joined cluster {} as {}; your identity is in {}.\n",
         context.cluster,
         user.as_ref().unwrap_or(&enrolled.identity.id),
         dir.display()
-    ))?;
-    Ok(())
+    ))?)
 }
 
 /// Asks for the user of the context's identity, whose certificate holds only its ID.
@@ -251,12 +250,7 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         false => Idempotency::NonIdempotent,
     };
     let client = Client::open(global).await?;
-    let reply = client
-        .call(idempotency, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.update_cluster(request).await }
-        })
-        .await?;
+    let reply = client.cluster().with(idempotency).update_cluster(&request).await?;
     let config = ClusterConfig::from_proto(reply).map_err(ApiError::from)?;
     let is_timing_set = args.lease.or(args.election_timeout).is_some();
     let safe_lease = DurationMs(config.election_timeout().0 * 3);
@@ -266,18 +260,12 @@ async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         ));
     }
     let lines = config.changeable().map(|(name, value)| format!("{name:<17}{value}\n"));
-    output::object(global.output, "cluster", &json!(config), || lines.concat())?;
-    Ok(())
+    global.print("cluster", &json!(config), || lines.concat())
 }
 
 async fn change_server(global: &Global, request: ChangeServerRequest) -> Outcome {
     let client = Client::open(global).await?;
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.change_server(request).await }
-        })
-        .await?;
+    let reply = client.cluster().change_server(&request).await?;
     // A server that has removed itself no longer reaches the leader.
     if reply.leader.is_empty()
         && let Ok(current) = client.status().await

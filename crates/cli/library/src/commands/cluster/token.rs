@@ -7,13 +7,12 @@ use gantry_model::object::Role;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateTokenReply};
-use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::tokens::revoke;
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -63,8 +62,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
                 let error = ApiError::new(ErrorCode::NotFound, format!("token {token}"), "does not exist");
                 return Err(error.hint("list tokens with `gantry cluster token ls`").into());
             }
-            output::emit(&format!("{revoked} revoked\n"))?;
-            Ok(())
+            Ok(output::emit(&format!("{revoked} revoked\n"))?)
         }
     }
 }
@@ -76,17 +74,13 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
         ttl_ms: args.ttl.unwrap_or_default().0,
         single_use: args.single_use,
     };
-    client
-        .call(Idempotency::NonIdempotent, |mut cluster| async move {
-            cluster.create_token(request).await
-        })
-        .await
+    client.cluster().create_token(&request).await
 }
 
 /// Prints only the token to stdout, so that scripts can capture it.
 fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome {
     let json = json!({ "token": reply.token, "role": args.role, "expires_at": reply.expires_at_ms });
-    output::object(global.output, &reply.token, &json, || format!("{}\n", reply.token))?;
+    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
     if matches!(global.output, Format::Table | Format::Wide) {
         let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
         output::note(&format!("The token grants role {} and expires {expires}.", args.role));
@@ -97,13 +91,7 @@ fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome
 async fn list(global: &Global, client: &Client) -> Outcome {
     let tokens = client.join_tokens().await?;
     let now = System.now();
-    let mut table = Table::new(vec![
-        Column::new("ID"),
-        Column::new("ROLE"),
-        Column::new("CREATED"),
-        Column::new("EXPIRES"),
-        Column::new("USES"),
-    ]);
+    let mut table = Table::new(&["ID", "ROLE", "CREATED", "EXPIRES", "USES"]);
     for token in tokens {
         let uses = match &token.used_by {
             Some(identity) => format!("used by {identity}"),
@@ -119,6 +107,5 @@ async fn list(global: &Global, client: &Client) -> Outcome {
         ];
         table.push(token.id.to_string(), cells, json!(token));
     }
-    output::list(global.output, &table, "no tokens found")?;
-    Ok(())
+    global.print_list(&table, "no tokens found")
 }

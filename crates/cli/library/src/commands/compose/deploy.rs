@@ -11,7 +11,6 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{ApplyReply, ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
-use gantry_rpc::Idempotency;
 
 use super::down;
 use super::lifecycle::preview;
@@ -243,11 +242,7 @@ impl Plan {
                 replicas: count,
                 until_apply: true,
             };
-            let scaled = client.call(Idempotency::Idempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.scale_service(request).await }
-            });
-            scaled.await?;
+            client.cluster().scale_service(&request).await?;
         }
         if !self.kept.is_empty() && !args.no_start {
             request_start(&client, &namespace, strings(self.kept.keys())).await?;

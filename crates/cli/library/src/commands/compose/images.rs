@@ -328,8 +328,7 @@ async fn is_on_local_agent(tag: &TagRecord) -> bool {
     let Some(engine) = Engine::local().await else {
         return false;
     };
-    let listed = engine.client().list_images(engine.request(Empty {})).await;
-    let images = listed.map(|reply| reply.into_inner().items).unwrap_or_default();
+    let images = engine.list_images(Empty {}).await.unwrap_or_default().items;
     images
         .iter()
         .any(|image| image.digest == tag.digest && image.references.contains(&tag.reference))

@@ -18,7 +18,7 @@ use super::project::Project;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::project::selection::{self, Services};
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 /// The states that Compose can filter by.
 const STATES: [&str; 7] = [
@@ -109,7 +109,7 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
     let shows_others = args.names.is_empty() && args.orphans != Some(false);
     let states: Vec<&str> = args.status.iter().chain(&args.filter).map(String::as_str).collect();
     replicas.sort_by_cached_key(|replica| (replica.service_name.clone(), replica.slot, Reverse(replica.created_at)));
-    let mut table = ps_table();
+    let mut table = Table::new(&["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"]).wide(&["NODE"]);
     let mut slots = BTreeSet::new();
     let mut shown = BTreeSet::<&str>::new();
     for replica in &replicas {
@@ -162,17 +162,6 @@ fn print(format: Format, table: &Table) -> std::io::Result<()> {
         Format::Table | Format::Wide => output::emit(&table.render(format == Format::Wide)),
         Format::Json | Format::Yaml | Format::Name | Format::Template(_) => output::list(format, table, ""),
     }
-}
-
-fn ps_table() -> Table {
-    let titles = ["NAME", "IMAGE", "COMMAND", "SERVICE", "CREATED", "STATUS", "PORTS"];
-    Table::new(
-        titles
-            .map(Column::new)
-            .into_iter()
-            .chain([Column::wide("NODE")])
-            .collect(),
-    )
 }
 
 /// A replica, as Compose describes a container.
@@ -304,7 +293,7 @@ pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
         let error = ApiError::new(ErrorCode::Denied, "projects", "you have no role in any namespace");
         return Err(error.hint("ask an admin for one; see `gantry auth whoami`").into());
     }
-    let mut table = Table::new(vec![Column::new("NAME"), Column::new("STATUS")]);
+    let mut table = Table::new(&["NAME", "STATUS"]);
     for scope in &scopes {
         for summary in client.namespaces(scope).await? {
             let anchored = format!("^{}$", summary.name);

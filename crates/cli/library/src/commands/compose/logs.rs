@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, next_message};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, ErrorCode, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
@@ -189,7 +189,7 @@ impl Lines {
         if request.tail == 0 {
             resumed.since_ms = request.since_ms.max(System.now().0);
         }
-        let mut records = client.logs(request).await?;
+        let mut records = client.cluster().logs(request).await?;
         loop {
             match self.print(&mut records).await {
                 Err(Failure::Problem(error)) if request.follow && error.code == ErrorCode::Unavailable => {
@@ -204,7 +204,7 @@ impl Lines {
     /// Prints the records that no earlier stream has delivered.
     async fn print(&mut self, records: &mut Streaming<LogRecord>) -> Outcome {
         let mut earlier = self.printed.clone();
-        while let Some(mut record) = records.message().await.map_err(|status| stream_problem(&status))? {
+        while let Some(mut record) = next_message(records).await? {
             let log = (record.replica.clone(), record.node.clone());
             if earlier
                 .get_mut(&log)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use gantry_client::{Client, stream_problem};
+use gantry_client::Client;
 use gantry_model::object::Replica;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{TopContainerReply, TopContainerRequest};
@@ -71,20 +71,18 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &TopArgs) -> Outco
     }
     let object = |row: &Vec<String>| json!(BTreeMap::from_iter(titles.iter().zip(row)));
     let json = serde_json::Value::Array(rows.iter().map(object).collect());
-    output::object(global.output, &project.namespace, &json, || match rows.is_empty() {
+    global.print(&project.namespace, &json, || match rows.is_empty() {
         true => String::new(),
         false => output::columns(std::iter::once(titles).chain(rows)),
-    })?;
-    Ok(())
+    })
 }
 
 async fn processes(client: &Client, replica: &Replica, container: &str) -> Result<TopContainerReply, ApiError> {
     let (engine, container) = engine_of(client, replica, container).await?;
     let options = Vec::new();
-    let request = engine.request(TopContainerRequest { container, options });
-    let response = engine.client().top_container(request).await;
-    match response.map_err(|status| stream_problem(&status)) {
-        Ok(response) => Ok(response.into_inner()),
+    let request = TopContainerRequest { container, options };
+    match engine.top_container(request).await {
+        Ok(reply) => Ok(reply),
         // It has exited, or waits for a restart.
         Err(error) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => Ok(Default::default()),
         Err(error) => Err(error),

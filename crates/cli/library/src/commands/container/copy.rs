@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_client::stream_problem;
+use gantry_client::next_message;
 use gantry_proto::api::ContainerRequest;
 
 use super::locate::locate;
@@ -47,14 +47,13 @@ pub async fn run(global: &Global, args: &CopyArgs) -> Outcome {
 pub async fn export(global: &Global, args: &ExportArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
-    let response = engine.client().export_container(engine.request(request)).await;
-    let mut chunks = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut chunks = engine.export_container(request).await?;
     let Some(path) = &args.file else {
         return to_output(&mut chunks).await;
     };
     let failed = |error: io::Error| Failure::from(file_error("write", path, &error));
     let mut file = File::create(path).map_err(failed)?;
-    while let Some(chunk) = chunks.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(chunk) = next_message(&mut chunks).await? {
         file.write_all(&chunk.data).map_err(failed)?;
     }
     Ok(())

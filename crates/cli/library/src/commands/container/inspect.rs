@@ -1,7 +1,7 @@
 //! `gantry inspect`: detailed information on containers and other named objects.
 
 use clap::{Args, ValueEnum};
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
@@ -83,8 +83,7 @@ async fn container(
     let request = ContainerRequest {
         container: resolved_name,
     };
-    let response = engine.client().inspect_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.inspect_container(request).await?;
     let found = Container::from_proto(reply)?;
     let is_native_format = matches!(format, Format::Json | Format::Yaml | Format::Name);
     let docker = if is_native_format {
@@ -108,7 +107,6 @@ async fn image_of(engine: &Engine, image: &str) -> Value {
     let request = ImageRequest {
         image: image.to_string(),
     };
-    let response = engine.client().inspect_image(engine.request(request)).await;
-    let details = response.ok().and_then(|response| response.into_inner().details);
+    let details = engine.inspect_image(request).await.ok().and_then(|reply| reply.details);
     Value::from_proto(details).unwrap_or_default()
 }

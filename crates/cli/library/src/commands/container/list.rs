@@ -1,7 +1,7 @@
 //! `gantry container ls` and `prune`.
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::ByteSize;
 use gantry_proto::api::PruneContainersRequest;
 
@@ -51,8 +51,7 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     let request = PruneContainersRequest {
         filters: args.filter.clone(),
     };
-    let response = engine.client().prune_containers(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.prune_containers(request).await?;
     for removed in &reply.removed {
         output::emit(&format!("{removed}\n"))?;
     }

@@ -8,19 +8,17 @@
 
 use std::time::Duration;
 
-use gantry_client::{Client, Engine, stream_problem};
-use gantry_model::container::Container;
+use gantry_client::{Client, Engine};
 use gantry_model::object::Replica;
 use gantry_model::phase::Phase;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
-use gantry_proto::api::{ContainerRequest, KillContainerRequest, StopContainerRequest};
-use tonic::{Response, Status};
+use gantry_proto::api::{KillContainerRequest, StopContainerRequest};
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
+use crate::operations::batch;
 use crate::operations::names::{self, Target};
 use crate::operations::project::{start_quietly, stop_quietly};
 use crate::output;
@@ -51,39 +49,31 @@ pub enum Action {
 }
 
 /// Makes the call for each container and prints its result or error. Fails if any call failed.
-pub async fn for_each<T, F, Fut>(
+pub async fn for_each<T>(
     (global, engine): (&Global, &Engine),
     action: Action,
     containers: &[String],
-    call: F,
+    call: impl AsyncFn(String) -> Result<T, ApiError>,
     show: impl Fn(&str, T) -> String,
-) -> Outcome
-where
-    F: Fn(String) -> Fut,
-    Fut: Future<Output = Result<Response<T>, Status>>,
-{
-    let mut failed = false;
-    for container in containers {
-        let response = match require_unqualified(global, container) {
-            Ok(()) => call(container.clone()).await.map_err(|status| stream_problem(&status)),
+) -> Outcome {
+    batch::for_each(containers, async |container: &str| {
+        let reply = match require_unqualified(global, container) {
+            Ok(()) => call(container.to_string()).await,
             Err(error) => Err(error),
         };
-        let shown = match response {
-            Ok(response) => Ok(show(container, response.into_inner())),
+        let shown = match reply {
+            Ok(reply) => Ok(show(container, reply)),
             Err(error) => instead((global, engine), &action, container, error).await,
         };
         match shown {
-            Ok(text) => output::emit(&text)?,
             Err(error) if matches!(action, Action::Remove { force: true }) && error.code == ErrorCode::NotFound => {
                 output::note(&format!("note: {error}"));
+                Ok(String::new())
             }
-            Err(error) => {
-                let _ = Failure::Problem(error).report();
-                failed = true;
-            }
+            shown => shown,
         }
-    }
-    if failed { Err(Failure::REPORTED) } else { Ok(()) }
+    })
+    .await
 }
 
 /// Checks that a name may be sent to a node. A node could match `shop/web.1` with an earlier replica of that slot, and its standalone
@@ -110,7 +100,7 @@ pub async fn instead(
 ) -> Result<String, ApiError> {
     // A user may have no access to nodes, or may have to name one.
     let may_be_unknown = matches!(error.code, ErrorCode::Denied | ErrorCode::Invalid);
-    if error.code != ErrorCode::NotFound && (!may_be_unknown || is_standalone(engine, text).await) {
+    if error.code != ErrorCode::NotFound && (!may_be_unknown || engine.is_standalone(text).await) {
         return Err(error);
     }
     let (client, found) = match tokio::time::timeout(LOOKUP_TIMEOUT, lookup(global, text)).await {
@@ -160,7 +150,7 @@ async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome 
     let namespace = replica.namespace.as_str();
     let service = &replica.service_name;
     let (engine, container) = Engine::of_replica(client, replica).await?;
-    let response = match action {
+    match action {
         Action::Start => return start_quietly(client, namespace, service).await,
         Action::Stop(request) => {
             let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
@@ -171,28 +161,18 @@ async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome 
                 container,
                 ..request.clone()
             };
-            engine.client().restart_container(engine.request(request)).await
+            engine.restart_container(request).await?
         }
         Action::Kill(signal) => {
             let signal = signal.clone();
             let request = KillContainerRequest { container, signal };
-            engine.client().kill_container(engine.request(request)).await
+            engine.kill_container(request).await?
         }
         Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => {
             return Err(ApiError::new(ErrorCode::Internal, replica.object(), "cannot be changed in this way").into());
         }
     };
-    response.map_err(|status| stream_problem(&status))?;
     Ok(())
-}
-
-async fn is_standalone(engine: &Engine, text: &str) -> bool {
-    let container = text.to_string();
-    let request = engine.request(ContainerRequest { container });
-    let response = engine.client().inspect_container(request).await;
-    response.is_ok_and(|response| {
-        Container::from_proto(response.into_inner()).is_ok_and(|container| container.service.is_none())
-    })
 }
 
 async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
@@ -254,4 +234,9 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         ),
     };
     error.hint(hint)
+}
+
+/// Formats a result as the container's name.
+pub fn name_line<T>(container: &str, _: T) -> String {
+    format!("{container}\n")
 }

@@ -1,7 +1,7 @@
 //! `gantry run`, `create`, `start` and `attach`.
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::container::{Container, RunSpec};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
@@ -9,12 +9,11 @@ use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
 use super::locate::locate;
 use super::options::{ContainerOptions, Program};
-use super::replicas::{Action, for_each, require_unqualified};
+use super::replicas::{Action, for_each, name_line, require_unqualified};
 use crate::args::{Global, NodeArgs};
-use crate::failure::{Failure, Outcome, file_error};
+use crate::failure::{self, Failure, Outcome, file_error};
 use crate::input::{self, DetachKeys};
 use crate::operations::attach::{AttachOptions, AttachOutcome, attach};
-use crate::operations::batch::name_line;
 use crate::operations::docker_config::{self, registry_auth};
 use crate::operations::images::publish::publish_pulled;
 use crate::output;
@@ -187,7 +186,7 @@ fn check_started(container_info: &Container) -> Outcome {
         format!("container {}", container_info.name),
         state.error.clone(),
     );
-    let _ = Failure::Problem(error).report();
+    failure::print(&error);
     Err(Failure::Exit(u8::try_from(code).unwrap_or(EXIT_NOT_RUN)))
 }
 
@@ -202,8 +201,7 @@ async fn create(
         registry_auth: auth,
         start,
     };
-    let response = engine.client().create_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.create_container(request).await?;
     Ok(Container::from_proto(reply)?)
 }
 
@@ -218,8 +216,7 @@ pub async fn create_only(global: &Global, args: &CreateArgs) -> Outcome {
     let container_info = create(&engine, encoded, registry_auth(image).await, false).await?;
     publish_pulled(global, image, spec.pull, &container_info).await;
     cidfile.write(&container_info)?;
-    output::emit(&format!("{}\n", container_info.id))?;
-    Ok(())
+    Ok(output::emit(&format!("{}\n", container_info.id))?)
 }
 
 /// Starts created or stopped containers.
@@ -240,11 +237,7 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
         };
         return attach_existing(&engine, container, attach_options, &args.detach_keys).await;
     }
-    let call = |container| {
-        let request = engine.request(ContainerRequest { container });
-        let mut client = engine.client();
-        async move { client.start_container(request).await }
-    };
+    let call = async |container| engine.start_container(ContainerRequest { container }).await;
     for_each((global, &engine), Action::Start, &args.containers, call, name_line).await
 }
 
@@ -271,8 +264,7 @@ async fn attach_existing(engine: &Engine, container: &str, attach_options: Exist
     let request = ContainerRequest {
         container: container.to_string(),
     };
-    let found = engine.client().inspect_container(engine.request(request)).await;
-    let reply = found.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.inspect_container(request).await?;
     let found = Container::from_proto(reply)?;
     let tty = found.spec.container.tty;
     let input = attach_options.input && found.spec.container.stdin_open;

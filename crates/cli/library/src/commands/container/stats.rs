@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::{Engine, next_message};
 use gantry_model::container::ContainerStats;
 use gantry_model::{ApiError, ByteSize};
 use gantry_proto::Convert;
@@ -14,7 +14,7 @@ use tonic::Streaming;
 use super::locate::locate;
 use crate::args::{Global, NodeArgs};
 use crate::failure::{Failure, Outcome};
-use crate::output::{self, Column, Format, Table};
+use crate::output::{self, Format, Table};
 use crate::terminal;
 
 // Arguments of `gantry stats`.
@@ -75,15 +75,14 @@ async fn open(
         stream: true,
         all: args.all,
     };
-    let response = engine.client().stats_containers(engine.request(request)).await;
-    Ok(response.map_err(|status| stream_problem(&status))?.into_inner())
+    Ok(engine.stats_containers(request).await?)
 }
 
 /// Returns the next sample of every stream, or `None` once one has ended.
 async fn next_round(streams: &mut [Streaming<StatsContainersReply>]) -> Result<Option<StatsContainersReply>, ApiError> {
     let mut round = StatsContainersReply::default();
     for stream in streams {
-        let Some(reply) = stream.message().await.map_err(|status| stream_problem(&status))? else {
+        let Some(reply) = next_message(stream).await? else {
             return Ok(None);
         };
         round.items.extend(reply.items);
@@ -95,24 +94,23 @@ fn show(global: &Global, table: &Table, is_live: bool) -> Result<(), Failure> {
     if is_live {
         output::screen::clear()?;
     }
-    output::list(global.output, table, "no running containers")?;
-    Ok(())
+    global.print_list(table, "no running containers")
 }
 
 fn table(
     reply: &StatsContainersReply,
     previous: &BTreeMap<String, ContainerStats>,
 ) -> Result<(Table, BTreeMap<String, ContainerStats>), Failure> {
-    let mut table = Table::new(vec![
-        Column::new("ID"),
-        Column::new("NAME"),
-        Column::new("CPU"),
-        Column::new("MEMORY"),
-        Column::new("LIMIT"),
-        Column::new("MEM %"),
-        Column::new("NET IN / OUT"),
-        Column::new("DISK READ / WRITE"),
-        Column::new("PIDS"),
+    let mut table = Table::new(&[
+        "ID",
+        "NAME",
+        "CPU",
+        "MEMORY",
+        "LIMIT",
+        "MEM %",
+        "NET IN / OUT",
+        "DISK READ / WRITE",
+        "PIDS",
     ]);
     let mut current = BTreeMap::new();
     for item in &reply.items {

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::container::{Container, FileChange, FileChangeKind};
 use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Convert;
@@ -17,12 +17,11 @@ use serde_json::Value;
 use super::locate::locate;
 use super::options::resources::ResourceOptions;
 use super::options::restart as restart_policy;
-use super::replicas::{Action, for_each, instead, require_unqualified};
+use super::replicas::{Action, for_each, instead, name_line, require_unqualified};
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
-use crate::operations::batch::name_line;
 use crate::operations::images::publish::publish;
-use crate::output::{self, Column, Format, Table};
+use crate::output::{self, Format, Table};
 
 // Containers by name, id or id prefix.
 #[derive(Debug, Args)]
@@ -191,11 +190,7 @@ fn until(text: &str) -> Result<i32, String> {
 /// Stops containers.
 pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(stop_request(args, container));
-        let mut client = engine.client();
-        async move { client.stop_container(request).await }
-    };
+    let call = async |container| engine.stop_container(stop_request(args, container)).await;
     let action = Action::Stop(stop_request(args, String::new()));
     for_each((global, &engine), action, &args.containers, call, name_line).await
 }
@@ -203,11 +198,7 @@ pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
 /// Restarts containers.
 pub async fn restart(global: &Global, args: &StopArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(stop_request(args, container));
-        let mut client = engine.client();
-        async move { client.restart_container(request).await }
-    };
+    let call = async |container| engine.restart_container(stop_request(args, container)).await;
     let action = Action::Restart(stop_request(args, String::new()));
     for_each((global, &engine), action, &args.containers, call, name_line).await
 }
@@ -223,11 +214,9 @@ fn stop_request(args: &StopArgs, container: String) -> StopContainerRequest {
 /// Sends a signal to containers.
 pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
+    let call = async |container| {
         let signal = args.signal.clone();
-        let request = engine.request(KillContainerRequest { container, signal });
-        let mut client = engine.client();
-        async move { client.kill_container(request).await }
+        engine.kill_container(KillContainerRequest { container, signal }).await
     };
     let action = Action::Kill(args.signal.clone());
     for_each((global, &engine), action, &args.containers, call, name_line).await
@@ -236,33 +225,23 @@ pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
 /// Pauses containers.
 pub async fn pause(global: &Global, args: &NamesArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(ContainerRequest { container });
-        let mut client = engine.client();
-        async move { client.pause_container(request).await }
-    };
+    let call = async |container| engine.pause_container(ContainerRequest { container }).await;
     for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
 }
 
 /// Unpauses containers.
 pub async fn unpause(global: &Global, args: &NamesArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(ContainerRequest { container });
-        let mut client = engine.client();
-        async move { client.unpause_container(request).await }
-    };
+    let call = async |container| engine.unpause_container(ContainerRequest { container }).await;
     for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
 }
 
 /// Waits for containers and prints their exit codes.
 pub async fn wait(global: &Global, args: &WaitArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
+    let call = async |container| {
         let until = args.until;
-        let request = engine.request(WaitContainerRequest { container, until });
-        let mut client = engine.client();
-        async move { client.wait_container(request).await }
+        engine.wait_container(WaitContainerRequest { container, until }).await
     };
     let show = |_: &str, reply: WaitContainerReply| format!("{}\n", reply.exit_code);
     for_each(
@@ -278,14 +257,14 @@ pub async fn wait(global: &Global, args: &WaitArgs) -> Outcome {
 /// Removes containers.
 pub async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(RemoveContainerRequest {
-            container,
-            force: args.force,
-            volumes: args.volumes,
-        });
-        let mut client = engine.client();
-        async move { client.remove_container(request).await }
+    let call = async |container| {
+        engine
+            .remove_container(RemoveContainerRequest {
+                container,
+                force: args.force,
+                volumes: args.volumes,
+            })
+            .await
     };
     let action = Action::Remove { force: args.force };
     for_each((global, &engine), action, &args.containers, call, name_line).await
@@ -294,11 +273,11 @@ pub async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
 /// Renames a container.
 pub async fn rename(global: &Global, args: &RenameArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
+    let call = async |container| {
         let name = args.name.clone();
-        let request = engine.request(RenameContainerRequest { container, name });
-        let mut client = engine.client();
-        async move { client.rename_container(request).await }
+        engine
+            .rename_container(RenameContainerRequest { container, name })
+            .await
     };
     let containers = std::slice::from_ref(&args.container);
     for_each((global, &engine), Action::Edit, containers, call, |_, _| String::new()).await
@@ -316,15 +295,15 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         return Err(error.hint("provide at least one option, such as --memory 512m").into());
     }
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |container| {
-        let request = engine.request(UpdateContainerRequest {
-            container,
-            resources: resources.clone(),
-            restart,
-            unless_stopped,
-        });
-        let mut client = engine.client();
-        async move { client.update_container(request).await }
+    let call = async |container| {
+        engine
+            .update_container(UpdateContainerRequest {
+                container,
+                resources: resources.clone(),
+                restart,
+                unless_stopped,
+            })
+            .await
     };
     for_each((global, &engine), Action::Edit, &args.containers, call, name_line).await
 }
@@ -336,31 +315,18 @@ pub async fn top(global: &Global, args: &TopArgs) -> Outcome {
         container,
         options: args.options.clone(),
     };
-    let response = engine.client().top_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let rows = std::iter::once(&reply.titles).chain(reply.processes.iter().map(|process| &process.fields));
-    let rows: Vec<&Vec<String>> = rows.collect();
-    let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(String::len).max();
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().enumerate().map(|(index, cell)| {
-            let width = width(index).unwrap_or_default();
-            format!("{cell:<width$}")
-        });
-        let line: Vec<String> = cells.collect();
-        text.push_str(line.join("   ").trim_end());
-        text.push('\n');
-    }
-    output::emit(&text)?;
-    Ok(())
+    let reply = engine.top_container(request).await?;
+    let processes = reply.processes.into_iter().map(|process| process.fields);
+    Ok(output::emit(&output::columns(
+        std::iter::once(reply.titles).chain(processes),
+    ))?)
 }
 
 /// Lists a container's changed files.
 pub async fn diff(global: &Global, args: &SingleArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
-    let response = engine.client().diff_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.diff_container(request).await?;
     for item in &reply.items {
         let change = FileChange::from_proto(item.clone())?;
         let letter = match change.kind {
@@ -380,10 +346,9 @@ pub async fn diff(global: &Global, args: &SingleArgs) -> Outcome {
 pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
-    let response = engine.client().inspect_container(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.inspect_container(request).await?;
     let found = Container::from_proto(reply)?;
-    let mut table = Table::new(vec![Column::new("PORT"), Column::new("PUBLISHED")]);
+    let mut table = Table::new(&["PORT", "PUBLISHED"]);
     let mut lines = String::new();
     for port in &found.ports {
         let container_port = format!("{}/{}", port.target, port.protocol);
@@ -418,11 +383,9 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
             .into());
     }
     if global.output == Format::Table && !lines.is_empty() {
-        output::emit(&lines)?;
-        return Ok(());
+        return Ok(output::emit(&lines)?);
     }
-    output::list(global.output, &table, "no published ports")?;
-    Ok(())
+    global.print_list(&table, "no published ports")
 }
 
 /// Creates an image from a container's changes.
@@ -436,15 +399,12 @@ pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
         changes: args.change.clone(),
         pause: args.pause.unwrap_or(!args.no_pause),
     };
-    let response = match require_unqualified(global, &args.container) {
-        Ok(()) => {
-            let response = engine.client().commit_container(engine.request(request)).await;
-            response.map_err(|status| stream_problem(&status))
-        }
+    let reply = match require_unqualified(global, &args.container) {
+        Ok(()) => engine.commit_container(request).await,
         Err(error) => Err(error),
     };
-    let reply = match response {
-        Ok(response) => response.into_inner(),
+    let reply = match reply {
+        Ok(reply) => reply,
         Err(error) => {
             let text = instead((global, &engine), &Action::Commit, &args.container, error).await?;
             return Ok(output::emit(&text)?);

@@ -35,7 +35,7 @@ pub async fn run(global: &Global, args: &DoctorArgs) -> Outcome {
     let checks = check(&survey);
     let status = Status::worst(&checks);
     let json = json!({ "status": status, "checks": checks });
-    output::object(global.output, status.as_str(), &json, || render(&checks))?;
+    global.print(status.as_str(), &json, || render(&checks))?;
     if let Some(path) = &args.bundle {
         bundle::write(path, &client, &survey, &json).await?;
         output::note(&format!("wrote the support bundle {}", path.display()));

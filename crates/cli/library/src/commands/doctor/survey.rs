@@ -34,11 +34,7 @@ pub async fn collect(global: &Global, client: &Client, workloads: bool) -> Resul
         return Err(error);
     }
     if survey.has_quorum()
-        && let Ok(Ok(ca)) = tokio::time::timeout(
-            CA_TIMEOUT,
-            client.keys(&Empty {}, |mut keys, request| async move { keys.get_ca(request).await }),
-        )
-        .await
+        && let Ok(Ok(ca)) = tokio::time::timeout(CA_TIMEOUT, client.keys().get_ca(&Empty {})).await
     {
         survey.ca_rotation_started_at = (!ca.new_root.is_empty()).then_some(Timestamp(ca.started_at_ms));
     }

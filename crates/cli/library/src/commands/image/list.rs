@@ -14,7 +14,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::images::{familiar, short_digest};
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 // Arguments of `gantry image ls`.
 #[derive(Debug, Args)]
@@ -204,17 +204,14 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
             true => format!("{}\n", image.config_digest),
             false => format!("{}\n", short_id(image)),
         });
-        output::emit(&ids.collect::<String>())?;
-        return Ok(());
+        return Ok(output::emit(&ids.collect::<String>())?);
     }
     let nodes = client.node_names().await?;
     let table = table(&images, &tags, &nodes, (&requested, System.now()));
-    output::list(
-        global.output,
+    global.print_list(
         &table,
         "no images found; add one with `gantry image load` or `gantry image import`",
-    )?;
-    Ok(())
+    )
 }
 
 fn table(
@@ -223,15 +220,7 @@ fn table(
     nodes: &BTreeMap<NodeId, String>,
     (requested, now): (&Selector<'_>, Timestamp),
 ) -> Table {
-    let mut table = Table::new(vec![
-        Column::new("IMAGE"),
-        Column::new("DIGEST"),
-        Column::new("SIZE"),
-        Column::new("PLATFORM"),
-        Column::new("NODES"),
-        Column::new("CREATED"),
-        Column::wide("ID"),
-    ]);
+    let mut table = Table::new(&["IMAGE", "DIGEST", "SIZE", "PLATFORM", "NODES", "CREATED"]).wide(&["ID"]);
     for image in images {
         let mut json = json!(image);
         let tags: Vec<&str> = tags

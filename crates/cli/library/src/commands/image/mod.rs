@@ -9,19 +9,18 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, next_message};
 use gantry_model::{ApiError, ByteSize, ErrorCode, ImageReference};
 use gantry_proto::api::import_image_start::Format as Archive;
 use gantry_proto::api::{ExportImageRequest, ImportImageReply, ImportImageStart};
-use gantry_rpc::Idempotency;
 use serde_json::json;
 
 use crate::args::Global;
 use crate::complete;
-use crate::failure::{Failure, Outcome, file_error};
-use crate::operations::disk_usage;
-use crate::operations::images::{familiar, publish, remove_one};
+use crate::failure::{Outcome, file_error};
+use crate::operations::images::{self, familiar, publish};
 use crate::operations::upload::{self, Progress, upload};
+use crate::operations::{batch, disk_usage};
 use crate::output;
 use crate::terminal;
 
@@ -201,7 +200,7 @@ fn show(global: &Global, reply: &ImportImageReply) -> Outcome {
         .flat_map(|image| &image.references)
         .map(String::as_str)
         .collect();
-    output::object(global.output, &names.join("\n"), &json, || {
+    global.print(&names.join("\n"), &json, || {
         let line = |image: &gantry_proto::api::ImageInfo| {
             let names: Vec<String> = image.references.iter().map(|reference| familiar(reference)).collect();
             let names = names.join(", ");
@@ -213,8 +212,7 @@ fn show(global: &Global, reply: &ImportImageReply) -> Outcome {
             )
         };
         reply.images.iter().map(line).collect()
-    })?;
-    Ok(())
+    })
 }
 
 async fn save(global: &Global, args: SaveArgs) -> Outcome {
@@ -246,15 +244,10 @@ async fn receive(global: &Global, request: ExportImageRequest, to: Option<PathBu
         return Err(error.hint("use --to FILE, or redirect the output").into());
     }
     let client = Client::open(global).await?;
-    let mut stream = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.export_image(request).await }
-        })
-        .await?;
+    let mut stream = client.cluster().export_image(&request).await?;
     let mut file = to.as_deref().map(upload::create).transpose()?;
     let mut progress = Progress::new("received");
-    while let Some(chunk) = stream.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(chunk) = next_message(&mut stream).await? {
         progress.add(chunk.data.len());
         match (&mut file, &to) {
             (Some(file), Some(path)) => {
@@ -270,12 +263,8 @@ async fn receive(global: &Global, request: ExportImageRequest, to: Option<PathBu
 
 async fn remove(global: &Global, args: RemoveArgs) -> Outcome {
     let client = Client::open(global).await?;
-    let mut has_failed = false;
-    for image in args.images {
-        if let Err(failure) = remove_one(&client, image, args.force).await {
-            failure.report();
-            has_failed = true;
-        }
-    }
-    if has_failed { Err(Failure::REPORTED) } else { Ok(()) }
+    batch::for_each(&args.images, async |image: &str| {
+        images::remove(&client, image, args.force).await
+    })
+    .await
 }

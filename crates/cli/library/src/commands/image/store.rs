@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_env::{Env, System};
 use gantry_model::{ByteSize, DurationMs};
 use gantry_proto::api::{ImageRequest, PruneImagesRequest, TagImageRequest, VerifyImagesRequest};
@@ -13,7 +13,7 @@ use crate::complete;
 use crate::failure::{Failure, Outcome};
 use crate::operations::batch::inspect_each;
 use crate::operations::images::{self, fetch_details, publish};
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 use crate::prompt::confirm;
 
 /// Maximum length of the command in a table, as in Docker.
@@ -106,15 +106,8 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
     let request = ImageRequest {
         image: args.image.clone(),
     };
-    let response = engine.client().image_history(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let mut table = Table::new(vec![
-        Column::new("CREATED"),
-        Column::new("CREATED BY"),
-        Column::new("SIZE"),
-        Column::new("COMMENT"),
-        Column::wide("LAYER"),
-    ]);
+    let reply = engine.image_history(request).await?;
+    let mut table = Table::new(&["CREATED", "CREATED BY", "SIZE", "COMMENT"]).wide(&["LAYER"]);
     let now = System.now();
     for step in reply.items {
         let by = step.created_by.clone();
@@ -142,8 +135,7 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
         table.push(by, cells, json);
         table.add_docker(fields);
     }
-    output::list(global.output, &table, "the image has no history")?;
-    Ok(())
+    global.print_list(&table, "the image has no history")
 }
 
 fn shorten(text: &str) -> String {
@@ -161,8 +153,7 @@ pub async fn tag(global: &Global, args: &TagArgs) -> Outcome {
         source: args.image.clone(),
         reference: args.reference.clone(),
     };
-    let response = engine.client().tag_image(engine.request(request)).await;
-    response.map_err(|status| stream_problem(&status))?;
+    engine.tag_image(request).await?;
     publish::publish(global, &engine, std::slice::from_ref(&args.reference)).await?;
     Ok(())
 }
@@ -186,14 +177,12 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         dry_run: args.dry_run,
         of_cluster: args.dry_run && args.cluster,
     };
-    let mut client = engine.client();
     let mut freed = ByteSize(0);
     if args.all && !args.build_cache && !args.dry_run {
         // A node stores copies for the cluster, so an image with a cluster tag is removed from all nodes or from none.
         request.dry_run = true;
         request.of_cluster = true;
-        let response = client.prune_images(engine.request(request.clone())).await;
-        let unused = response.map_err(|status| stream_problem(&status))?.into_inner();
+        let unused = engine.prune_images(request.clone()).await?;
         if args.cluster {
             if images::remove_unused(global, unused.untagged).await? {
                 freed = ByteSize(unused.freed_bytes);
@@ -206,18 +195,11 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         request.dry_run = false;
         request.of_cluster = false;
     }
-    let response = if args.build_cache {
-        client.prune_build_cache(engine.request(request)).await
-    } else {
-        client.prune_images(engine.request(request)).await
+    let reply = match args.build_cache {
+        true => engine.prune_build_cache(request).await?,
+        false => engine.prune_images(request).await?,
     };
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let untagged = reply
-        .untagged
-        .iter()
-        .map(|name| format!("untagged {}\n", images::familiar(name)));
-    let deleted = reply.deleted.iter().map(|digest| format!("deleted {digest}\n"));
-    output::emit(&untagged.chain(deleted).collect::<String>())?;
+    output::emit(&images::removed_lines(&reply.untagged, &reply.deleted))?;
     let verb = if args.dry_run { "would be freed" } else { "freed" };
     freed += ByteSize(reply.freed_bytes);
     output::note(&format!("{freed} {verb}"));
@@ -228,8 +210,7 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
 pub async fn verify(global: &Global, args: &VerifyArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     let request = VerifyImagesRequest { repair: args.repair };
-    let response = engine.client().verify_images(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.verify_images(request).await?;
     for finding in &reply.items {
         let kind = finding
             .problem()

@@ -15,7 +15,7 @@ use crate::args::Global;
 use crate::failure::{Failure, Outcome};
 use crate::operations::provision::machine::{InstallArgs, Machine};
 use crate::operations::provision::ssh::Destination;
-use crate::output::{self, Column, Table};
+use crate::output::Table;
 
 // Arguments of `gantry node add`.
 #[derive(Debug, Args)]
@@ -67,7 +67,7 @@ pub async fn run(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
         Context::from_status(&status).update_servers(&Config::from(global));
     }
     members.sort_by(|a, b| a.machine.cmp(&b.machine));
-    let mut table = Table::new(["MACHINE", "ROLE", "ID", "RESULT"].map(Column::new).into());
+    let mut table = Table::new(&["MACHINE", "ROLE", "ID", "RESULT"]);
     for Member {
         machine,
         role,
@@ -79,7 +79,7 @@ pub async fn run(global: &Global, client: &Client, args: &AddArgs) -> Outcome {
         let id = id.unwrap_or_default();
         table.push(id.clone(), [machine, role.to_string(), id, result.to_string()], json);
     }
-    output::list(global.output, &table, "no machine was added")?;
+    global.print_list(&table, "no machine was added")?;
     outcome
 }
 
@@ -145,10 +145,9 @@ pub(super) async fn include_in_ingress(client: &Client, node: &str) -> Result<()
         ..UpdateNodeRequest::default()
     };
     client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.update_node(request).await }
-        })
+        .cluster()
+        .with(Idempotency::Idempotent)
+        .update_node(&request)
         .await?;
     Ok(())
 }

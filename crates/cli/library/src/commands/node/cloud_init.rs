@@ -42,7 +42,7 @@ pub async fn run(global: &Global, client: &Client, args: &CloudInitArgs) -> Outc
     let servers = Context::from_status(&client.status().await?).servers;
     let secret = tokens::create_single_use(client, Role::Agent, args.ttl).await?;
     let data = user_data(args, &servers, &secret);
-    output::object(global.output, "cloud-config", &data, || {
+    global.print("cloud-config", &data, || {
         format!("#cloud-config\n{}", yaml::to_yaml(&data))
     })?;
     output::note(&format!(

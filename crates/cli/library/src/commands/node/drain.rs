@@ -6,9 +6,8 @@ use clap::Args;
 use gantry_client::Client;
 use gantry_model::{ApiError, DurationMs, ErrorCode, plural};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
-use gantry_rpc::Idempotency;
 
-use crate::failure::{Failure, Outcome, render};
+use crate::failure::{self, Failure, Outcome};
 use crate::output::{self, style};
 
 /// Interval between polls of a node.
@@ -50,7 +49,7 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
         }
     }
     for reply in last.iter().filter(|reply| !is_drained(reply)) {
-        output::note(render(&timeout_error(reply, timeout), style::on_stderr()).trim_end());
+        failure::print(&timeout_error(reply, timeout));
     }
     Err(Failure::REPORTED)
 }
@@ -88,12 +87,7 @@ async fn explain_node(client: &Client, node: &str) -> Result<ExplainReply, ApiEr
         node: node.to_string(),
         ..ExplainRequest::default()
     };
-    client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.explain(request).await }
-        })
-        .await
+    client.cluster().explain(&request).await
 }
 
 fn is_drained(reply: &ExplainReply) -> bool {

@@ -20,7 +20,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::deploy::plan;
-use crate::output::{self, Column, InspectedObject, Table, age};
+use crate::output::{self, InspectedObject, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -161,30 +161,21 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 async fn list(global: &Global, client: &Client) -> Outcome {
     let nodes = client.nodes().await?;
     let table = table(nodes, System.now());
-    output::list(
-        global.output,
-        &table,
-        "no nodes found; add one with `gantry node add USER@HOST`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no nodes found; add one with `gantry node add USER@HOST`")
 }
 
 fn table(nodes: Vec<Node>, now: Timestamp) -> Table {
-    let mut table = Table::new(vec![
-        Column::new("ID"),
-        Column::new("NAME"),
-        Column::new("STATUS"),
-        Column::new("AVAILABILITY"),
-        Column::new("ADDRESS"),
-        Column::new("CPU"),
-        Column::new("MEMORY"),
-        Column::new("VERSION"),
-        Column::wide("SUBNET"),
-        Column::wide("PLATFORM"),
-        Column::wide("KERNEL"),
-        Column::wide("LABELS"),
-        Column::wide("JOINED"),
-    ]);
+    let mut table = Table::new(&[
+        "ID",
+        "NAME",
+        "STATUS",
+        "AVAILABILITY",
+        "ADDRESS",
+        "CPU",
+        "MEMORY",
+        "VERSION",
+    ])
+    .wide(&["SUBNET", "PLATFORM", "KERNEL", "LABELS", "JOINED"]);
     for node in nodes {
         let labels: Vec<String> = node
             .labels
@@ -232,8 +223,7 @@ async fn inspect(global: &Global, client: &Client, args: &NodeArgs) -> Outcome {
             docker: serde_json::Value::Null,
         });
     }
-    output::inspect(global.output, &found)?;
-    Ok(())
+    Ok(output::inspect(global.output, &found)?)
 }
 
 fn request(node: &str, availability: Option<Availability>) -> UpdateNodeRequest {
@@ -251,12 +241,7 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
     } else {
         Idempotency::NonIdempotent
     };
-    let reply = client
-        .call(repeat, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.update_node(request).await }
-        })
-        .await?;
+    let reply = client.cluster().with(repeat).update_node(&request).await?;
     let node = Node::from_proto(reply).map_err(ApiError::from)?;
     let result = match node.availability {
         _ if request.availability.is_none() => "updated",
@@ -264,8 +249,7 @@ async fn update(client: &Client, request: UpdateNodeRequest) -> Outcome {
         Availability::Pause => "is paused",
         Availability::Drain => "is draining",
     };
-    output::emit(&format!("node {} {result}\n", node.name))?;
-    Ok(())
+    Ok(output::emit(&format!("node {} {result}\n", node.name))?)
 }
 
 async fn set_availability(client: &Client, args: &NodeArgs, availability: Availability) -> Outcome {
@@ -285,12 +269,7 @@ async fn change_servers(client: &Client, args: &NodeArgs, action: Action) -> Out
             server,
             ..ChangeServerRequest::default()
         };
-        client
-            .call(Idempotency::NonIdempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.change_server(request).await }
-            })
-            .await?;
+        client.cluster().change_server(&request).await?;
         output::emit(&format!("{}\n", node.name))?;
     }
     Ok(())
@@ -298,11 +277,7 @@ async fn change_servers(client: &Client, args: &NodeArgs, action: Action) -> Out
 
 async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
     let host = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_string();
-    let status = client
-        .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.cluster_status(gantry_proto::api::Empty {}).await
-        })
-        .await?;
+    let status = client.cluster().cluster_status(&gantry_proto::api::Empty {}).await?;
     let found = status
         .servers
         .iter()
@@ -342,12 +317,7 @@ async fn remove(client: &Client, args: &RemoveArgs) -> Outcome {
             force: args.force,
             abandon_volumes: args.abandon_volumes,
         };
-        client
-            .call(Idempotency::NonIdempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.remove_node(request).await }
-            })
-            .await?;
+        client.cluster().remove_node(&request).await?;
         output::emit(&format!("{node} removed\n"))?;
     }
     output::note(

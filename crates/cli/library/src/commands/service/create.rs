@@ -9,7 +9,6 @@ use gantry_env::{FreshIds, System};
 use gantry_model::ApiError;
 use gantry_proto::Convert;
 use gantry_proto::api::ApplyRequest;
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use super::options::ServiceOptions;
@@ -62,7 +61,6 @@ struct Unsupported;
 impl UnsupportedSet for Unsupported {
     const OPTIONS: &'static [(&'static str, &'static str, &'static str)] =
         &[("credential-spec", "only applies to Windows", "remove the option")];
-    const FLAGS: &'static [&'static str] = &[];
 }
 
 /// Creates the service and prints its ID.
@@ -83,11 +81,7 @@ pub async fn run(global: &Global, client: &Client, args: &CreateArgs) -> Outcome
         create_only: true,
         ..ApplyRequest::default()
     };
-    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.apply(request).await }
-    });
-    let reply = reply.await?;
+    let reply = client.cluster().apply(&request).await?;
     output::emit(&format!("{}\n", client.service(&namespace, &name).await?.id))?;
     let wait = WaitArgs::unless_detached(args.detach).quiet(args.quiet);
     follow::wait_for_apply(client, &wait, &namespace, &[name], reply.revision).await

@@ -15,7 +15,6 @@ use gantry_model::object::{Service, ServiceStatus};
 use gantry_proto::api::{
     DeleteServicesRequest, RollbackServiceRequest, ScaleServiceRequest, ServiceRequest, UpdateServiceRequest,
 };
-use gantry_rpc::Idempotency;
 
 use self::rollout::{PromoteArgs, RolloutArgs};
 use crate::args::Global;
@@ -28,7 +27,7 @@ use crate::operations::services::{
     self, ListArgs, ServiceArg, mode, replica_counts, report_change, select, with_status,
 };
 use crate::operations::{deploy, names};
-use crate::output::{self, Column, InspectedObject, Table, age};
+use crate::output::{self, InspectedObject, Table, age};
 use crate::values::scale;
 
 #[derive(Debug, Subcommand)]
@@ -175,27 +174,12 @@ async fn list(global: &Global, client: &Client, args: &ListArgs) -> Outcome {
         return Ok(output::emit(&ids)?);
     }
     let table = table(services, System.now());
-    output::list(
-        global.output,
-        &table,
-        "no services found; create one with `gantry apply`",
-    )?;
-    Ok(())
+    global.print_list(&table, "no services found; create one with `gantry apply`")
 }
 
 fn table(services: Vec<(Service, Option<ServiceStatus>)>, now: Timestamp) -> Table {
-    let mut table = Table::new(vec![
-        Column::new("NAME"),
-        Column::new("MODE"),
-        Column::new("REPLICAS"),
-        Column::new("IMAGE"),
-        Column::new("PORTS"),
-        Column::new("ROLLOUT"),
-        Column::wide("ID"),
-        Column::wide("REVISION"),
-        Column::wide("ADDRESS"),
-        Column::wide("UPDATED"),
-    ]);
+    let mut table = Table::new(&["NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "ROLLOUT"])
+        .wide(&["ID", "REVISION", "ADDRESS", "UPDATED"]);
     for (service, status) in services {
         let ports: Vec<String> = service.ports.iter().map(ToString::to_string).collect();
         let vips: BTreeSet<String> = service
@@ -236,8 +220,7 @@ async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcom
             docker: serde_json::Value::Null,
         });
     }
-    output::inspect(global.output, &found)?;
-    Ok(())
+    Ok(output::inspect(global.output, &found)?)
 }
 
 /// Removes nothing unless all names are valid.
@@ -274,12 +257,7 @@ async fn scale_all(global: &Global, client: &Client, args: &ScaleArgs) -> Outcom
             replicas: *replicas,
             until_apply: false,
         };
-        let reply = client
-            .call(Idempotency::Idempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.scale_service(request).await }
-            })
-            .await?;
+        let reply = client.cluster().scale_service(&request).await?;
         changed.push(report_change(&reply, &format!("scaled to {replicas}"))?);
     }
     wait_for(client, &args.wait, &changed).await
@@ -296,12 +274,7 @@ async fn update(global: &Global, client: &Client, args: UpdateArgs) -> Outcome {
         constraints_add: args.constraint_add,
         constraints_remove: args.constraint_rm,
     };
-    let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.update_service(request).await }
-        })
-        .await?;
+    let reply = client.cluster().update_service(&request).await?;
     let changed = report_change(&reply, "updated")?;
     wait_for(client, &args.wait, &[changed]).await
 }
@@ -313,12 +286,7 @@ async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outc
         service,
         to_revision: args.to.unwrap_or_default(),
     };
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.rollback_service(request).await }
-        })
-        .await?;
+    let reply = client.cluster().rollback_service(&request).await?;
     let changed = report_change(&reply, "rolling back")?;
     wait_for(client, &args.wait, &[changed]).await
 }
@@ -332,12 +300,7 @@ async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcom
             service,
             stop_timeout_seconds: None,
         };
-        let reply = client
-            .call(Idempotency::NonIdempotent, |mut cluster| {
-                let request = request.clone();
-                async move { cluster.restart_service(request).await }
-            })
-            .await?;
+        let reply = client.cluster().restart_service(&request).await?;
         changed.push(report_change(&reply, "restarting")?);
     }
     wait_for(client, &args.wait, &changed).await
@@ -348,13 +311,7 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
     let service = client.service(&namespace, &name).await?;
     let revisions = client.revisions(&service).await?;
     let now = System.now();
-    let mut table = Table::new(vec![
-        Column::new("REVISION"),
-        Column::new("AGE"),
-        Column::new("IMAGE"),
-        Column::new("CAUSE"),
-        Column::wide("DIGEST"),
-    ]);
+    let mut table = Table::new(&["REVISION", "AGE", "IMAGE", "CAUSE"]).wide(&["DIGEST"]);
     for revision in revisions.iter().rev() {
         let current = if revision.number == service.revision {
             " (current)"
@@ -371,8 +328,7 @@ async fn history(global: &Global, client: &Client, args: &ServiceArg) -> Outcome
         ];
         table.push(revision.number.to_string(), cells, serde_json::json!(revision));
     }
-    output::list(global.output, &table, "no revisions found")?;
-    Ok(())
+    global.print_list(&table, "no revisions found")
 }
 
 // Arguments of `gantry service ps`.

@@ -5,7 +5,6 @@ use gantry_client::Client;
 use gantry_model::object::Service;
 use gantry_proto::api::ControlRolloutRequest;
 use gantry_proto::api::control_rollout_request::Action;
-use gantry_rpc::Idempotency;
 
 use crate::args::Global;
 use crate::failure::{Failure, Outcome};
@@ -71,11 +70,6 @@ async fn send_action(
         action: action.into(),
     };
     // Not idempotent: a repeated promote would complete two stages.
-    let reply = client
-        .call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.control_rollout(request).await }
-        })
-        .await?;
+    let reply = client.cluster().control_rollout(&request).await?;
     services::report_change(&reply, done)
 }

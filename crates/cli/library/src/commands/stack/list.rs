@@ -18,7 +18,7 @@ use crate::failure::Outcome;
 use crate::filter::Filters;
 use crate::operations::replicas;
 use crate::operations::services::{self, ListArgs};
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 // Arguments of `gantry stack ps`.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub struct PsArgs {
 
 /// Lists the namespaces that have services.
 pub async fn stacks(global: &Global, client: &Client) -> Outcome {
-    let mut table = Table::new(["NAME", "SERVICES"].map(Column::new).into());
+    let mut table = Table::new(&["NAME", "SERVICES"]);
     let namespaces = client.namespaces(&global.namespace()).await?;
     for namespace in namespaces.iter().filter(|namespace| namespace.services > 0) {
         let json = json!({ "name": namespace.name, "services": namespace.services });
@@ -61,11 +61,7 @@ pub async fn stacks(global: &Global, client: &Client) -> Outcome {
 
 /// Lists the services of a stack.
 pub async fn services(global: &Global, client: &Client, stack: &str, args: &ListArgs) -> Outcome {
-    let mut table = Table::new(
-        ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"]
-            .map(Column::new)
-            .into(),
-    );
+    let mut table = Table::new(&["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"]);
     for (service, status) in services::select(client, stack, args).await? {
         let counts = status.as_ref().map(|status| status.replicas).unwrap_or_default();
         let name = format!("{stack}_{}", service.name);
@@ -109,7 +105,7 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
     let names: BTreeMap<_, _> = nodes.iter().map(|node| (node.id, node.name.clone())).collect();
     let down = nodes.iter().filter(|node| node.status == NodeStatus::Down);
     let down_since: BTreeMap<_, _> = down.map(|node| (node.id, node.status_since)).collect();
-    let titles = [
+    let mut table = Table::new(&[
         "ID",
         "NAME",
         "IMAGE",
@@ -118,8 +114,7 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
         "CURRENT STATE",
         "ERROR",
         "PORTS",
-    ];
-    let mut table = Table::new(titles.map(Column::new).into());
+    ]);
     let now = System.now();
     for replica in replicas {
         let name = format!("{}_{}", args.stack, replicas::short_name(&replica, &names));

@@ -186,7 +186,5 @@ fn report(global: &Global, stack: &str, changes: &[Change]) -> Outcome {
         format!("{verb} {} {stack}_{}\n", kind_name(change), change.name)
     };
     let json = json!({ "namespace": stack, "changes": changes_json(changes) });
-    Ok(output::object(global.output, stack, &json, || {
-        changes.iter().map(line).collect()
-    })?)
+    global.print(stack, &json, || changes.iter().map(line).collect())
 }

@@ -18,7 +18,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::names;
 use crate::operations::volumes::short_id;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 // A volume of a service.
 #[derive(Debug, Args)]
@@ -112,7 +112,7 @@ pub async fn back_up(global: &Global, args: &BackupArgs) -> Outcome {
         let added = ByteSize(snapshot.added_bytes);
         format!("volume {volume}: saved snapshot {id} with {files}, {size} ({added} added)\n{verified}")
     };
-    Ok(output::object(global.output, &snapshot.id, &json, text)?)
+    global.print(&snapshot.id, &json, text)
 }
 
 /// Lists the snapshots of a volume, oldest first.
@@ -125,8 +125,7 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
         ..VolumeBackupRequest::default()
     };
     let snapshots = client.volume_snapshots(request).await?;
-    let titles = ["ID", "TIME", "AGE", "FILES", "SIZE", "ADDED", "VOLUME UID"];
-    let mut table = Table::new(titles.map(Column::new).into());
+    let mut table = Table::new(&["ID", "TIME", "AGE", "FILES", "SIZE", "ADDED", "VOLUME UID"]);
     let now = System.now();
     for snapshot in &snapshots {
         let taken_at = Timestamp(snapshot.taken_at_ms);
@@ -141,7 +140,7 @@ pub async fn list(global: &Global, args: &VolumeArgs) -> Outcome {
         ];
         table.push(&snapshot.id, cells, to_json(snapshot));
     }
-    Ok(output::list(global.output, &table, "no snapshots found")?)
+    global.print_list(&table, "no snapshots found")
 }
 
 /// Replaces a volume with a snapshot.
@@ -179,7 +178,7 @@ pub async fn promote(global: &Global, args: &ReplaceArgs) -> Outcome {
         force: args.force,
     };
     let client = Client::open(global).await?;
-    let mut reply = client.promote_volume(&request).await?;
+    let mut reply = client.cluster().promote_volume(&request).await?;
     if !args.detach {
         reply = follow(&client, reply).await?;
     }
@@ -208,7 +207,7 @@ fn print(global: &Global, reply: &VolumeMoveReply, origin: &str) -> Outcome {
             copies.join(", ")
         )
     };
-    Ok(output::object(global.output, &id.to_string(), &json!(current), text)?)
+    global.print(&id.to_string(), &json!(current), text)
 }
 
 /// `taken 3m ago (2026-11-23T10:45:16.123Z)`.

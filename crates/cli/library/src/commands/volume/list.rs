@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::operations::volumes::{self, fetch, fetch_all};
-use crate::output::{self, Column, Format, Table, age};
+use crate::output::{self, Format, Table, age};
 
 /// The status of a volume whose replicas wait for a choice.
 const DISPUTED: &str = "disputed";
@@ -88,11 +88,7 @@ fn is_for_script(global: &Global, args: &ListArgs) -> bool {
 
 /// Lists the retired copies among `volumes`.
 fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
-    let mut table = Table::new(
-        ["VOLUME", "NODE", "STATUS", "SIZE", "EXPIRES", "COPY"]
-            .map(Column::new)
-            .into(),
-    );
+    let mut table = Table::new(&["VOLUME", "NODE", "STATUS", "SIZE", "EXPIRES", "COPY"]);
     let prefix = global
         .namespace
         .as_ref()
@@ -119,7 +115,7 @@ fn list_deleted(global: &Global, mut volumes: Vec<Volume>) -> Outcome {
         ];
         table.push(&copy.name, cells, json);
     }
-    Ok(output::list(global.output, &table, "no deleted volumes found")?)
+    global.print_list(&table, "no deleted volumes found")
 }
 
 async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
@@ -147,7 +143,7 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
         Some(node) => format!("no volumes found on node {node}"),
         None => "no volumes found on this node; use --node to list those of another".to_string(),
     };
-    Ok(output::list(global.output, &table, &if_empty)?)
+    global.print_list(&table, &if_empty)
 }
 
 async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summaries: &[VolumeSummary]) -> Outcome {
@@ -167,7 +163,7 @@ async fn list_cluster(global: &Global, args: &ListArgs, client: &Client, summari
         Entry::Disputed(_) => true,
     });
     let table = table(entries, args.size, true, System.now());
-    Ok(output::list(global.output, &table, "no volumes found")?)
+    global.print_list(&table, "no volumes found")
 }
 
 /// Returns the name on the node, or for the anonymous volumes of a slot, what their names have before the last dot.
@@ -212,21 +208,15 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
 }
 
 fn table(entries: Vec<Entry<'_>>, has_sizes: bool, is_cluster: bool, now: Timestamp) -> Table {
-    let column = |title, is_shown| match is_shown {
-        true => Column::new(title),
-        false => Column::wide(title),
-    };
-    let mut table = Table::new(vec![
-        Column::new("NAME"),
-        column("NODE", is_cluster),
-        column("SIZE", has_sizes || is_cluster),
-        column("STATUS", is_cluster),
-        column("LAST BACKUP", is_cluster),
-        column("STANDBY", is_cluster),
-        Column::new("MOUNTED BY"),
-        Column::new("CREATED"),
-        Column::wide("PATH"),
-    ]);
+    let mut table = Table::new(&["NAME"])
+        .column("NODE", is_cluster)
+        .column("SIZE", has_sizes || is_cluster)
+        .column("STATUS", is_cluster)
+        .column("LAST BACKUP", is_cluster)
+        .column("STANDBY", is_cluster)
+        .column("MOUNTED BY", true)
+        .column("CREATED", true)
+        .wide(&["PATH"]);
     for entry in entries {
         push(&mut table, &entry, now);
     }

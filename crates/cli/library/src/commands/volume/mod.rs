@@ -6,7 +6,7 @@ mod recover;
 mod relocate;
 
 use clap::{Args, Subcommand};
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_model::ByteSize;
 use gantry_model::container::Volume;
 use gantry_proto::Convert;
@@ -14,7 +14,7 @@ use gantry_proto::api::{CreateVolumeRequest, PruneVolumesRequest, RemoveVolumeRe
 
 use crate::args::{Global, NodeArgs, ShortFormat};
 use crate::failure::Outcome;
-use crate::operations::batch::{for_each_container, inspect_each, name_line};
+use crate::operations::batch::{self, inspect_each};
 use crate::operations::volumes::{RECOVERY_NOTE, fetch_details, note_unverified};
 use crate::output;
 use crate::prompt::confirm;
@@ -148,11 +148,9 @@ async fn create(global: &Global, args: &CreateArgs) -> Outcome {
         labels: labels(&args.label)?.into_iter().collect(),
         options: labels(&args.options)?.into_iter().collect(),
     };
-    let response = engine.client().create_volume(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.create_volume(request).await?;
     let created = Volume::from_proto(reply)?;
-    output::emit(&format!("{}\n", created.name))?;
-    Ok(())
+    Ok(output::emit(&format!("{}\n", created.name))?)
 }
 
 async fn inspect(global: &Global, args: &NamesArgs) -> Outcome {
@@ -162,16 +160,15 @@ async fn inspect(global: &Global, args: &NamesArgs) -> Outcome {
 
 async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
-    let call = |name| {
-        let request = engine.request(RemoveVolumeRequest {
-            name,
+    batch::for_each(&args.volumes, async |name: &str| {
+        let request = RemoveVolumeRequest {
+            name: name.to_string(),
             force: args.force,
             now: args.now,
-        });
-        let mut client = engine.client();
-        async move { client.remove_volume(request).await }
-    };
-    for_each_container(&args.volumes, call, name_line).await
+        };
+        engine.remove_volume(request).await.map(|_| format!("{name}\n"))
+    })
+    .await
 }
 
 async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
@@ -188,8 +185,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         all: args.all,
         now: args.now,
     };
-    let response = engine.client().prune_volumes(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.prune_volumes(request).await?;
     for removed in &reply.removed {
         output::emit(&format!("{removed}\n"))?;
     }

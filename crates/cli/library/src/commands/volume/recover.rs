@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine};
 use gantry_env::{Env, System};
 use gantry_model::container::Volume;
 use gantry_model::spec::is_anonymous_volume;
@@ -19,7 +19,7 @@ use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::names;
 use crate::operations::volumes::{self, expiry, original};
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 /// Copies on different nodes that were deleted within this time count as deleted together.
 const SIMULTANEOUS_SECONDS_MAX: u64 = 10;
@@ -69,18 +69,13 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
         force: args.force,
     };
     let client = Client::open(global).await?;
-    let reply = client.adopt_volume(&request).await?;
+    let reply = client.cluster().adopt_volume(&request).await?;
     if args.empty || reply.is_confirmed {
         let text = || match args.empty {
             true => format!("volume {}: its replicas start on a new, empty volume\n", args.volume),
             false => format!("volume {}: its replicas start on node {}\n", args.volume, request.node),
         };
-        return Ok(output::object(
-            global.output,
-            &args.volume,
-            &json!({ "name": args.volume }),
-            text,
-        )?);
+        return global.print(&args.volume, &json!({ "name": args.volume }), text);
     }
     let Some(mut started) = reply.started.clone() else {
         return list_copies(global, &args.volume, &reply);
@@ -99,16 +94,11 @@ pub async fn adopt(global: &Global, args: &AdoptArgs) -> Outcome {
         ),
         false => format!("{}: adopting the copy on node {}\n", current.transfer, started.target),
     };
-    Ok(output::object(
-        global.output,
-        &current.id().to_string(),
-        &json!(current),
-        text,
-    )?)
+    global.print(&current.id().to_string(), &json!(current), text)
 }
 
 fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outcome {
-    let titles = [
+    let mut table = Table::new(&[
         "COPY",
         "NODE",
         "STATUS",
@@ -116,8 +106,7 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
         "GENERATION",
         "LAST STARTED OR RETIRED",
         "SIZE",
-    ];
-    let mut table = Table::new(titles.map(Column::new).into());
+    ]);
     let now = System.now();
     for summary in &reply.copies {
         let copy = VolumeCopy::from_proto(summary.copy.clone())?;
@@ -148,7 +137,7 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
         ];
         table.push(&summary.name, cells, json);
     }
-    output::list(global.output, &table, "no node has reported a copy")?;
+    global.print_list(&table, "no node has reported a copy")?;
     if let Some(reason) = reply.dispute.split(';').next().filter(|reason| !reason.is_empty()) {
         output::note(&format!(
             "no replica starts on the volume: {reason}; first start any node that is missing"
@@ -195,11 +184,10 @@ pub async fn undelete(global: &Global, args: &UndeleteArgs) -> Outcome {
             args.node.name()
         };
         let engine = Engine::open(global, node).await?;
-        let request = engine.request(VolumeRequest {
+        let request = VolumeRequest {
             name: copy.name.clone(),
-        });
-        let response = engine.client().undelete_volume(request).await;
-        let volume = response.map_err(|status| stream_problem(&status))?.into_inner();
+        };
+        let volume = engine.undelete_volume(request).await?;
         output::emit(&format!(
             "volume {}: recovered on node {} from {}\n",
             volume.name, volume.node, copy.name

@@ -50,7 +50,7 @@ pub async fn run(global: &Global, args: &MoveArgs) -> Outcome {
     let (namespace, volume) = names::volume(global, &args.volume)?;
     let Some(node) = args.node.clone() else {
         let request = CancelVolumeMoveRequest { namespace, volume };
-        return print(global, &client.cancel_volume_move(&request).await?);
+        return print(global, &client.cluster().cancel_volume_move(&request).await?);
     };
     let request = MoveVolumeRequest {
         namespace,
@@ -58,7 +58,7 @@ pub async fn run(global: &Global, args: &MoveArgs) -> Outcome {
         node,
         rate_limit_bytes: args.rate.map(|rate| rate.0),
     };
-    let started = client.move_volume(&request).await?;
+    let started = client.cluster().move_volume(&request).await?;
     match args.detach {
         true => print(global, &started),
         false => print(global, &follow(&client, started).await?),
@@ -119,10 +119,5 @@ fn print(global: &Global, reply: &VolumeMoveReply) -> Outcome {
         MovePhase::Aborted | MovePhase::Standby => format!("{what}: kept on node {source}\n"),
         _ => format!("{what}: moving from node {source} to node {target}\n"),
     };
-    Ok(output::object(
-        global.output,
-        &current.id().to_string(),
-        &json!(current),
-        text,
-    )?)
+    global.print(&current.id().to_string(), &json!(current), text)
 }

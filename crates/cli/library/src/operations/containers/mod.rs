@@ -5,7 +5,7 @@ pub mod docker;
 use std::net::SocketAddr;
 
 use clap::Args;
-use gantry_client::{Engine, stream_problem};
+use gantry_client::Engine;
 use gantry_env::{Env, System};
 use gantry_model::container::{Container, ContainerState, ContainerStatus};
 use gantry_model::{ApiError, Timestamp};
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Column, Table, age};
+use crate::output::{self, Table, age};
 
 /// Maximum length of the command in a table, as in Docker.
 const COMMAND_WIDTH: usize = 20;
@@ -72,16 +72,14 @@ impl ListOptions {
 pub async fn show(global: &Global, engine: &Engine, all: bool, options: &ListOptions) -> Outcome {
     let table = table(engine, all, options).await?;
     if options.quiet {
-        output::emit(&table.first_column())?;
-        return Ok(());
+        return Ok(output::emit(&table.first_column())?);
     }
     let if_empty = match () {
         () if !options.filter.is_empty() => "no containers match the filter",
         () if all => "no containers found",
         () => "no running containers; use -a to show all containers",
     };
-    output::list(global.output, &table, if_empty)?;
-    Ok(())
+    global.print_list(&table, if_empty)
 }
 
 /// Returns the standalone containers of a node, newest first.
@@ -91,23 +89,12 @@ pub async fn table(engine: &Engine, all: bool, options: &ListOptions) -> Result<
         filters: options.filter.clone(),
         sizes: options.size,
     };
-    let response = engine.client().list_containers(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
-    let mut columns = vec![
-        Column::new("ID"),
-        Column::new("NAME"),
-        Column::new("IMAGE"),
-        Column::new("COMMAND"),
-        Column::new("STATUS"),
-        Column::new("PORTS"),
-        Column::wide("NODE"),
-        Column::wide("ADDRESS"),
-        Column::wide("CREATED"),
-    ];
+    let reply = engine.list_containers(request).await?;
+    let mut table =
+        Table::new(&["ID", "NAME", "IMAGE", "COMMAND", "STATUS", "PORTS"]).wide(&["NODE", "ADDRESS", "CREATED"]);
     if options.size {
-        columns.push(Column::new("SIZE"));
+        table = table.column("SIZE", true);
     }
-    let mut table = Table::new(columns);
     let now = System.now();
     let count = if options.latest {
         1

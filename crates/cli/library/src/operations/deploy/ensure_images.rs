@@ -17,7 +17,6 @@ use gantry_model::spec::{Application, BuildSpec, DataSpec, ServiceSpec};
 use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, Name};
 use gantry_proto::api::Empty;
 use gantry_registry_client::DockerConfig;
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use crate::args::{Global, pull_policy};
@@ -330,11 +329,7 @@ async fn cluster_registries(client: &Client, application: &Application) -> Resul
     if !has_registry_port {
         return Ok(BTreeSet::new());
     }
-    let status = client
-        .call(Idempotency::Idempotent, |mut cluster| async move {
-            cluster.cluster_status(Empty {}).await
-        })
-        .await?;
+    let status = client.cluster().cluster_status(&Empty {}).await?;
     Ok(status.servers.into_iter().map(|server| server.address).collect())
 }
 

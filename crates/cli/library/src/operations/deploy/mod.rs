@@ -11,7 +11,6 @@ use gantry_client::Client;
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest};
-use gantry_rpc::Idempotency;
 
 use self::binds::Binds;
 use self::ensure_images::{ImageArgs, Step};
@@ -87,11 +86,7 @@ pub async fn request_deletion(
     if request.volumes {
         require_node_access(client).await?;
     }
-    let reply = client.call(Idempotency::NonIdempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.delete(request).await }
-    });
-    reply.await
+    client.cluster().delete(request).await
 }
 
 /// Fails if the caller may not delete volumes.

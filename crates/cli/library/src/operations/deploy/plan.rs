@@ -12,7 +12,7 @@ use super::ensure_images::Step;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::changes::{changes_json, changes_text};
-use crate::output::{self, Column, Table};
+use crate::output::{self, Table};
 
 /// The rate per second that estimates of copy times assume: about that of gigabit Ethernet.
 const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
@@ -31,7 +31,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
     }
     request.application = Some(application.to_proto());
     let removes_nodes = !request.without_nodes.is_empty();
-    let reply = client.plan(request).await?;
+    let reply = client.cluster().plan(&request).await?;
     let namespace = application.namespace.to_string();
     let placements: Vec<Value> = reply.placements.iter().map(placement_json).collect();
     let json = json!({
@@ -40,7 +40,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
         "headroom": reply.headroom.iter().map(headroom_json).collect::<Vec<_>>(), "node_removal": impacts_json(&reply.removal_impacts),
         "volume_moves": moves_json(&reply.volume_moves),
     });
-    output::object(global.output, &namespace, &json, || {
+    global.print(&namespace, &json, || {
         let mut text = steps_text(&steps, &binds) + &plan_text(&namespace, &reply);
         text.push_str(&headroom_text(&reply.headroom));
         if removes_nodes {
@@ -49,8 +49,7 @@ pub async fn preview(global: &Global, prepared: Prepared, mut request: PlanReque
             text.push_str(&moves_text(&reply.volume_moves));
         }
         text
-    })?;
-    Ok(())
+    })
 }
 
 /// Returns which volumes a drain of these nodes leaves behind and what their services start on, how much data it copies, and
@@ -67,7 +66,7 @@ pub async fn drain_notes(
         without_nodes: nodes.to_vec(),
         ..PlanRequest::default()
     };
-    let reply = client.plan(request).await?;
+    let reply = client.cluster().plan(&request).await?;
     let staying = reply.volume_moves.iter().filter(|planned| planned.target.is_empty());
     let mut notes: Vec<String> = staying.map(staying_text).collect();
     if reply.removal_impacts.iter().any(|impact| impact.losing_volumes > 0) {
@@ -112,11 +111,7 @@ pub fn moves_text(moves: &[PlannedVolumeMove]) -> String {
     if moves.is_empty() {
         return String::new();
     }
-    let mut table = Table::new(
-        ["VOLUMES", "SIZE", "NODE", "DRAINED TO", "REASON"]
-            .map(Column::new)
-            .into(),
-    );
+    let mut table = Table::new(&["VOLUMES", "SIZE", "NODE", "DRAINED TO", "REASON"]);
     for volume_move in moves {
         let size = (volume_move.size_bytes > 0).then(|| ByteSize(volume_move.size_bytes).to_string());
         let names = volume_move.volumes.join(", ");
@@ -147,11 +142,10 @@ fn staying_text(staying: &PlannedVolumeMove) -> String {
 fn print_steps_only(global: &Global, namespace: &Name, steps: &[Step], binds: &Binds) -> Outcome {
     let images: Vec<Value> = steps.iter().map(Step::json).collect();
     let json = json!({ "namespace": namespace, "images": images, "bind_mounts": binds.notes });
-    output::object(global.output, namespace.as_str(), &json, || {
+    global.print(namespace.as_str(), &json, || {
         let rest = "the changes can be planned once the cluster has these images\n";
         format!("{}{rest}", steps_text(steps, binds))
-    })?;
-    Ok(())
+    })
 }
 
 /// Formats one line per image to build or pull, and per project-relative bind source.
@@ -188,12 +182,7 @@ fn plan_text(namespace: &str, reply: &PlanReply) -> String {
     if reply.placements.is_empty() {
         return text;
     }
-    let mut table = Table::new(vec![
-        Column::new("SERVICE"),
-        Column::new("REPLICAS"),
-        Column::new("NODE"),
-        Column::new("REASON"),
-    ]);
+    let mut table = Table::new(&["SERVICE", "REPLICAS", "NODE", "REASON"]);
     for placement in &reply.placements {
         let node = if placement.node.is_empty() {
             "(pending)"
@@ -217,11 +206,7 @@ fn headroom_text(headrooms: &[Headroom]) -> String {
     if headrooms.is_empty() {
         return String::new();
     }
-    let mut table = Table::new(vec![
-        Column::new("SERVICE"),
-        Column::new("HEADROOM"),
-        Column::new("LIMITED BY"),
-    ]);
+    let mut table = Table::new(&["SERVICE", "HEADROOM", "LIMITED BY"]);
     for headroom in headrooms {
         let (more, limited_by) = match headroom.limit.as_str() {
             "" => (format!("{}+", headroom.additional), String::new()),
@@ -240,12 +225,7 @@ pub fn impacts_text(impacts: &[NodeRemovalImpact]) -> String {
     if impacts.is_empty() {
         return "no replicas would be affected\n".to_string();
     }
-    let mut table = Table::new(vec![
-        Column::new("SERVICE"),
-        Column::new("RESCHEDULED"),
-        Column::new("UNSCHEDULABLE"),
-        Column::new("REASON"),
-    ]);
+    let mut table = Table::new(&["SERVICE", "RESCHEDULED", "UNSCHEDULABLE", "REASON"]);
     for impact in impacts {
         let name = format!("{}/{}", impact.namespace, impact.service);
         let reason = match impact.moved_with_volumes {

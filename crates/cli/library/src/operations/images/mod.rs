@@ -4,15 +4,14 @@ pub mod progress;
 pub mod publish;
 pub mod transfer;
 
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine};
 use gantry_model::{ApiError, ImageReference};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImageRequest, RemoveImageRequest};
-use gantry_rpc::Idempotency;
 use serde_json::{Value, json};
 
 use crate::args::Global;
-use crate::failure::{Failure, Outcome};
+use crate::failure::Failure;
 use crate::output::{self, InspectedObject};
 
 /// Returns the familiar form of a reference, without the default registry.
@@ -26,21 +25,22 @@ pub fn short_digest(digest: &str) -> &str {
     digest.get(.."sha256:".len() + 12).unwrap_or(digest)
 }
 
-pub async fn remove_one(client: &Client, image: String, force: bool) -> Outcome {
-    let request = RemoveImageRequest { image, force };
+/// Removes an image from the cluster, and returns the lines that report it.
+pub async fn remove(client: &Client, image: &str, force: bool) -> Result<String, ApiError> {
+    let image = image.to_string();
     let reply = client
-        .call(Idempotency::Idempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.remove_image(request).await }
-        })
+        .cluster()
+        .remove_image(&RemoveImageRequest { image, force })
         .await?;
-    for reference in &reply.untagged {
-        output::emit(&format!("untagged {}\n", familiar(reference)))?;
-    }
-    for digest in &reply.deleted {
-        output::emit(&format!("deleted {digest}\n"))?;
-    }
-    Ok(())
+    Ok(removed_lines(&reply.untagged, &reply.deleted))
+}
+
+/// Describes the tags and images that a command has removed.
+pub fn removed_lines(untagged: &[String], deleted: &[String]) -> String {
+    let untagged = untagged.iter().map(|name| format!("untagged {}\n", familiar(name)));
+    untagged
+        .chain(deleted.iter().map(|digest| format!("deleted {digest}\n")))
+        .collect()
 }
 
 /// Removes images from the cluster, skipping those in use. Returns whether any were removed.
@@ -48,10 +48,12 @@ pub async fn remove_unused(global: &Global, images: Vec<String>) -> Result<bool,
     let client = Client::open(global).await?;
     let mut has_removed = false;
     for image in images {
-        match remove_one(&client, image, false).await {
-            Ok(()) => has_removed = true,
-            Err(Failure::Problem(error)) => output::note(&format!("skipped {error}")),
-            Err(failure) => return Err(failure),
+        match remove(&client, &image, false).await {
+            Ok(lines) => {
+                output::emit(&lines)?;
+                has_removed = true;
+            }
+            Err(error) => output::note(&format!("skipped {error}")),
         }
     }
     Ok(has_removed)
@@ -63,8 +65,7 @@ pub async fn fetch_details(global: &Global, node: Option<&str>, image: &str) -> 
     let request = ImageRequest {
         image: image.to_string(),
     };
-    let response = engine.client().inspect_image(engine.request(request)).await;
-    let reply = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let reply = engine.inspect_image(request).await?;
     // The details already use Docker's field names, except for this one from the image config.
     let json = Value::from_proto(reply.details)?;
     let mut docker = json.clone();

@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use gantry_auth::{resource, verb};
-use gantry_client::{Client, Config, Engine, stream_problem};
+use gantry_client::{Client, Config, Engine};
 use gantry_model::container::{Container, PullPolicy};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::{Empty, ImportImageReply, NamedImage, RegistryAccess, SetTagsRequest};
-use gantry_rpc::Idempotency;
 
 use crate::args::Global;
 use crate::output;
@@ -139,9 +138,8 @@ fn normalize(references: &[String]) -> Vec<String> {
 /// Returns the digest that each reference has on the node.
 async fn resolve(engine: &Engine, references: &[String]) -> Result<Vec<NamedImage>, ApiError> {
     let requested = normalize(references);
-    let listed = engine.client().list_images(engine.request(Empty {})).await;
     let mut tags = Vec::new();
-    for image in listed.map_err(|status| stream_problem(&status))?.into_inner().items {
+    for image in engine.list_images(Empty {}).await?.items {
         let gantry_proto::api::LocalImage { digest, references, .. } = image;
         let named = references.into_iter().filter(|reference| requested.contains(reference));
         tags.extend(named.map(|reference| NamedImage {
@@ -189,9 +187,5 @@ pub async fn publish_unconfirmed(
 
 async fn send(global: &Global, request: SetTagsRequest) -> Result<(), ApiError> {
     let client = Client::open(global).await?;
-    let set = client.call(Idempotency::Idempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.set_tags(request).await }
-    });
-    set.await.map(drop)
+    client.cluster().set_tags(&request).await.map(drop)
 }

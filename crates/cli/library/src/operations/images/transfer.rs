@@ -1,6 +1,6 @@
 //! Lets a node pull or push an image.
 
-use gantry_client::{Engine, stream_problem};
+use gantry_client::{Engine, next_message};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, RegistryAccess, TransferProgress};
 use tonic::Streaming;
@@ -39,8 +39,7 @@ pub async fn pull_one(
         registry_auth: request.registry_auth.clone(),
         plain_http: request.plain_http,
     };
-    let response = engine.client().pull_image(engine.request(request)).await;
-    let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let steps = engine.pull_image(request).await?;
     let reply = follow(steps, &image, quiet).await?;
     let references = if all_tags { tags_of(&image, &reply) } else { vec![image] };
     let reported = reply
@@ -77,14 +76,13 @@ pub async fn push_named(engine: &Engine, image: &str, quiet: bool) -> Outcome {
 
 pub async fn push_one(engine: &Engine, request: PushImageRequest, quiet: bool) -> Result<ImportImageReply, Failure> {
     let image = request.reference.clone();
-    let response = engine.client().push_image(engine.request(request)).await;
-    let steps = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let steps = engine.push_image(request).await?;
     follow(steps, &image, quiet).await
 }
 
 async fn follow(mut steps: Streaming<TransferProgress>, image: &str, quiet: bool) -> Result<ImportImageReply, Failure> {
     let mut progress = Progress::new(quiet);
-    while let Some(step) = steps.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(step) = next_message(&mut steps).await? {
         progress.show(&step);
         if let Some(reply) = step.result {
             return Ok(reply);

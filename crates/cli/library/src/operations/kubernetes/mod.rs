@@ -64,12 +64,7 @@ impl Manifest {
         let objects: Vec<Value> = self.objects.iter().map(identity).collect();
         let json = json!({"objects": objects, "diagnostics": self.log.report.diagnostics()});
         let summary = || format!("the manifests are valid: {}\n", plural(self.objects.len(), "object"));
-        Ok(output::object(
-            global.output,
-            &names(self.objects.iter()),
-            &json,
-            summary,
-        )?)
+        global.print(&names(self.objects.iter()), &json, summary)
     }
 
     /// Prints what an apply would change.
@@ -153,7 +148,7 @@ fn print(global: &Global, changes: &[Change<'_>], if_empty: &str) -> Outcome {
         changes => changes.iter().map(change_text).collect(),
     };
     let names = names(changes.iter().map(|change| change.object));
-    Ok(output::object(global.output, &names, &json, text)?)
+    global.print(&names, &json, text)
 }
 
 /// Formats the change like those of a Compose project.

@@ -9,7 +9,6 @@ use clap::Args;
 use gantry_client::Client;
 use gantry_model::{ApiError, Name};
 use gantry_proto::api::{ServiceRequest, ServicesRequest};
-use gantry_rpc::Idempotency;
 
 use self::selection::{Names, Services, strings};
 use self::tracker::Tracker;
@@ -58,11 +57,7 @@ pub async fn restart_services(
             service: name.to_string(),
             stop_timeout_seconds: timeout.seconds,
         };
-        let restarted = client.call(Idempotency::NonIdempotent, |mut cluster| {
-            let request = request.clone();
-            async move { cluster.restart_service(request).await }
-        });
-        restarted.await?;
+        client.cluster().restart_service(&request).await?;
     }
     let version = request_start(client, namespace, strings(names)).await?;
     let mut tracker = Tracker::new(client, namespace, version, progress);
@@ -77,11 +72,7 @@ pub async fn request_start(client: &Client, namespace: &str, services: Vec<Strin
         services,
         stop_timeout_seconds: None,
     };
-    let reply = client.call(Idempotency::Idempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.start_services(request).await }
-    });
-    Ok(reply.await?.revision)
+    Ok(client.cluster().start_services(&request).await?.revision)
 }
 
 /// Stops services and waits until their containers have exited.
@@ -97,11 +88,12 @@ pub async fn stop_services(
         services: strings(names),
         stop_timeout_seconds: timeout.seconds,
     };
-    let reply = client.call(Idempotency::Idempotent, |mut cluster| {
-        let request = request.clone();
-        async move { cluster.stop_services(request).await }
-    });
-    let mut tracker = Tracker::new(client, namespace, reply.await?.revision, progress);
+    let mut tracker = Tracker::new(
+        client,
+        namespace,
+        client.cluster().stop_services(&request).await?.revision,
+        progress,
+    );
     tracker.wait(names, Goal::Stopped).await?;
     let replicas = client.replicas(namespace, "").await?;
     let unconfirmed = replicas

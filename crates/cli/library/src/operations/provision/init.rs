@@ -62,15 +62,14 @@ pub async fn init_over_ssh(
     }
     let dir = config.read_dir_path();
     let json = json!({ "cluster": context.cluster, "servers": context.servers, "context": dir });
-    output::object(global.output, &context.cluster, &json, || {
+    global.print(&context.cluster, &json, || {
         format!(
             "Cluster {} is running at {}; your identity is in {}.\nAdd machines with `gantry node add USER@HOST [--server]`.\n",
             context.cluster,
             context.servers.join(", "),
             dir.display()
         )
-    })?;
-    Ok(())
+    })
 }
 
 async fn create(machine: &Machine<'_>, args: &SshArgs, mut settings: Vec<String>) -> Result<(), ApiError> {

@@ -83,7 +83,7 @@ pub async fn run(global: &Global, args: &UpgradeArgs) -> Outcome {
     }
     let json =
         json!({ "upgraded": pending, "current": plan.current, "skipped": plan.skipped, "dry_run": args.dry_run });
-    output::object(global.output, &before.name, &json, || {
+    global.print(&before.name, &json, || {
         let verb = if args.dry_run { "Would upgrade" } else { "Upgraded" };
         let lines: String = pending.iter().map(|member| format!("{verb} {member}\n")).collect();
         format!("{lines}Members that already had the binary: {}\n", plan.current)

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use gantry_client::{Client, Engine, stream_problem};
+use gantry_client::{Client, Engine, next_message, reply_of};
 use gantry_compose::{WatchAction, WatchRule};
 use gantry_model::object::Replica;
 use gantry_model::spec::{ContainerSpec, Delivery, ExecHook, MountKind};
@@ -24,11 +24,11 @@ use self::files::Files;
 use super::deploy::{self, DeployArgs};
 use super::running::Running;
 use crate::args::Global;
-use crate::failure::{Failure, Outcome, render};
+use crate::failure::{self, Failure, Outcome};
 use crate::operations::copy::send_archive;
 use crate::operations::deploy::ensure_images::ImageArgs;
 use crate::operations::manifest::{self, Manifest, ManifestArgs};
-use crate::output::{self, style};
+use crate::output;
 
 /// The time between two scans, and what each watched file adds, so that a large tree takes a small share of a CPU.
 const SCAN_INTERVAL: Duration = Duration::from_millis(150);
@@ -236,12 +236,11 @@ impl Watcher {
     /// Restarts a container in place, because a new replica would lack the files that were copied.
     async fn restart(&self, replica: &Replica) -> Outcome {
         let (engine, container) = Engine::of_replica(&self.client, replica).await?;
-        let request = engine.request(StopContainerRequest {
+        let request = StopContainerRequest {
             container,
             ..StopContainerRequest::default()
-        });
-        let response = engine.client().restart_container(request).await;
-        response.map_err(|status| stream_problem(&status))?;
+        };
+        engine.restart_container(request).await?;
         output::note(&format!("Restarted {}-{}", replica.service_name, replica.slot));
         Ok(())
     }
@@ -258,9 +257,9 @@ impl Watcher {
         let input = Some(Input::Start(start));
         let mut cluster = self.client.connect().await?;
         let response = cluster.exec(tokio_stream::iter([ExecInput { input }])).await;
-        let mut outputs = response.map_err(|status| stream_problem(&status))?.into_inner();
+        let mut outputs = reply_of(response)?;
         let reason = loop {
-            let message = outputs.message().await.map_err(|status| stream_problem(&status))?;
+            let message = next_message(&mut outputs).await?;
             match message.and_then(|message| message.output) {
                 Some(Output::Stdout(bytes)) => output::emit_bytes(&bytes)?,
                 Some(Output::Stderr(bytes)) => output::note_bytes(&bytes)?,
@@ -278,7 +277,7 @@ fn report(outcome: Outcome) -> Result<bool, Failure> {
     match outcome {
         Ok(()) => return Ok(true),
         Err(Failure::Problem(error)) if error.code == ErrorCode::Denied => return Err(error.into()),
-        Err(Failure::Problem(error)) => output::note(render(&error, style::on_stderr()).trim_end()),
+        Err(Failure::Problem(error)) => failure::print(&error),
         Err(Failure::Exit(_)) => {}
     }
     Ok(false)

@@ -72,10 +72,10 @@ fn is_forwarded<T>(request: &Request<T>) -> bool {
 fn actor<T>(request: &Request<T>) -> Result<String, Status> {
     match certificate(request).filter(|peer| peer.role != Role::User) {
         Some(peer) => Ok(peer.object()),
-        None => Ok(format!(
-            "user {}",
-            Call::required().map_err(|error| from_error(&error))?.principal.name
-        )),
+        None => {
+            let call = Call::required().map_err(|error| from_error(&error))?;
+            Ok(format!("user {}", call.principal.name))
+        }
     }
 }
 
@@ -321,8 +321,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<Streaming<api::PortForwardInput>>,
     ) -> RpcResult<Self::PortForwardStream> {
-        let output = exec::port_forward(&self.context, request.into_inner()).await;
-        respond(output)
+        respond(exec::port_forward(&self.context, request.into_inner()).await)
     }
 
     async fn import_image(&self, request: Request<Streaming<ImportImageChunk>>) -> RpcResult<ImportImageReply> {

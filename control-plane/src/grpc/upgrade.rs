@@ -17,7 +17,7 @@ use gantry_upgrade::{RUNNING_BINARY, Upgrader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::respond;
 use crate::context::Context;
@@ -101,14 +101,8 @@ impl UpgradeService {
             }
             return Ok(status);
         };
-        match peer.client.get_upgrade_status(request).await {
-            Ok(response) => Ok(response.into_inner()),
-            Err(status) if status.code() == Code::Unimplemented => Ok(UpgradeStatus {
-                refusal: "runs a release without remote upgrades".to_string(),
-                ..UpgradeStatus::default()
-            }),
-            Err(status) => Err(to_error(&status, &peer.object)),
-        }
+        let response = peer.client.get_upgrade_status(request).await;
+        Ok(response.map_err(|status| to_error(&status, &peer.object))?.into_inner())
     }
 
     async fn start(&self, mut input: Streaming<StartUpgradeRequest>) -> Result<Empty, ApiError> {

@@ -103,9 +103,7 @@ pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiErr
 fn written_resources(ops: &[Op]) -> Vec<&Resource> {
     let mut written: Vec<&Resource> = Vec::new();
     for op in ops {
-        if let Op::Put(object) = op
-            && let Object::Resource(resource) = object.as_ref()
-        {
+        if let Some(Object::Resource(resource)) = op.object() {
             written.push(resource);
         }
     }

@@ -167,8 +167,7 @@ type Counts = BTreeMap<(String, String, String), u32>;
 /// Counts new replicas that are blocked, for example on a dependency.
 fn count_blocked(ops: &[Op], service: &Service, counts: &mut Counts) {
     for op in ops {
-        if let Op::Put(object) = op
-            && let Object::Replica(replica) = object.as_ref()
+        if let Some(Object::Replica(replica)) = op.object()
             && replica.desired == Desired::Run
             && is_new(replica)
             && let Some(explanation) = &replica.explanation

@@ -12,7 +12,7 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, Name, Uid};
 use gantry_proto::{Convert, api};
 use gantry_raft::Topic;
-use gantry_state::{Key, Object, Op, State, Table, Transaction};
+use gantry_state::{Key, Object, State, Table, Transaction};
 
 use super::views::{View, versioned};
 use crate::context::Context;
@@ -114,10 +114,7 @@ async fn commit(
     });
     let committed = committed.await?;
     let written = committed.decision.transaction.ops.iter().rev().find_map(|op| {
-        let Op::Put(object) = op else { return None };
-        let Object::Service(service) = object.as_ref() else {
-            return None;
-        };
+        let service = op.service()?;
         (service.namespace == *namespace && service.name == *name).then_some(service)
     });
     let service = written.map_or_else(|| named(&view.state, namespace, name), Ok)?;

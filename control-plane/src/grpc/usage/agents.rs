@@ -13,7 +13,7 @@ use gantry_proto::internal::{UsageQuery, UsageSums};
 use gantry_rpc::Remote;
 use gantry_rpc::status::to_error;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::NODES_MAX;
 use super::expiring::Expiring;
@@ -89,9 +89,6 @@ impl Agents {
         };
         let result = match tokio::time::timeout(CALL_TIMEOUT, call(link.client.clone())).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Err("its agent is too old to record usage; upgrade it".to_string())
-            }
             Ok(Err(status)) => Err(to_error(&status, "")
                 .reason
                 .chars()

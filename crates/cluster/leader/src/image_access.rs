@@ -13,7 +13,7 @@ use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Servic
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
-use gantry_state::{Object, Op, State, Transaction};
+use gantry_state::{Op, State, Transaction};
 
 /// Maximum nesting depth of image indexes, as in the built-in registry.
 const INDEX_DEPTH_MAX: usize = 4;
@@ -119,11 +119,7 @@ fn with_indexes(state: &State, digest: &str) -> BTreeSet<String> {
 /// # Errors
 /// [`ErrorCode::Denied`] for any other image.
 pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
-    for op in &transaction.ops {
-        let Op::Put(object) = op else { continue };
-        let Object::Service(service) = object.as_ref() else {
-            continue;
-        };
+    for service in transaction.ops.iter().filter_map(Op::service) {
         let namespace = &service.namespace;
         let stored = state.service(service.id);
         for (image, digest) in service.spec.images() {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{ImageRecord, ReplicaMetadata, StopReason};
+use gantry_model::object::{ImageRecord, ReplicaMetadata, Service, StopReason};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -200,6 +200,31 @@ impl Op {
     /// Creates or replaces an object.
     pub fn put(object: impl Into<Object>) -> Self {
         Self::Put(Box::new(object.into()))
+    }
+
+    /// Returns the object that the operation creates or replaces.
+    #[must_use]
+    pub fn object(&self) -> Option<&Object> {
+        let Self::Put(object) = self else { return None };
+        Some(object)
+    }
+
+    /// Returns the service that the operation creates or replaces.
+    #[must_use]
+    pub fn service(&self) -> Option<&Service> {
+        match self.object()? {
+            Object::Service(service) => Some(service),
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::service`], for a change of that service.
+    pub fn service_mut(&mut self) -> Option<&mut Service> {
+        let Self::Put(object) = self else { return None };
+        match object.as_mut() {
+            Object::Service(service) => Some(service),
+            _ => None,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use gantry_model::{ApiError, Name};
 use gantry_state::State;
 
 use super::deletion::delete_service;
-use super::services::{ANNOTATION_SCALED, put_service};
+use super::services::{ANNOTATION_SCALED, put_service, put_workload};
 use super::{Action, Change, Decision, TransactionBuilder, data, external, validate, volume_policies, volumes};
 
 /// Admits `application`. Services of its namespace that its manifest does not define are retained, or deleted with `prune`.
@@ -52,11 +52,27 @@ pub fn apply_workload(
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
     builder.network.reserve_server_ports(server_ports);
-    builder.owner = Some(owner);
-    decide(builder, application, false)
+    write_services(&mut builder, application, false, |builder, name, spec| {
+        put_workload(builder, &application.namespace, name, spec, owner)
+    })?;
+    finish(builder)
 }
 
 fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune: bool) -> Result<Decision, ApiError> {
+    write_services(&mut builder, application, prune, |builder, name, spec| {
+        put_service(builder, &application.namespace, name, spec)
+    })?;
+    keep_or_prune_others(&mut builder, application, prune);
+    finish(builder)
+}
+
+/// Validates an application, stores its configs and secrets, and passes each of its services to `put` with all references resolved.
+fn write_services(
+    builder: &mut TransactionBuilder<'_>,
+    application: &Application,
+    prune: bool,
+    put: impl Fn(&mut TransactionBuilder<'_>, &Name, ServiceSpec) -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
     let state = builder.state;
     let namespace = &application.namespace;
     let valid = application.validate();
@@ -69,7 +85,7 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
     volume_policies::check_secrets(application)?;
     // A one-off command gets the new content at once, and running services when they are next applied.
     builder.defers_rotation = application.services.values().any(ServiceSpec::is_one_off);
-    let data = data::resolve(&mut builder, application)?;
+    let data = data::resolve(builder, application)?;
     let decided: Vec<&Service> = match prune {
         true => state
             .services_in(namespace)
@@ -98,10 +114,14 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         {
             spec.mode = existing.spec.mode;
         }
-        put_service(&mut builder, &application.namespace, name, spec)?;
+        put(builder, name, spec)?;
     }
-    data::rotate(&mut builder, namespace, |name| !application.services.contains_key(name))?;
-    data::check_mounts(&builder)?;
+    data::rotate(builder, namespace, |name| !application.services.contains_key(name))?;
+    data::check_mounts(builder)
+}
+
+/// Handles the services of the namespace that the application does not define.
+fn keep_or_prune_others(builder: &mut TransactionBuilder<'_>, application: &Application, prune: bool) {
     // Runs of a cron job are managed by the cron job.
     let is_unlisted = |service: &&Service| {
         let named = application.services.contains_key(&service.name) || application.unselected.contains(&service.name);
@@ -110,23 +130,19 @@ fn decide(mut builder: TransactionBuilder<'_>, application: &Application, prune:
         let is_kept = is_kept || service.spec.behavior.outside_project;
         !named && !service.deleting && service.owner.is_none() && !is_kept
     };
-    // A Kubernetes object is not a manifest of its namespace, which may have thousands of them.
-    let others = builder.owner.is_none().then(|| state.services_in(namespace));
-    for service in others.into_iter().flatten().filter(is_unlisted) {
+    for service in builder.state.services_in(&application.namespace).filter(is_unlisted) {
         if prune {
-            delete_service(&mut builder, service.clone(), Some("no longer in the manifest"));
+            delete_service(builder, service.clone(), Some("no longer in the manifest"));
         } else {
-            builder.changes.push(Change {
-                action: Action::Kept,
-                kind: "service",
-                name: service.name.to_string(),
-                details: Vec::new(),
-                warnings: Vec::new(),
-                rollout: false,
-            });
+            builder
+                .changes
+                .push(Change::new(Action::Kept, "service", &service.name));
         }
     }
-    gantry_reconcile::claims::check_conflicts(state, builder.services().map(Into::into))?;
+}
+
+fn finish(mut builder: TransactionBuilder<'_>) -> Result<Decision, ApiError> {
+    gantry_reconcile::claims::check_conflicts(builder.state, builder.services().map(Into::into))?;
     volumes::check(&mut builder)?;
     Ok(builder.finish())
 }

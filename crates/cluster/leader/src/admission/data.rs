@@ -13,7 +13,7 @@ use gantry_state::{Claimant, Key, Object, Op, State};
 
 use super::services::{live_specs, update_service};
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, lifecycle, unchanged, volume_policies};
+use super::{Action, Change, TransactionBuilder, lifecycle, volume_policies};
 
 /// The annotation of a config or secret that was written for a manifest, and is therefore deleted with it.
 const ANNOTATION_APPLIED: &str = "gantry.applied";
@@ -94,7 +94,7 @@ fn resolve_one(
         let error = ApiError::new(ErrorCode::Conflict, key.to_string(), "is being deleted");
         return Err(error.hint("wait until its finalizers are removed"));
     }
-    builder.require.push(unchanged(state, Key::Resource(key.clone())));
+    builder.require_unchanged(Key::Resource(key.clone()));
     let Some(content) = &spec.content else {
         return stored.map(version).ok_or_else(|| {
             let error = ApiError::new(
@@ -128,14 +128,7 @@ fn resolve_one(
 }
 
 fn change(action: Action, kind: DataKind, name: &Name) -> Change {
-    Change {
-        action,
-        kind: kind_name(kind),
-        name: name.to_string(),
-        details: Vec::new(),
-        warnings: Vec::new(),
-        rollout: false,
-    }
+    Change::new(action, kind_name(kind), name)
 }
 
 /// Returns the current version of a config or secret.
@@ -182,9 +175,9 @@ pub fn store(builder: &mut TransactionBuilder<'_>, resource: Resource) {
         builder
             .ops
             .extend(unused.into_iter().map(|id| Op::Delete(Key::Data(id))));
-        builder.require.push(unchanged(state, Key::Data(id)));
+        builder.require_unchanged(Key::Data(id));
     }
-    builder.require.push(unchanged(state, Key::Resource(key)));
+    builder.require_unchanged(Key::Resource(key));
     builder.ops.push(Op::put(resource));
 }
 
@@ -244,8 +237,7 @@ pub(super) fn routes_serving<'a>(state: &'a State, kind: DataKind, namespace: &N
 fn stored_now<'a>(builder: &'a TransactionBuilder<'_>) -> BTreeMap<DataId, &'a Resource> {
     let mut stored = BTreeMap::new();
     for op in &builder.ops {
-        if let Op::Put(object) = op
-            && let Object::Resource(resource) = object.as_ref()
+        if let Some(Object::Resource(resource)) = op.object()
             && let Some(id) = version(resource).filter(|id| builder.state.data(*id).is_none())
         {
             stored.insert(id, resource.as_ref());
@@ -350,7 +342,7 @@ pub fn delete_all(builder: &mut TransactionBuilder<'_>, namespace: &Name, is_sel
                 builder
                     .changes
                     .push(change(Action::Delete, kind, &resource.metadata.name));
-                builder.require.push(unchanged(state, Key::Resource(resource.key())));
+                builder.require_unchanged(Key::Resource(resource.key()));
                 builder.ops.push(op);
             }
         }

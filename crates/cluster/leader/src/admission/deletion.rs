@@ -7,9 +7,9 @@ use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
 use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_state::{Key, Op, Precondition, State};
+use gantry_state::{Key, Op, State};
 
-use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, unchanged, volume_policies, workload};
+use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, volume_policies, workload};
 
 /// The services of a namespace to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,10 +70,7 @@ pub fn delete_and_forget_directories(
         .filter(|record| names.as_ref().is_none_or(|names| names.contains(&record.user.name)));
     for record in selected {
         let key = Key::Volume(record.key.clone());
-        builder.require.push(Precondition::Unchanged {
-            modified: state.modified(&key),
-            key: key.clone(),
-        });
+        builder.require_unchanged(key.clone());
         builder.ops.push(Op::Delete(key));
     }
     Ok(builder.finish())
@@ -131,38 +128,25 @@ fn delete_frontends(builder: &mut TransactionBuilder<'_>, namespace: &Name) {
             let Some(op) = lifecycle::deletion(&mut resource.clone(), builder.env.now()) else {
                 continue;
             };
-            builder.changes.push(Change {
-                action: Action::Delete,
-                kind: kind_name,
-                name: resource.metadata.name.to_string(),
-                details: Vec::new(),
-                warnings: Vec::new(),
-                rollout: false,
-            });
-            builder.require.push(unchanged(state, Key::Resource(resource.key())));
+            builder
+                .changes
+                .push(Change::new(Action::Delete, kind_name, &resource.metadata.name));
+            builder.require_unchanged(Key::Resource(resource.key()));
             builder.ops.push(op);
         }
     }
 }
 
 pub(crate) fn delete_service(builder: &mut TransactionBuilder<'_>, mut service: Service, why: Option<&str>) {
-    let key = Key::Service(service.id);
-    builder.require.push(Precondition::Unchanged {
-        modified: builder.state.modified(&key),
-        key,
-    });
+    builder.require_unchanged(Key::Service(service.id));
     builder.record(
         service.reference(),
         EventKind::Deleting,
         why.unwrap_or_default().to_string(),
     );
     builder.changes.push(Change {
-        action: Action::Delete,
-        kind: "service",
-        name: service.name.to_string(),
         details: vec![why.unwrap_or("deleted").to_string()],
-        warnings: Vec::new(),
-        rollout: false,
+        ..Change::new(Action::Delete, "service", &service.name)
     });
     service.deleting = true;
     service.metadata.stop_timeout = None;

@@ -18,7 +18,7 @@ use gantry_model::spec::{
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::{Name, NodeId, ObjectRef, ServiceId};
 use gantry_reconcile::copies::Located;
-use gantry_state::{NewEvent, Object, Op, State};
+use gantry_state::{NewEvent, Op, State};
 
 use super::Decision;
 use crate::refused_nodes;
@@ -109,11 +109,7 @@ struct Applied<'a> {
 /// Adds warnings to the decision that applies `application`.
 pub fn warn(state: &State, application: &Application, visibility: Visibility, decision: &mut Decision) {
     let written = decision.transaction.ops.iter().filter_map(|op| {
-        let Op::Put(object) = op else { return None };
-        let Object::Service(service) = object.as_ref() else {
-            return None;
-        };
-        let service: &Service = service;
+        let service = op.service()?;
         Some((&service.name, service))
     });
     let written: BTreeMap<&Name, &Service> = written.collect();

@@ -46,10 +46,9 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::Service;
-use gantry_model::resource::OwnerReference;
 use gantry_model::{Name, ObjectRef, Timestamp, Warning};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, unclaimed};
-use gantry_state::{NewEvent, Object, Op, Precondition, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, Precondition, State, Transaction};
 pub use images::require_project_files;
 pub use operate::{ServiceEdit, edit_service, rollback, scale, scale_until_apply};
 pub use rollout::{RolloutAction, rollout_action};
@@ -70,6 +69,20 @@ pub struct Change {
     pub warnings: Vec<Warning>,
     /// Whether replicas are replaced.
     pub rollout: bool,
+}
+
+impl Change {
+    /// Returns a change without details, which replaces no replicas.
+    pub(crate) fn new(action: Action, kind: &'static str, name: &Name) -> Self {
+        Self {
+            action,
+            kind,
+            name: name.to_string(),
+            details: Vec::new(),
+            warnings: Vec::new(),
+            rollout: false,
+        }
+    }
 }
 
 /// The action taken on an object.
@@ -173,8 +186,6 @@ pub(crate) struct TransactionBuilder<'a> {
     pub(crate) is_progress: bool,
     /// New versions of configs and secrets are no reason to replace replicas.
     pub(crate) defers_rotation: bool,
-    /// The Kubernetes object that the written service is made from.
-    pub(crate) owner: Option<&'a OwnerReference>,
 }
 
 impl<'a> TransactionBuilder<'a> {
@@ -191,7 +202,6 @@ impl<'a> TransactionBuilder<'a> {
             replicas_added: 0,
             is_progress: false,
             defers_rotation: false,
-            owner: None,
         }
     }
 
@@ -200,25 +210,21 @@ impl<'a> TransactionBuilder<'a> {
         self.ops.push(Op::Record(NewEvent::new(object, kind, message)));
     }
 
+    /// Makes the transaction fail if the object changes before it commits.
+    pub(crate) fn require_unchanged(&mut self, key: Key) {
+        self.require.push(unchanged(self.state, key));
+    }
+
     /// Iterates over the services that the transaction stores.
     pub(crate) fn services(&self) -> impl Iterator<Item = &Service> {
-        self.ops.iter().filter_map(|op| match op {
-            Op::Put(object) => match object.as_ref() {
-                Object::Service(service) => Some(service),
-                _ => None,
-            },
-            _ => None,
-        })
+        self.ops.iter().filter_map(Op::service)
     }
 
     /// Every admitted write of a service starts a generation, also one that keeps the spec, such as a promotion. A client
     /// can therefore check whether a status reflects its write.
     fn advance_generations(&mut self) {
-        for op in &mut self.ops {
-            if let Op::Put(object) = op
-                && let Object::Service(service) = object.as_mut()
-                && let Some(stored) = self.state.service(service.id)
-            {
+        for service in self.ops.iter_mut().filter_map(Op::service_mut) {
+            if let Some(stored) = self.state.service(service.id) {
                 service.metadata.spec_changes = stored.metadata.spec_changes + 1;
             }
         }

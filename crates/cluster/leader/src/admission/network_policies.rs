@@ -7,7 +7,7 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op};
 use serde_json::Value;
 
-use super::{TransactionBuilder, unchanged};
+use super::TransactionBuilder;
 
 /// What is limited, with the maximum for one policy and for a namespace. A combination takes at most one packet rule on a node, and a
 /// named port one for each number that it has in a running pod.
@@ -68,7 +68,7 @@ pub(super) fn check_budget(builder: &mut TransactionBuilder<'_>, written: &Resou
     let namespace = ResourceKey::new(Kind::Namespace, "", key.namespace.as_str());
     if is_large && let Some(stored) = state.resource(&namespace) {
         builder.ops.push(Op::put(stored.clone()));
-        builder.require.push(unchanged(state, Key::Resource(namespace)));
+        builder.require_unchanged(Key::Resource(namespace));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::spec::{Constraint, Container, Mode, ServiceSpec, UpdateConfig};
 use gantry_model::{ApiError, Cause, ErrorCode, Name};
-use gantry_state::{Key, Op, Precondition, State};
+use gantry_state::{Key, Op, State};
 
 use super::services::update_service;
 use super::update_cause::UpdateCause;
@@ -147,18 +147,12 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
         spec.restart_generation = spec.restart_generation.saturating_add(1);
     }
     let mut builder = TransactionBuilder::new(state, env);
-    update_service(
-        &mut builder,
-        service,
-        spec,
-        if edit.restart {
-            UpdateCause::Restart
-        } else if edit.image.is_some() {
-            UpdateCause::Image
-        } else {
-            UpdateCause::Update
-        },
-    )?;
+    let cause = match (edit.restart, &edit.image) {
+        (true, _) => UpdateCause::Restart,
+        (false, Some(_)) => UpdateCause::Image,
+        (false, None) => UpdateCause::Update,
+    };
+    update_service(&mut builder, service, spec, cause)?;
     if !edit.restart {
         volumes::check(&mut builder)?;
     }
@@ -229,11 +223,7 @@ pub fn rollback(state: &State, env: &dyn Env, service: &Service, to: u32) -> Res
         return Err(ApiError::about(ErrorCode::Invalid, service.reference(), reason));
     }
     let mut builder = TransactionBuilder::new(state, env);
-    let key = Key::Service(service.id);
-    builder.require.push(Precondition::Unchanged {
-        modified: state.modified(&key),
-        key,
-    });
+    builder.require_unchanged(Key::Service(service.id));
     let rolled = gantry_reconcile::rollback_to(state, service, record, env.now())?;
     let written = |name: &Name| (*name == service.name).then_some(&*rolled.spec);
     validate::acyclic(state, &service.namespace, [&service.name].into_iter(), written)?;

@@ -95,8 +95,7 @@ pub fn set_service_metadata(
             .retain(|key, value| stored.spec.labels.get(key) != Some(&*value));
     }
     for op in transaction.ops.iter_mut().rev() {
-        if let Op::Put(written) = op
-            && let Object::Service(service) = written.as_mut()
+        if let Some(service) = op.service_mut()
             && service.namespace == *namespace
             && service.name == requested.name
         {

@@ -159,7 +159,7 @@ fn write(state: &State, env: &dyn Env, resource: Resource) -> Result<Admitted, A
         data::check_mounts(&builder)?;
     } else {
         network_policies::check_budget(&mut builder, &resource)?;
-        builder.require.push(unchanged(state, Key::Resource(resource.key())));
+        builder.require_unchanged(Key::Resource(resource.key()));
         let claimant = Claimant::of_resource(&resource).into_iter();
         builder
             .require

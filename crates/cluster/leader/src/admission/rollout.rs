@@ -7,7 +7,7 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::UpdateConfig;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_reconcile::is_migration;
-use gantry_state::{Key, Op, Precondition, State};
+use gantry_state::{Key, Op, State};
 
 use super::{Decision, TransactionBuilder, rollback};
 
@@ -51,11 +51,7 @@ pub fn rollout_action(
         RolloutAction::Abort => return abort(state, env, service, rollout),
     };
     let mut builder = TransactionBuilder::new(state, env);
-    let key = Key::Service(service.id);
-    builder.require.push(Precondition::Unchanged {
-        modified: state.modified(&key),
-        key,
-    });
+    builder.require_unchanged(Key::Service(service.id));
     let mut changed = service.clone();
     changed.rollout = Some(Box::new(updated));
     builder.record(service.reference(), kind, message);

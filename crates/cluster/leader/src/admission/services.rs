@@ -10,39 +10,74 @@ use gantry_model::object::{
     Service, ServiceStatus,
 };
 use gantry_model::phase::Desired;
+use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Mode, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Name, ObjectRef, QualifiedName, plural};
+use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, plural};
 use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry, runnable_revisions};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
-use super::{Action, Change, TransactionBuilder, diff, images, unchanged, validate, workload};
+use super::{Action, Change, TransactionBuilder, diff, images, validate, workload};
 
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
 pub(super) const ANNOTATION_SCALED: &str = "gantry.scaled";
 
+/// Creates or updates a service of a manifest.
 pub(super) fn put_service(
     builder: &mut TransactionBuilder<'_>,
     namespace: &Name,
     name: &Name,
     mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
-    match builder.state.service_named(namespace, name) {
-        Some(existing) if existing.deleting => Err(still_deleting(builder.state, existing)),
+    let Some(existing) = find_writable(builder.state, namespace, name)? else {
+        return create_service(builder, namespace, name, spec, Vec::new());
+    };
+    // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
+    let stored = existing.spec.restart_generation;
+    let is_next = spec.restart_generation.checked_sub(1) == Some(stored);
+    spec.restart_generation = (stored + u64::from(is_next)).min(u32::MAX.into());
+    keep_scaled(existing, &mut spec);
+    update_service(builder, existing, spec, UpdateCause::Apply)
+}
+
+/// Creates or updates the service of a Kubernetes object. A template that a retained revision has returns to that revision.
+pub(super) fn put_workload(
+    builder: &mut TransactionBuilder<'_>,
+    namespace: &Name,
+    name: &Name,
+    mut spec: ServiceSpec,
+    owner: &OwnerReference,
+) -> Result<(), ApiError> {
+    let state = builder.state;
+    let Some(stored) = find_writable(state, namespace, name)? else {
+        return create_service(builder, namespace, name, spec, vec![owner.clone()]);
+    };
+    let mut owned = stored.clone();
+    let cause = workload::prepare_update(state, owner, &mut owned, &mut spec);
+    if owned.spec.replaces_replicas(&spec) {
+        reject_one_off(&owned, &spec, cause)?;
+    }
+    let update = Update::plan(builder, &owned, spec, cause)?;
+    if update.is_empty() && owned == *stored {
+        update.skip(builder);
+        return Ok(());
+    }
+    let reused = update
+        .rollout
+        .then(|| workload::equivalent_revision(state, stored, &update.spec));
+    update.store(builder, reused.flatten())
+}
+
+/// Returns the service of this name, if there is one. Fails if it cannot be replaced.
+fn find_writable<'a>(state: &'a State, namespace: &Name, name: &Name) -> Result<Option<&'a Service>, ApiError> {
+    match state.service_named(namespace, name) {
+        Some(existing) if existing.deleting => Err(still_deleting(state, existing)),
         Some(existing) if existing.owner.is_some() => {
             let reason = "is a run of a cron job, created by the cluster";
-            Err(ApiError::about(ErrorCode::Conflict, existing.reference(), reason)
-                .hint("give the service another name"))
+            let error = ApiError::about(ErrorCode::Conflict, existing.reference(), reason);
+            Err(error.hint("give the service another name"))
         }
-        Some(existing) => {
-            let mut existing = existing.clone();
-            let cause = match builder.owner {
-                Some(owner) => workload::prepare_update(builder.state, owner, &mut existing, &mut spec),
-                None => UpdateCause::Apply,
-            };
-            update_service(builder, &existing, spec, cause)
-        }
-        None => create_service(builder, namespace, name, spec),
+        found => Ok(found),
     }
 }
 
@@ -60,18 +95,14 @@ fn create_service(
     namespace: &Name,
     name: &Name,
     mut spec: ServiceSpec,
+    owners: Vec<OwnerReference>,
 ) -> Result<(), ApiError> {
     let object = format!("service {namespace}/{name}");
-    let pulls = images::pin(
-        builder.state,
-        &mut spec,
-        None,
-        (namespace, object.as_str(), builder.env.now()),
-    )?;
+    let now = builder.env.now();
+    let pulls = images::pin(builder.state, &mut spec, None, (namespace, object.as_str(), now))?;
     validate::service(&object, &spec)?;
     validate::grow(builder, &object, None, spec.mode)?;
     let id = builder.env.service_id();
-    let now = builder.env.now();
     let ports = builder.network.ports(&object, id, &spec.ports)?;
     let networks = builder.network.attach(&object, name, &spec, None)?;
     builder.ingress.claim(&object, id, &spec.ingress)?;
@@ -92,12 +123,8 @@ fn create_service(
     details.extend(pulls.iter().map(images::describe));
     let pull = request_pulls(builder, &ObjectRef::service(namespace, name), pulls);
     builder.changes.push(Change {
-        action: Action::Create,
-        kind: "service",
-        name: name.to_string(),
         details,
-        warnings: Vec::new(),
-        rollout: false,
+        ..Change::new(Action::Create, "service", name)
     });
     let spec = Arc::new(spec);
     let revision = RevisionRecord {
@@ -127,9 +154,7 @@ fn create_service(
         created_at: now,
         updated_at: now,
     };
-    if let Some(owner) = builder.owner {
-        service.metadata.owners.push(owner.clone());
-    }
+    service.metadata.owners.extend(owners);
     builder.ops.push(Op::put(Object::Revision(revision)));
     builder.ops.push(Op::put(service));
     Ok(())
@@ -140,116 +165,148 @@ fn create_service(
 pub(crate) fn update_service(
     builder: &mut TransactionBuilder<'_>,
     existing: &Service,
-    mut spec: ServiceSpec,
+    spec: ServiceSpec,
     cause: UpdateCause,
 ) -> Result<(), ApiError> {
-    if builder.owner.is_none() {
-        workload::reject_edit(existing, cause)?;
-    }
-    let keeps_pod = builder.owner.is_some() && !existing.spec.replaces_replicas(&spec);
-    if (existing.spec.is_one_off() || spec.is_one_off()) && !keeps_pod {
-        let (reason, hint) = match spec.is_one_off() && cause == UpdateCause::Apply {
-            true => ("already exists", "give the one-off command another name"),
-            false => (
-                "is a one-off command, which cannot be changed or restarted",
-                "remove it with `gantry service rm`",
-            ),
-        };
-        return Err(ApiError::about(ErrorCode::Conflict, existing.reference(), reason).hint(hint));
-    }
-    if cause == UpdateCause::Apply {
-        // A manifest does not carry the restart generation. A client requests new replicas by naming the next one.
-        let stored = existing.spec.restart_generation;
-        let is_next = spec.restart_generation.checked_sub(1) == Some(stored);
-        spec.restart_generation = (stored + u64::from(is_next)).min(u32::MAX.into());
-        keep_scaled(existing, &mut spec);
-    }
-    let pulls = resolve_images(builder, existing, &mut spec, cause)?;
-    if builder.defers_rotation {
-        keep_versions(&existing.spec, &mut spec);
-    }
-    reject_mode_change(existing, &spec)?;
-    validate::service(&existing.object(), &spec)?;
-    validate::grow(builder, &existing.object(), Some(existing.spec.mode), spec.mode)?;
-    let mut details = diff::lines(&existing.spec, &spec);
-    let mut rollout = existing.spec.replaces_replicas(&spec);
-    // A revision that has never started needs nothing but its images.
-    if cause == UpdateCause::Apply && !rollout && !existing.pull.failed && !spec.image_pull.pending {
-        rollout = restart_failed(builder, existing, &mut details);
-        if !rollout {
-            restart_completed(builder, existing, &mut details);
-        }
-    }
-    let is_unchanged = details.is_empty();
-    details.extend(pulls.iter().flatten().map(images::describe));
-    let pull = match pulls {
-        Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
-        Some(pulls) => request_pulls(builder, &existing.reference(), pulls).into(),
-        // A refresh that has failed is of no further interest.
-        None if existing.pull.failed && !spec.image_pull.pending => Default::default(),
-        None => existing.pull.clone(),
-    };
-    let change = |action, details, rollout| Change {
-        action,
-        kind: "service",
-        name: existing.name.to_string(),
-        details,
-        warnings: Vec::new(),
-        rollout,
-    };
-    let is_adopted = builder.owner.is_some() && builder.state.service(existing.id) != Some(existing);
-    if *existing.spec == spec && is_unchanged && existing.pull == pull && !is_adopted {
-        builder.changes.push(change(Action::Unchanged, details, false));
-        reassess_failure(builder, existing);
+    workload::reject_edit(existing, cause)?;
+    reject_one_off(existing, &spec, cause)?;
+    let update = Update::plan(builder, existing, spec, cause)?;
+    if update.is_empty() {
+        update.skip(builder);
         return Ok(());
     }
-    let key = Key::Service(existing.id);
-    builder.require.push(Precondition::Unchanged {
-        modified: builder.state.modified(&key),
-        key,
-    });
-    let mut service = existing.clone();
-    service.pull = pull;
-    service.ports = builder.network.ports(&existing.object(), existing.id, &spec.ports)?;
-    service.networks = builder
-        .network
-        .attach(&existing.object(), &existing.name, &spec, Some(existing))?;
-    builder.ingress.claim(&existing.object(), existing.id, &spec.ingress)?;
-    if spec.mode != existing.spec.mode {
-        mark_scaled(&mut service, cause);
-    }
-    // `docker compose restart` keeps the containers.
-    if rollout && cause != UpdateCause::Restart {
-        service.pass_on_anonymous_volumes();
-    }
-    service.set_spec(Arc::new(spec));
-    service.quarantine = Default::default();
-    service.updated_at = builder.now;
-    if rollout {
-        begin_rollout(builder, existing, &mut service, cause);
-    }
-    retain_exposure(builder.state, existing, &mut service);
-    if is_unchanged {
-        builder.changes.push(change(Action::Unchanged, details, rollout));
+    update.store(builder, None)
+}
+
+fn reject_one_off(existing: &Service, spec: &ServiceSpec, cause: UpdateCause) -> Result<(), ApiError> {
+    let (reason, hint) = if spec.is_one_off() && cause == UpdateCause::Apply {
+        ("already exists", "give the one-off command another name")
+    } else if spec.is_one_off() || existing.spec.is_one_off() {
+        let reason = "is a one-off command, which cannot be changed or restarted";
+        (reason, "remove it with `gantry service rm`")
     } else {
-        builder.record(service.reference(), EventKind::Updated, details.join(", "));
-        builder.changes.push(change(Action::Update, details, rollout));
-    }
-    // A change in place, such as scaling, does not create the revision.
-    let earlier = builder
-        .state
-        .revisions_of(service.id)
-        .find(|revision| revision.number == service.revision);
-    let revision = RevisionRecord {
-        service: service.id,
-        number: service.revision,
-        spec: service.spec.clone(),
-        created_at: earlier.map_or(service.updated_at, |revision| revision.created_at),
-        cause: earlier.map_or_else(|| cause.to_string(), |revision| revision.cause.clone()),
+        return Ok(());
     };
-    builder.ops.push(Op::put(Object::Revision(revision)));
-    builder.ops.push(Op::put(service));
-    Ok(())
+    Err(ApiError::about(ErrorCode::Conflict, existing.reference(), reason).hint(hint))
+}
+
+/// A valid new spec of a service, and what it changes.
+struct Update<'a> {
+    existing: &'a Service,
+    spec: ServiceSpec,
+    cause: UpdateCause,
+    pull: BoxedOrDefault<PullStatus>,
+    /// `Unchanged` if only images are pulled.
+    action: Action,
+    details: Vec<String>,
+    rollout: bool,
+}
+
+impl<'a> Update<'a> {
+    fn plan(
+        builder: &mut TransactionBuilder<'_>,
+        existing: &'a Service,
+        mut spec: ServiceSpec,
+        cause: UpdateCause,
+    ) -> Result<Self, ApiError> {
+        let pulls = resolve_images(builder, existing, &mut spec, cause)?;
+        if builder.defers_rotation {
+            keep_versions(&existing.spec, &mut spec);
+        }
+        reject_mode_change(existing, &spec)?;
+        validate::service(&existing.object(), &spec)?;
+        validate::grow(builder, &existing.object(), Some(existing.spec.mode), spec.mode)?;
+        let mut details = diff::lines(&existing.spec, &spec);
+        let mut rollout = existing.spec.replaces_replicas(&spec);
+        // A revision that has never started needs nothing but its images.
+        if cause == UpdateCause::Apply && !rollout && !existing.pull.failed && !spec.image_pull.pending {
+            rollout = restart_failed(builder, existing, &mut details);
+            if !rollout {
+                restart_completed(builder, existing, &mut details);
+            }
+        }
+        let action = match details.is_empty() {
+            true => Action::Unchanged,
+            false => Action::Update,
+        };
+        details.extend(pulls.iter().flatten().map(images::describe));
+        let pull = match pulls {
+            Some(pulls) if existing.pull.attempts == 0 && existing.pull.images == pulls => existing.pull.clone(),
+            Some(pulls) => request_pulls(builder, &existing.reference(), pulls).into(),
+            // A refresh that has failed is of no further interest.
+            None if existing.pull.failed && !spec.image_pull.pending => Default::default(),
+            None => existing.pull.clone(),
+        };
+        Ok(Self {
+            existing,
+            spec,
+            cause,
+            pull,
+            action,
+            details,
+            rollout,
+        })
+    }
+
+    fn is_empty(&self) -> bool {
+        *self.existing.spec == self.spec && self.action == Action::Unchanged && self.existing.pull == self.pull
+    }
+
+    /// Reports an empty update.
+    fn skip(self, builder: &mut TransactionBuilder<'_>) {
+        builder.changes.push(Change {
+            details: self.details,
+            ..Change::new(Action::Unchanged, "service", &self.existing.name)
+        });
+        reassess_failure(builder, self.existing);
+    }
+
+    /// Writes the service and its revision. A rollout leads to the revision `reused`, or else to a new one.
+    fn store(self, builder: &mut TransactionBuilder<'_>, reused: Option<u32>) -> Result<(), ApiError> {
+        let existing = self.existing;
+        let object = existing.object();
+        builder.require_unchanged(Key::Service(existing.id));
+        let mut service = existing.clone();
+        service.pull = self.pull;
+        service.ports = builder.network.ports(&object, existing.id, &self.spec.ports)?;
+        service.networks = builder
+            .network
+            .attach(&object, &existing.name, &self.spec, Some(existing))?;
+        builder.ingress.claim(&object, existing.id, &self.spec.ingress)?;
+        if self.spec.mode != existing.spec.mode {
+            mark_scaled(&mut service, self.cause);
+        }
+        // `docker compose restart` keeps the containers.
+        if self.rollout && self.cause != UpdateCause::Restart {
+            service.pass_on_anonymous_volumes();
+        }
+        service.set_spec(Arc::new(self.spec));
+        service.quarantine = Default::default();
+        service.updated_at = builder.now;
+        if self.rollout {
+            begin_rollout(builder, existing, &mut service, self.cause, reused);
+        }
+        retain_exposure(builder.state, existing, &mut service);
+        if self.action == Action::Update {
+            builder.record(service.reference(), EventKind::Updated, self.details.join(", "));
+        }
+        builder.changes.push(Change {
+            details: self.details,
+            rollout: self.rollout,
+            ..Change::new(self.action, "service", &existing.name)
+        });
+        // A change in place, such as scaling, does not create the revision.
+        let earlier = builder.state.revision_of(service.id, service.revision);
+        builder.ops.push(Op::put(Object::Revision(RevisionRecord {
+            service: service.id,
+            number: service.revision,
+            spec: service.spec.clone(),
+            created_at: earlier.map_or(service.updated_at, |revision| revision.created_at),
+            cause: earlier.map_or_else(|| self.cause.to_string(), |revision| revision.cause.clone()),
+        })));
+        builder.ops.push(Op::put(service));
+        Ok(())
+    }
 }
 
 /// Starts a new generation of an unchanged service whose failure may have been fixed elsewhere, such as in another service of the same
@@ -271,9 +328,7 @@ fn reassess_failure(builder: &mut TransactionBuilder<'_>, existing: &Service) {
     if is_timed {
         service.updated_at = builder.env.now();
     }
-    builder
-        .require
-        .push(unchanged(builder.state, Key::Service(existing.id)));
+    builder.require_unchanged(Key::Service(existing.id));
     builder.ops.push(Op::put(service));
 }
 
@@ -363,15 +418,19 @@ fn keep_scaled(existing: &Service, spec: &mut ServiceSpec) {
 }
 
 /// Starts a rollout to a new revision, superseding any rollout in progress.
-fn begin_rollout(builder: &mut TransactionBuilder<'_>, existing: &Service, service: &mut Service, cause: UpdateCause) {
+fn begin_rollout(
+    builder: &mut TransactionBuilder<'_>,
+    existing: &Service,
+    service: &mut Service,
+    cause: UpdateCause,
+    reused: Option<u32>,
+) {
     let newest = builder
         .state
         .revisions_of(existing.id)
         .map(|revision| revision.number)
         .max();
-    let reused = builder
-        .owner
-        .and_then(|_| workload::equivalent_revision(builder.state, service));
+
     service.revision = reused.unwrap_or(newest.unwrap_or(existing.revision).max(existing.revision) + 1);
     let from = rollback_target(builder.state, existing);
     service.rollout = Some(Box::new(Rollout::new(

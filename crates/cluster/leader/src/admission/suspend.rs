@@ -9,7 +9,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Application;
 use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
-use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
 use super::{Action, Change, Decision, service_positions, unchanged};
 
@@ -163,13 +163,7 @@ fn exited<'a>(state: &'a State, service: &'a Service) -> Vec<&'a Replica> {
 }
 
 fn written(transaction: &mut Transaction) -> impl Iterator<Item = &mut Service> {
-    transaction.ops.iter_mut().filter_map(|op| {
-        let Op::Put(object) = op else { return None };
-        let Object::Service(service) = object.as_mut() else {
-            return None;
-        };
-        Some(service)
-    })
+    transaction.ops.iter_mut().filter_map(Op::service_mut)
 }
 
 /// Edits stored services as part of a decision, which may already write them.
@@ -201,12 +195,8 @@ fn write(
                 changes[position].details.push(event.to_string());
             }
             None => changes.push(Change {
-                action: Action::Update,
-                kind: "service",
-                name: stored.name.to_string(),
                 details: vec![event.to_string()],
-                warnings: Vec::new(),
-                rollout: false,
+                ..Change::new(Action::Update, "service", &stored.name)
             }),
         }
     }

@@ -45,9 +45,8 @@ fn has_same_template(left: &ServiceSpec, other: &ServiceSpec) -> bool {
             .eq(other.images().map(|(image, _)| image))
 }
 
-/// Returns the retained revision whose replicas can stay under the service's new spec, as after `kubectl rollout undo`.
-pub(super) fn equivalent_revision(state: &State, service: &Service) -> Option<u32> {
-    let spec = &service.spec;
+/// Returns the retained revision whose replicas can stay under a new spec, as after `kubectl rollout undo`.
+pub(super) fn equivalent_revision(state: &State, service: &Service, spec: &ServiceSpec) -> Option<u32> {
     let retained = state
         .revisions_of(service.id)
         .filter(|revision| !revision.spec.image_pull.pending);

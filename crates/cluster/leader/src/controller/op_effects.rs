@@ -9,26 +9,18 @@ use gantry_state::{Key, Object, Op, State};
 /// Returns the service whose record the operation writes, if any.
 pub fn service_record(op: &Op) -> Option<ServiceId> {
     match op {
-        Op::Put(object) => match object.as_ref() {
-            Object::Service(service) => Some(service.id),
-            _ => None,
-        },
         Op::Delete(Key::Service(id)) => Some(*id),
-        _ => None,
+        _ => op.service().map(|service| service.id),
     }
 }
 
 /// Returns the number of desired replicas of the services that the operations create, such as the runs of cron jobs.
 pub fn replicas_added(state: &State, ops: &[Op]) -> u64 {
-    let added = |op: &Op| {
-        let Op::Put(object) = op else { return None };
-        let Object::Service(service) = object.as_ref() else {
-            return None;
-        };
-        let is_new = state.service(service.id).is_none();
-        is_new.then(|| state.counts().replicas_for(service.spec.mode))
-    };
-    ops.iter().filter_map(added).sum()
+    let written = ops.iter().filter_map(Op::service);
+    let created = written.filter(|service| state.service(service.id).is_none());
+    created
+        .map(|service| state.counts().replicas_for(service.spec.mode))
+        .sum()
 }
 
 /// Returns the replica whose change the scheduler cache assumes before the operation is committed.
@@ -83,19 +75,15 @@ pub fn estimated_size(op: &Op) -> usize {
 pub fn limit_new(plan: &mut ServicePlan, most: usize) -> u32 {
     let mut new = 0;
     let mut postponed = BTreeSet::new();
-    plan.ops.retain(|op| match op {
-        Op::Put(object) => match object.as_ref() {
-            Object::Replica(replica) => {
-                new += 1;
-                let kept = new <= most;
-                if !kept {
-                    postponed.insert(replica.id);
-                }
-                kept
-            }
-            _ => true,
-        },
-        _ => true,
+    plan.ops.retain(|op| {
+        let Some(Object::Replica(replica)) = op.object() else {
+            return true;
+        };
+        new += 1;
+        if new > most {
+            postponed.insert(replica.id);
+        }
+        new <= most
     });
     if !postponed.is_empty() {
         plan.place.retain(|request| !postponed.contains(&request.replica));

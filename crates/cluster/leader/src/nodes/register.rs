@@ -15,6 +15,7 @@ use super::info::{NAME_BYTES_MAX, NodeInfo, is_valid_name};
 use super::{declared, static_addresses};
 use crate::moves::adoption::compare_report;
 use crate::record_once;
+use crate::writes::unchanged;
 
 /// A batch of nodes registered in one transaction.
 struct Registration<'a> {
@@ -180,10 +181,7 @@ impl<'a> Registration<'a> {
         self.transaction.require.push(absent);
         // A revocation between this decision and its commit must win.
         let key = Key::Identity(node_info.id.to_string());
-        self.transaction.require.push(match self.state.modified(&key) {
-            0 => Precondition::Absent(key),
-            modified => Precondition::Unchanged { key, modified },
-        });
+        self.transaction.require.push(unchanged(self.state, key));
         let mut node = Node {
             id: node_info.id,
             name: node_info.name.clone(),
@@ -221,11 +219,7 @@ impl<'a> Registration<'a> {
 
     fn finish(mut self) -> Transaction {
         if let Some(counted) = self.counted {
-            let modified = self.state.modified(&Key::Cluster);
-            self.transaction.require.push(Precondition::Unchanged {
-                key: Key::Cluster,
-                modified,
-            });
+            self.transaction.require.push(unchanged(self.state, Key::Cluster));
             self.transaction.ops.push(Op::put(counted));
         }
         self.transaction

@@ -63,8 +63,7 @@ fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv
         ))
     };
     let pending = |op: &Op| {
-        let Op::Put(object) = op else { return None };
-        let Object::Node(node) = object.as_ref() else {
+        let Object::Node(node) = op.object()? else {
             return None;
         };
         holder(node)

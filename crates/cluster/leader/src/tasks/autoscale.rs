@@ -14,9 +14,8 @@ use gantry_model::{ByteSize, DurationMs, MilliCpu, NodeId, ReplicaId, ServiceId,
 use gantry_reconcile::{Load, ScaleClocks, ScaleHistory, Scaling};
 use gantry_state::{Change, Key, NewEvent, Object, Op, Precondition, State};
 
-use crate::Clocks;
 use crate::dispatch::runs_ingress;
-use crate::record_once;
+use crate::{Clocks, record_once, writes};
 
 /// Interval between evaluations, and between agents' measurements (`horizontal-pod-autoscaler-sync-period` is 15 s).
 pub const AUTOSCALE_INTERVAL: DurationMs = DurationMs::secs(5);
@@ -193,11 +192,7 @@ fn within_limit(
 }
 
 fn unchanged(state: &State, service: &Service) -> Precondition {
-    let key = Key::Service(service.id);
-    Precondition::Unchanged {
-        modified: state.modified(&key),
-        key,
-    }
+    writes::unchanged(state, Key::Service(service.id))
 }
 
 /// Stores the count as a manual scale does: in the service and in its revision's spec.

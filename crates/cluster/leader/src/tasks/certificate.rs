@@ -19,7 +19,7 @@ use gantry_state::{Claimant, Key, Op, Source, State};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
-use crate::admission::{Decision, TransactionBuilder, data, policy, unchanged};
+use crate::admission::{Decision, TransactionBuilder, data, policy};
 
 /// Label on a certificate's secret: its renewal time in Unix milliseconds.
 const RENEW_AT: &str = "gantry.renew-at";
@@ -290,7 +290,7 @@ fn set_status(builder: &mut TransactionBuilder<'_>, claimant: Claimant<'_>, stat
         route.certificates = status;
         builder.ops.push(Op::put(resource));
     }
-    builder.require.push(unchanged(builder.state, key));
+    builder.require_unchanged(key);
 }
 
 fn store(

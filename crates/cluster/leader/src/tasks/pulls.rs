@@ -22,7 +22,7 @@ use gantry_state::{Key, Object, Op, State};
 
 use crate::admission::services::update_service;
 use crate::admission::update_cause::UpdateCause;
-use crate::admission::{Decision, TransactionBuilder, images, unchanged, volumes};
+use crate::admission::{Decision, TransactionBuilder, images, volumes};
 use crate::image_access;
 
 /// The wait after the first failed attempt. It doubles with each further one.
@@ -292,7 +292,7 @@ fn store(builder: &mut TransactionBuilder<'_>, service: Service) {
         .state
         .service(service.id)
         .is_some_and(|stored| stored.spec == service.spec);
-    builder.require.push(unchanged(builder.state, Key::Service(service.id)));
+    builder.require_unchanged(Key::Service(service.id));
     builder.ops.push(Op::put(service));
 }
 
@@ -313,8 +313,7 @@ pub fn keep_tags(state: &State, decision: &mut Decision, may_move: impl Fn(&str)
     };
     let mut restricted = Vec::new();
     for op in &mut decision.transaction.ops {
-        if let Op::Put(object) = op
-            && let Object::Service(service) = object.as_mut()
+        if let Some(service) = op.service_mut()
             && requests_refresh(state, service)
             && service.pull.images.iter().any(is_refused)
         {

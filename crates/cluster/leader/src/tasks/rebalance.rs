@@ -16,7 +16,7 @@ use gantry_model::{DurationMs, NodeId, ServiceId, Timestamp};
 use gantry_scheduler::SchedulerCache;
 use gantry_state::{Change, Key, NewEvent, Object, Op, Precondition, State};
 
-use crate::Clocks;
+use crate::{Clocks, writes};
 
 /// Interval between rounds.
 const INTERVAL: DurationMs = DurationMs::secs(1);
@@ -241,11 +241,7 @@ fn move_candidates(state: &State, service: ServiceId) -> Vec<&Replica> {
 }
 
 fn ops(state: &State, replica: &Replica, reason: String) -> (Precondition, Vec<Op>) {
-    let key = Key::Service(replica.service);
-    let unchanged = Precondition::Unchanged {
-        modified: state.modified(&key),
-        key,
-    };
+    let unchanged = writes::unchanged(state, Key::Service(replica.service));
     let event = NewEvent::new(replica.reference(), EventKind::Relocated, reason.clone());
     let relocate = Op::Relocate {
         replica: replica.id,

@@ -14,7 +14,9 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, Node, NodeStatus, TunnelRotation};
 use gantry_model::{Encryption, KeyEpoch, NodeId, ObjectRef, Timestamp, plural};
-use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
+use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+
+use crate::writes::unchanged;
 
 /// Returns the next rotation step, if one is due. `acknowledged` returns the revision that a node has applied.
 pub fn rotate_tunnels(state: &State, now: Timestamp, acknowledged: impl Fn(NodeId) -> u64) -> Option<Transaction> {
@@ -69,10 +71,7 @@ fn step(
     let keys = nodes.iter().map(|node| Key::Node(node.id));
     transaction.require = std::iter::once(Key::Cluster)
         .chain(keys)
-        .map(|key| Precondition::Unchanged {
-            modified: state.modified(&key),
-            key,
-        })
+        .map(|key| unchanged(state, key))
         .collect();
     transaction
 }

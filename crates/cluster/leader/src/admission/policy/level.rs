@@ -147,8 +147,7 @@ pub(super) fn check_change(state: &State, namespace: &str, level: PodSecurityLev
 pub(super) fn written_levels(ops: &[Op]) -> BTreeMap<&str, PodSecurityLevel> {
     let mut levels = BTreeMap::new();
     for op in ops {
-        if let Op::Put(object) = op
-            && let Object::Resource(resource) = object.as_ref()
+        if let Some(Object::Resource(resource)) = op.object()
             && let Spec::Namespace(spec) = &resource.spec
         {
             let level = spec.pod_security.unwrap_or(PodSecurityLevel::Baseline);

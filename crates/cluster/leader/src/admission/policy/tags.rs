@@ -35,9 +35,7 @@ pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(),
     for op in &transaction.ops {
         let reference = if let Op::Delete(Key::Tag(reference)) = op {
             reference
-        } else if let Op::Put(object) = op
-            && let Object::Tag(tag) = object.as_ref()
-        {
+        } else if let Some(Object::Tag(tag)) = op.object() {
             &tag.reference
         } else {
             continue;

@@ -1,5 +1,7 @@
 //! The build protocol between a client and a builder: the request, progress events and the result.
 
+mod pull_secret;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};

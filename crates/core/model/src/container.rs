@@ -9,8 +9,9 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 
 use crate::phase::Health;
+pub use crate::spec::PullPolicy;
 use crate::spec::{ContainerSpec, PortSpec, Resources, RestartPolicy, VolumeDevice};
-use crate::{ByteSize, DurationMs, Name, ReplicaId, Timestamp};
+use crate::{ByteSize, Name, ReplicaId, Timestamp};
 
 /// The parameters of `gantry run`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,24 +163,6 @@ pub struct AttachedContainer {
     /// A virtual IP in the network's subnet that leads to `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub static_address: Option<Ipv4Addr>,
-}
-
-/// When an image is pulled (Compose's `pull_policy`).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum PullPolicy {
-    /// Pull if the image is not in the cluster.
-    #[default]
-    Missing,
-    /// Always pull.
-    Always,
-    /// Pull if the image is missing or its tag was last updated longer ago than this. For a standalone container, the
-    /// same as `Missing`.
-    Every(DurationMs),
-    /// Never pull.
-    Never,
-    /// Build the image instead of pulling it.
-    Build,
 }
 
 /// A standalone container, as shown by `gantry inspect`.

@@ -8,7 +8,7 @@ use gantry_diagnostics::{Diagnostic, Severity, Source};
 
 use crate::env_file::{Format, Variables, add_env_file};
 use crate::files::{Files, STDIN, manifest_text, resolve, resolve_with_home};
-use crate::load::{Options, PROJECT_NAME_VARIABLE};
+use crate::options::{Options, PROJECT_NAME_VARIABLE};
 
 /// Default file names, in Compose's order of preference.
 const DEFAULT_FILES: [&str; 4] = [

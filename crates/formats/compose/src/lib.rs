@@ -12,6 +12,7 @@
 //! Out of scope: reading the process environment or the disk (`cli`), pinning digests and content versions
 //! (`control-plane`), and Kubernetes manifests.
 
+mod bind_source;
 mod compose;
 mod diagnostic;
 mod discover;
@@ -19,6 +20,7 @@ mod env_file;
 mod files;
 pub mod limits;
 mod load;
+mod options;
 mod suggest;
 mod text;
 mod words;
@@ -31,5 +33,6 @@ pub use discover::{DiscoverError, Discovered, Invocation, discover};
 pub use env_file::{EnvFileError, env_file};
 pub use files::{Files, MemoryFiles, STDIN, resolve};
 pub use gantry_diagnostics::{Diagnostic, Severity, Source, Span, render};
-pub use load::{LoadResult, Options, load, load_model, outline};
+pub use load::{LoadResult, load, load_model, outline};
+pub use options::Options;
 pub use text::{Declarations, load_text};

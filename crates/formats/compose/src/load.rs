@@ -1,8 +1,7 @@
-//! The pipeline from files to an application, and the inputs that the caller provides.
+//! The pipeline from files to an application.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use gantry_diagnostics::{Diagnostic, Severity, Source, Span};
 use gantry_model::Name;
@@ -13,33 +12,9 @@ use crate::compose::{self, Context, ImageSource, Scope, Sources};
 use crate::diagnostic::{Location, Position, Sink, Site};
 use crate::env_file::Variables;
 use crate::files::Files;
+use crate::options::{Options, PROJECT_NAME_VARIABLE};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::Node;
-
-/// The variable that holds the project name in a manifest, as in Compose.
-pub(crate) const PROJECT_NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
-
-/// The inputs of an application other than its files.
-#[derive(Debug, Clone, Default)]
-pub struct Options {
-    /// The namespace. Overrides the manifest's `name`.
-    pub project_name: Option<String>,
-    /// The absolute project directory. Relative paths are resolved against it, and its name is the default project
-    /// name.
-    pub base_dir: PathBuf,
-    /// Variables for `${…}` and for names without a value in `environment`: `.env`, overridden by the process environment.
-    pub environment: BTreeMap<String, String>,
-    /// The active profiles. `*` activates all.
-    pub profiles: Vec<String>,
-    /// The services named by the command, whose profiles are active too.
-    pub services: Vec<String>,
-    /// Whether to leave `${…}` as written. There is then a [`Model`], but no application and no validation.
-    pub no_interpolate: bool,
-    /// Whether problems that only prevent deployment, such as an empty image tag, are warnings. See [`LoadResult::is_deployable`].
-    pub lenient: bool,
-    /// Whether the manifest has no directory. Set by [`load_text`](crate::load_text).
-    pub is_text: bool,
-}
 
 /// The result of [`load`].
 #[derive(Debug, Clone)]

@@ -12,7 +12,8 @@ use gantry_model::spec::is_docker_socket;
 
 use crate::diagnostic::{Location, Sink};
 use crate::files::Files;
-use crate::load::{LoadResult, Options, load_inspecting};
+use crate::load::{LoadResult, load_inspecting};
+use crate::options::Options;
 use crate::yaml::cursor::Cursor;
 
 const NEEDS_FILES: &str = "files are not available for a manifest that is sent as text";

@@ -2,10 +2,12 @@
 //!
 //! **Invariant:** expansion terminates within the limits for any text and values.
 
+mod pattern;
+
 use std::collections::BTreeSet;
 
 use crate::limits::{NESTING_MAX, VALUE_BYTES_MAX};
-use crate::pattern::Pattern;
+use pattern::Pattern;
 
 /// A variable expansion error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

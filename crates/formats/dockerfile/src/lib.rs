@@ -28,7 +28,6 @@ mod operation;
 mod options;
 mod parse;
 mod paths;
-mod pattern;
 pub mod plan;
 mod redact;
 mod suggest;

@@ -3,10 +3,15 @@
 use std::collections::BTreeMap;
 
 use gantry_model::{ByteSize, Digest, ImageReference};
+use serde::{Deserialize, Serialize};
 
 use crate::diagnostic::Span;
 use crate::key::{Key, KeyBuilder};
-use crate::plan::StageId;
+
+/// The 0-based index of a stage in the file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct StageId(pub u32);
 
 /// One instruction of a stage.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,9 +17,19 @@ use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket as make_socket};
 use nix::sys::stat::Mode;
+use serde::{Deserialize, Serialize};
 
 use crate::HandleError;
-use crate::prepare::{CONTAINER_FILE, ContainerRecord};
+
+/// Bundle file with the [`ContainerRecord`].
+pub(crate) const CONTAINER_FILE: &str = "container.json";
+
+/// The data that a later agent needs to adopt a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ContainerRecord {
+    pub(crate) id: String,
+    pub(crate) cgroup_parent: String,
+}
 
 /// Exit code recorded for a container whose shim was killed. Its real status is unknown, and it is killed as a result.
 const CODE_SHIM_LOST: i32 = 128 + nix::libc::SIGKILL;

@@ -22,10 +22,9 @@ use gantry_shim::{EXIT_FILE, STATE_FILE};
 use gantry_sys::mount::attribute::READ_ONLY;
 use serde::{Deserialize, Serialize};
 
-use crate::{LaunchError, LaunchInput, devices, handle, mounts, namespaces, paths, process, sysctl};
+use crate::handle::{CONTAINER_FILE, ContainerRecord, has_live_shim};
+use crate::{LaunchError, LaunchInput, devices, mounts, namespaces, paths, process, sysctl};
 
-/// Bundle file with the [`ContainerRecord`].
-pub(crate) const CONTAINER_FILE: &str = "container.json";
 /// Bundle file with the main process's plan.
 pub(crate) const PROCESS_FILE: &str = "process.json";
 
@@ -106,15 +105,8 @@ impl RootRecord {
     }
 }
 
-/// The data that a later agent needs to adopt a container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ContainerRecord {
-    pub(crate) id: String,
-    pub(crate) cgroup_parent: String,
-}
-
 /// Creates the bundle's directories and the cgroup, and returns the launch plan. Call it again on the same bundle to
-/// restart a container: the previous run's records are deleted, and its writable layer if the spec says so.
+/// restart a container: the previous run's records are deleted, and its writable layer if the spec requests that.
 ///
 /// # Errors
 /// Fails if the input is invalid, or a file system or cgroup operation fails.
@@ -198,7 +190,7 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
 }
 
 fn validate(input: &LaunchInput<'_>) -> Result<(), LaunchError> {
-    if handle::has_live_shim(&input.bundle) {
+    if has_live_shim(&input.bundle) {
         let reason = format!("the container in {} is still running", input.bundle.display());
         return Err(LaunchError::Invalid(ApiError::new(ErrorCode::Conflict, "", reason)));
     }

@@ -65,7 +65,7 @@ pub(super) fn adopt(state: &State, now: Timestamp, node: &Node) -> Option<Transa
         holder == Some(node.id) && (is_move || is_released) && state.volume_move(transfer.id).is_none()
     };
     let transfer = &node.facts.volume_moves.iter().find(is_orphan)?.transfer;
-    let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && transfer.covers(volume);
+    let is_covered = |volume: &&VolumeRecord| volume.node == transfer.source && volume.is_moved_by(transfer);
     let volumes: Vec<&VolumeRecord> = state.volumes("").filter(is_covered).collect();
     let namespace = volumes.first().map(|volume| volume.user.namespace.clone());
     // The seal of a replaced source proves nothing about the target. The lineages have decided, so it is only removed.
@@ -101,7 +101,7 @@ fn is_settled(state: &State, transfer: &Transfer) -> bool {
                 .move_of(&volume.key)
                 .is_some_and(|volume_move| volume_move.phase.is_running())
     };
-    let mut volumes = state.volumes("").filter(|volume| transfer.covers(volume));
+    let mut volumes = state.volumes("").filter(|volume| volume.is_moved_by(transfer));
     state.recovery().is_some_and(|recovery| recovery.is_reconciled) && !volumes.any(is_open)
 }
 

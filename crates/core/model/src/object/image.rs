@@ -4,22 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::Node;
 use crate::{ByteSize, Digest, NodeId, Timestamp};
-
-/// Node label with which an operator trusts a node (`true`) to resolve tags in place of the leader, and to fetch the images of every
-/// namespace. An agent's own labels do not count.
-pub const LABEL_TRUSTED_FOR_IMAGES: &str = "gantry.images.trusted";
-
-impl Node {
-    /// Returns whether an operator has set [`LABEL_TRUSTED_FOR_IMAGES`].
-    #[must_use]
-    pub fn is_trusted_for_images(&self) -> bool {
-        self.labels
-            .get(LABEL_TRUSTED_FOR_IMAGES)
-            .is_some_and(|value| value == "true")
-    }
-}
 
 /// The type of a manifest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::Node;
-
-/// Node label that includes (`true`) or excludes (`false`) a node. Only operators set it: an agent's own labels do not count.
-pub const LABEL_INGRESS: &str = "gantry.ingress";
+use super::{LABEL_INGRESS, Node};
 
 /// Which nodes run the ingress.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ mod identity;
 mod image;
 mod ingress_nodes;
 mod keys;
+mod meta;
 mod node;
 mod pull;
 mod recovery;
@@ -19,21 +20,21 @@ mod service;
 mod status;
 mod stop_reason;
 mod token;
+mod views;
 mod volume;
 
+pub use crate::resource::{CertificateStatus, ServiceNetwork};
 pub use crate::slot::Slot;
 pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
 pub use condition::{NODE_CONDITIONS_MAX, NodeCondition, PortConflict};
 pub use data::DataRecord;
 pub use identity::{IdentityRecord, Revocation, RevocationList};
-pub use image::{
-    BlobRef, ImageRecord, LABEL_TRUSTED_FOR_IMAGES, LocalImage, ManifestKind, ManifestMetadata, TagRecord,
-};
-pub use ingress_nodes::{IngressNodes, LABEL_INGRESS};
+pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata, TagRecord};
+pub use ingress_nodes::IngressNodes;
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use node::{
-    Availability, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label,
-    distinct_devices,
+    Availability, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE,
+    Node, NodeFacts, NodeStatus, check_label, distinct_devices,
 };
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
@@ -42,9 +43,7 @@ pub use replica::{Relocation, Replica, ReplicaExtra};
 pub use replica_metadata::{MapDiff, ReplicaCondition, ReplicaMetadata};
 pub use replica_status::ReplicaStatus;
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
-pub use service::{
-    CertificateStatus, HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, ServiceNetwork, Suspension,
-};
+pub use service::{HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, Suspension};
 pub use status::{ConditionKind, ConditionReason, ReplicaCounts, ServiceCondition, ServiceStatus};
 pub use stop_reason::{StopCause, StopReason};
 pub use token::{Role, TokenRecord};

@@ -279,6 +279,14 @@ impl Node {
     fn label<T: FromStr>(&self, key: &str) -> Option<T> {
         self.labels.get(key)?.parse().ok()
     }
+
+    /// Returns whether an operator has set [`LABEL_TRUSTED_FOR_IMAGES`].
+    #[must_use]
+    pub fn is_trusted_for_images(&self) -> bool {
+        self.labels
+            .get(LABEL_TRUSTED_FOR_IMAGES)
+            .is_some_and(|value| value == "true")
+    }
 }
 
 /// Returns one CDI name per device of the given kind. Vendors list a device both by index and by serial number, and all
@@ -297,6 +305,11 @@ pub fn distinct_devices<'a>(names: &'a [String], kind: &str) -> Vec<&'a String> 
         .collect()
 }
 
+/// Node label with which an operator trusts a node (`true`) to resolve tags in place of the leader, and to fetch the images of every
+/// namespace. An agent's own labels do not count.
+pub const LABEL_TRUSTED_FOR_IMAGES: &str = "gantry.images.trusted";
+/// Node label that includes (`true`) or excludes (`false`) a node. Only operators set it: an agent's own labels do not count.
+pub const LABEL_INGRESS: &str = "gantry.ingress";
 /// The label that holds a node's zone.
 pub const LABEL_ZONE: &str = "zone";
 /// Labels with this prefix are taints.
@@ -324,7 +337,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         }
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         value.parse::<MilliCpu>().is_ok_and(|ratio| ratio <= OVERCOMMIT_MAX)
-    } else if key == super::LABEL_INGRESS || key == super::LABEL_TRUSTED_FOR_IMAGES {
+    } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
         value.parse::<bool>().is_ok()
     } else {
         true
@@ -336,7 +349,7 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
         "expected VALUE:EFFECT with prefer_no_schedule, no_schedule or no_execute"
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         "expected a ratio from 0 to 100, such as 1.5"
-    } else if key == super::LABEL_INGRESS || key == super::LABEL_TRUSTED_FOR_IMAGES {
+    } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
         "expected true or false"
     } else {
         "expected an amount, such as 0.5 cores, 2g or 3"

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Service;
 use crate::boxed_or_default::static_default;
 use crate::{Text, Timestamp};
 
@@ -41,36 +40,4 @@ pub struct PendingImage {
     /// The result, once it is pulled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-}
-
-impl Service {
-    /// Returns the image that the service waits for, if any.
-    #[must_use]
-    pub fn next_pull(&self) -> Option<&str> {
-        if self.deleting {
-            return None;
-        }
-        let listed = &self.pull.images;
-        if let Some(next) = listed.iter().find(|entry| entry.digest.is_none()) {
-            return Some(&next.image);
-        }
-        if !self.spec.image_pull.pending {
-            return None;
-        }
-        let unpinned = self.spec.images().filter(|(_, digest)| digest.is_none());
-        let mut images = unpinned.map(|(image, _)| image.as_str());
-        images.find(|image| listed.iter().all(|entry| entry.image != *image))
-    }
-
-    /// Describes the pull that the service waits for, if any.
-    #[must_use]
-    pub fn describe_pull(&self) -> Option<String> {
-        let image = self.next_pull()?;
-        let error = &self.pull.error;
-        Some(match self.pull.attempts {
-            _ if self.pull.failed => format!("failed to pull image {image}: {error}"),
-            0 => format!("pulling image {image}"),
-            attempts => format!("pulling image {image}, attempt {attempts} failed: {error}"),
-        })
-    }
 }

@@ -1,14 +1,13 @@
 //! A workload and its revisions.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::{Exposure, PullStatus, Rollout};
 use crate::boxed_or_default::static_default;
-use crate::resource::RecordMeta;
-use crate::spec::{LocalKind, PolicyRule, PortSpec, ServiceSpec, anonymous_service_prefix};
+use crate::resource::{CertificateStatus, RecordMeta, ServiceNetwork};
+use crate::spec::{LocalKind, PortSpec, ServiceSpec, anonymous_service_prefix};
 use crate::{BoxedOrDefault, Name, ObjectRef, ServiceId, SmallMap, Text, Timestamp};
 
 /// Default number of revisions to keep, as for a Kubernetes Deployment (`revisionHistoryLimit` 10).
@@ -124,6 +123,36 @@ impl Service {
         let highest = self.metadata.annotations.get(ANNOTATION_INHERITED_SLOTS);
         highest.and_then(|slot| slot.parse().ok()).unwrap_or(0)
     }
+
+    /// Returns the image that the service waits for, if any.
+    #[must_use]
+    pub fn next_pull(&self) -> Option<&str> {
+        if self.deleting {
+            return None;
+        }
+        let listed = &self.pull.images;
+        if let Some(next) = listed.iter().find(|entry| entry.digest.is_none()) {
+            return Some(&next.image);
+        }
+        if !self.spec.image_pull.pending {
+            return None;
+        }
+        let unpinned = self.spec.images().filter(|(_, digest)| digest.is_none());
+        let mut images = unpinned.map(|(image, _)| image.as_str());
+        images.find(|image| listed.iter().all(|entry| entry.image != *image))
+    }
+
+    /// Describes the pull that the service waits for, if any.
+    #[must_use]
+    pub fn describe_pull(&self) -> Option<String> {
+        let image = self.next_pull()?;
+        let error = &self.pull.error;
+        Some(match self.pull.attempts {
+            _ if self.pull.failed => format!("failed to pull image {image}: {error}"),
+            0 => format!("pulling image {image}"),
+            attempts => format!("pulling image {image}, attempt {attempts} failed: {error}"),
+        })
+    }
 }
 
 /// Why the slots of a service are not filled.
@@ -136,25 +165,7 @@ pub enum Suspension {
     Starting,
 }
 
-/// The status of a service's automatic (ACME) certificates.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct CertificateStatus {
-    /// Challenge responses that every node's ingress serves to the CA, by token.
-    #[serde(default)]
-    pub challenges: SmallMap<String, String>,
-    /// Number of consecutive failed attempts.
-    #[serde(default)]
-    pub failures: u32,
-    /// The error of the last attempt.
-    #[serde(default)]
-    pub reason: Text,
-    /// Earliest time of the next attempt.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retry_at: Option<Timestamp>,
-}
-
-static_default!(CertificateStatus, JobStatus);
+static_default!(JobStatus);
 
 /// The status of a job or cron job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -186,33 +197,6 @@ pub struct JobOutcome {
     /// The failure reason; `None` if all slots completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-}
-
-/// How a service is reached on one network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ServiceNetwork {
-    /// The virtual IP; absent if the service has always used DNS round robin.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vip: Option<Ipv4Addr>,
-    /// The IPv6 virtual IP, if the manifest sets one. Otherwise it is derived from `vip`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub vip_ipv6: Option<Ipv6Addr>,
-    /// DNS names on the network: the service name and its aliases.
-    #[serde(default)]
-    pub names: Vec<String>,
-    /// Whether the service declares the network as internal (no external connectivity).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub internal: bool,
-    /// Whether the service is dual-stack on this network.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub ipv6: bool,
-    /// Whether the service declares that standalone containers may attach to the network.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub attachable: bool,
-    /// The network policy that the service declares for this network.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<Vec<PolicyRule>>,
 }
 
 /// One revision of a service. Revisions are kept while a replica runs them, and so are the newest

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::claim_volumes::{original_name, released_key};
 use crate::spec::{BackupPolicy, LocalKind, ProjectMount};
 use crate::volume_copy::Lineage;
+use crate::volume_move::Transfer;
 use crate::{Name, NodeId, QualifiedName, Timestamp};
 
 /// Binds node-local data to a node. It is created when the first replica that uses the data is placed, and outlives replicas and,
@@ -180,5 +181,15 @@ impl VolumeRecord {
     #[must_use]
     pub fn describe(&self) -> String {
         format!("{} ({})", self.kind.describe(&self.name), self.user)
+    }
+
+    /// Returns whether the record describes data of the transfer, on whichever node.
+    #[must_use]
+    pub fn is_moved_by(&self, transfer: &Transfer) -> bool {
+        match self.kind {
+            LocalKind::Named => transfer.includes(&self.name),
+            LocalKind::Anonymous => transfer.prefixes.contains(&self.key),
+            LocalKind::Memory | LocalKind::Bind => false,
+        }
     }
 }

@@ -7,11 +7,10 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ObjectMeta, Resource, Spec};
+use super::{CertificateStatus, ServiceNetwork};
 use crate::cluster_network::POD_NETWORK;
-use crate::object::{CertificateStatus, Service, ServiceNetwork};
 use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
-use crate::{Name, SmallMap, Uid};
+use crate::{Name, SmallMap};
 
 /// The label that every replica has. Its value is the name of the replica's service.
 pub const LABEL_SERVICE: &str = "gantry.service";
@@ -126,63 +125,4 @@ pub fn selects(selector: &BTreeMap<String, String>, service: &Name, labels: &BTr
         LABEL_SERVICE => value == service.as_str(),
         _ => labels.get(key) == Some(value),
     })
-}
-
-impl Service {
-    /// Returns the frontend that the service owns, unless it has none.
-    #[must_use]
-    pub fn frontend_resource(&self) -> Option<Resource> {
-        let spec = &self.spec;
-        let networks = spec.networks.iter().map(|(key, attachment)| FrontendNetwork {
-            name: attachment.name_in(&self.namespace, key),
-            aliases: attachment.aliases.clone(),
-            address: None,
-        });
-        (spec.endpoint_mode != EndpointMode::None).then(|| {
-            let frontend = FrontendSpec {
-                selector: [(LABEL_SERVICE.to_string(), self.name.to_string())].into(),
-                networks: networks.collect(),
-                endpoint_mode: spec.endpoint_mode,
-                balance: spec.balance,
-                ports: Vec::new(),
-                published: spec.ports.clone(),
-                includes_unready: false,
-                external_name: None,
-                status: FrontendStatus {
-                    networks: self.networks.clone(),
-                    published: self.ports.clone(),
-                    loopback_ports: self.metadata.loopback_ports.clone(),
-                },
-            };
-            self.owned(1, Spec::Frontend(Box::new(frontend)))
-        })
-    }
-
-    /// Returns the route that the service owns, if it has ingress rules.
-    #[must_use]
-    pub fn route_resource(&self) -> Option<Resource> {
-        let rules = self.spec.ingress.iter().map(|rule| RouteRule {
-            frontend: self.name.clone(),
-            rule: rule.clone(),
-        });
-        (!self.spec.ingress.is_empty()).then(|| {
-            let route = RouteSpec {
-                rules: rules.collect(),
-                certificates: CertificateStatus::clone(&self.certificates),
-            };
-            self.owned(2, Spec::Route(Box::new(route)))
-        })
-    }
-
-    /// Returns a resource with the service's name and labels. `ordinal` makes its uid differ from that of the service and its revisions.
-    fn owned(&self, ordinal: u64, spec: Spec) -> Resource {
-        let metadata = ObjectMeta {
-            uid: Uid(self.id.0.wrapping_sub(ordinal)),
-            annotations: BTreeMap::new(),
-            owners: vec![self.owner_reference()],
-            finalizers: Vec::new(),
-            ..self.object_meta()
-        };
-        Resource { metadata, spec }
-    }
 }

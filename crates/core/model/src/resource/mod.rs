@@ -10,7 +10,7 @@ mod namespace;
 mod network;
 mod network_policy;
 mod rbac;
-mod records;
+mod reachability;
 mod selector;
 mod user;
 mod volume;
@@ -31,6 +31,7 @@ pub use network_policy::{
     IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, PodSelector, PortReference,
 };
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
+pub use reachability::{CertificateStatus, ServiceNetwork};
 pub use selector::LabelSelector;
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};

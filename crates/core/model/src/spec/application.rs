@@ -93,21 +93,6 @@ pub struct VolumeSpec {
     pub labels: BTreeMap<String, String>,
 }
 
-/// Whether content is a config or a secret.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum DataKind {
-    /// Readable by any client that may read the namespace.
-    Config,
-    /// Sent only to nodes that run a replica that uses it, held in memory there, and never printed.
-    Secret,
-}
-
-impl DataKind {
-    /// Maximum size of the values of a config or secret in bytes, as in Kubernetes. Helm stores a whole release in one secret.
-    pub const BYTES_MAX: usize = 1 << 20;
-}
-
 /// A config or secret of an application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

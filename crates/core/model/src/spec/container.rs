@@ -1,10 +1,13 @@
 //! The container spec: process, user, mounts and isolation settings.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{DataMount, EnvFrom, Environment, Expansion, HealthCheck, LogLimits, Mount, ServiceLinks};
+use super::{
+    DataMount, EnvFrom, Environment, Expansion, HealthCheck, ImageMount, LogLimits, Mount, ProjectMount, ServiceLinks,
+};
 use crate::boxed_or_default::{is_default, static_default};
 use crate::{BoxedOrDefault, ByteSize, DurationMs, SmallMap};
 
@@ -94,10 +97,10 @@ pub struct ContainerSpec {
     pub create_subpaths: bool,
     /// Files and directories of the project, as the CLI resolved its project-relative bind mounts.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
-    pub project_mounts: BoxedOrDefault<Vec<super::ProjectMount>>,
+    pub project_mounts: BoxedOrDefault<Vec<ProjectMount>>,
     /// Read-only mounts of images.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
-    pub image_mounts: BoxedOrDefault<Vec<super::ImageMount>>,
+    pub image_mounts: BoxedOrDefault<Vec<ImageMount>>,
     /// Configs written into the root file system.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub configs: Vec<DataMount>,
@@ -267,6 +270,48 @@ impl ContainerSpec {
     #[must_use]
     pub fn stop_grace(&self) -> DurationMs {
         self.stop_grace_period.unwrap_or(STOP_GRACE_DEFAULT)
+    }
+
+    /// Iterates over the container's image and its mounted images, each with its pinned digest.
+    pub fn images(&self) -> impl Iterator<Item = (&String, &Option<String>)> {
+        let mounted = self
+            .image_mounts
+            .iter()
+            .map(|mount| (&mount.image, &mount.image_digest));
+        std::iter::once((&self.image, &self.image_digest)).chain(mounted)
+    }
+
+    /// Iterates mutably over [`Self::images`].
+    pub fn images_mut(&mut self) -> impl Iterator<Item = (&mut String, &mut Option<String>)> {
+        // Mutable access would allocate an empty list.
+        let mounts = match self.image_mounts.is_empty() {
+            true => None,
+            false => Some(self.image_mounts.iter_mut()),
+        };
+        let mounted = mounts.into_iter().flatten();
+        let mounted = mounted.map(|mount| (&mut mount.image, &mut mount.image_digest));
+        std::iter::once((&mut self.image, &mut self.image_digest)).chain(mounted)
+    }
+
+    /// Returns the manifest digests of all images that the container needs: its own, mounted ones and those with project files.
+    pub fn image_digests(&self) -> impl Iterator<Item = &String> {
+        let project = self.project_mounts.iter().filter_map(ProjectMount::image);
+        self.images().filter_map(|(_, digest)| digest.as_ref()).chain(project)
+    }
+
+    /// Returns whether a mount has this target, in which case an image `VOLUME` at that path creates no anonymous
+    /// volume.
+    #[must_use]
+    pub fn mounts_at(&self, target: &str) -> bool {
+        let shipped = self.project_mounts.iter().filter_map(ProjectMount::target);
+        let images = self.image_mounts.iter().map(|mount| &mount.target);
+        let mut targets = self
+            .mounts
+            .iter()
+            .map(|mount| &mount.target)
+            .chain(shipped)
+            .chain(images);
+        targets.any(|other| Path::new(other) == Path::new(target))
     }
 }
 

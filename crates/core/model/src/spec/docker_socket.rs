@@ -2,8 +2,6 @@
 
 use std::path::Path;
 
-use super::{MountKind, ServiceSpec};
-
 /// The path of the socket, and its name among the devices of a node.
 pub const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
@@ -18,13 +16,4 @@ pub fn is_docker_socket(path: &str) -> bool {
     [DOCKER_SOCKET, "/run/docker.sock"]
         .iter()
         .any(|socket| Path::new(path) == Path::new(socket))
-}
-
-impl ServiceSpec {
-    /// Returns whether a container mounts the Docker socket of its node.
-    #[must_use]
-    pub fn mounts_docker_socket(&self) -> bool {
-        let mut mounts = self.containers().flat_map(|container| &container.mounts);
-        mounts.any(|mount| matches!(&mount.kind, MountKind::Bind { source, .. } if is_docker_socket(source)))
-    }
 }

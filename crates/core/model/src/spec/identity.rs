@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
-use crate::object::Slot;
+use crate::slot::Slot;
 use crate::{NAME_LENGTH_MAX, ReplicaId};
 
 /// The names and the account of the replicas of a template.

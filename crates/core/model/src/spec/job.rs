@@ -37,17 +37,3 @@ pub struct OneOff {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub attached: bool,
 }
-
-impl super::ServiceSpec {
-    /// Returns whether the service is a one-off command.
-    #[must_use]
-    pub fn is_one_off(&self) -> bool {
-        self.job.one_off.is_some()
-    }
-
-    /// Returns the service of which this is a one-off command.
-    #[must_use]
-    pub fn one_off_of(&self) -> Option<&Name> {
-        self.job.one_off.as_ref().map(|one_off| &one_off.service)
-    }
-}

@@ -4,7 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Container, ServiceSpec};
 use crate::Name;
 use crate::boxed_or_default::static_default;
 
@@ -81,30 +80,5 @@ impl fmt::Display for Join {
             JoinKind::Ipc => "IPC namespace",
         };
         write!(formatter, "{what} of {}", self.source)
-    }
-}
-
-impl Container {
-    /// Returns whether the container mounts the volumes of `other`, a container of the same replica.
-    #[must_use]
-    pub fn has_volumes_of(&self, other: &Name) -> bool {
-        let mut volumes = self.joins.iter().filter(|join| join.kind.is_volumes());
-        volumes.any(|join| matches!(&join.source, JoinSource::Container(name) if name == other))
-    }
-}
-
-impl ServiceSpec {
-    /// Iterates over the joins of containers outside the replica, which determine its node.
-    pub fn external_joins(&self) -> impl Iterator<Item = &Join> {
-        let joins = self.template.all().flat_map(|container| container.joins.iter());
-        joins.filter(|join| !matches!(join.source, JoinSource::Container(_)))
-    }
-
-    /// Iterates over the services that a container joins. May contain duplicates.
-    pub fn joined_services(&self) -> impl Iterator<Item = &Name> {
-        self.external_joins().filter_map(|join| match &join.source {
-            JoinSource::Service { service, .. } => Some(service),
-            JoinSource::Container(_) | JoinSource::Standalone(_) => None,
-        })
     }
 }

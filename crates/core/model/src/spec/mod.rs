@@ -28,6 +28,7 @@ mod probe;
 mod project_mount;
 mod projection;
 mod provenance;
+mod resources;
 mod restart;
 mod rollout;
 mod service;
@@ -35,7 +36,7 @@ mod stateful;
 mod template;
 mod volume_policy;
 
-pub use application::{Application, DataKind, DataSpec, NetworkSpec, VolumeSpec};
+pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
 pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
 pub use balance::Balance;
 pub use behavior::Behavior;
@@ -49,7 +50,7 @@ pub use health::{HealthCheck, HealthTest};
 pub use identity::{Identity, PodNaming, pod_uid};
 pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
-pub use image_pull::{ImagePullSpec, PullOptions};
+pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
 pub use ingress::{
     ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
     IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,
@@ -61,7 +62,7 @@ pub use log::{
     KeySelection, LogDriver, LogDriverKind, LogDriverSettings, LogLimits, SyslogAddress, SyslogFormat, expand_log_tag,
 };
 pub use mount::{
-    DataItems, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT,
+    DataItems, DataKind, DataMount, HostPathType, Mount, MountKind, MountedSize, Propagation, TMPFS_HINT, VOLUME_SLOT,
     VolumeDevice,
 };
 pub use placement::{
@@ -77,15 +78,13 @@ pub use project_mount::{
 };
 pub use projection::{DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 pub use provenance::{Provenance, ProvenanceError};
+pub use resources::{BlockIo, GenericResource, MEMORY_LIMIT_MIN, Resources, SwapLimit};
 pub use restart::{RestartCondition, RestartPolicy};
 pub use rollout::{
     CanaryStep, FailureAction, PROGRESS_DEADLINE, Replacement, RolloutLimits, RolloutStrategy, UpdateConfig,
     UpdateOrder,
 };
-pub use service::{
-    BlockIo, Dependency, DependencyCondition, EndpointMode, GenericResource, MEMORY_LIMIT_MIN, Mode, NetworkAttachment,
-    Resources, ServiceSpec, SwapLimit,
-};
+pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};
 pub use template::{Container, ReplicaTemplate, SharedMount, SharedVolume};
 pub use volume_policy::{BackupPolicy, Retention, STANDBY_INTERVAL_MIN, StandbyPolicy, VolumePolicy};

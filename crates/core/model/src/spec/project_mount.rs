@@ -89,36 +89,3 @@ impl ProjectMount {
         }
     }
 }
-
-impl super::ContainerSpec {
-    /// Returns the manifest digests of all images that the container needs: its own, mounted ones and those with project files.
-    pub fn image_digests(&self) -> impl Iterator<Item = &String> {
-        let project = self.project_mounts.iter().filter_map(ProjectMount::image);
-        self.images().filter_map(|(_, digest)| digest.as_ref()).chain(project)
-    }
-}
-
-impl super::ServiceSpec {
-    /// Returns the project directories that are bind-mounted, each with its node. The CLI adds a `node.id` constraint for that node.
-    pub fn project_directories(&self) -> impl Iterator<Item = (&str, NodeId)> {
-        let mounts = self.containers().flat_map(|container| container.project_mounts.iter());
-        mounts.filter_map(|mount| match mount.delivery {
-            Delivery::Bind { node, .. } => Some((mount.source.as_str(), node)),
-            Delivery::Copy { .. } | Delivery::Seed { .. } => None,
-        })
-    }
-
-    /// Returns the shipped files that are mounted writable and pass to the slot's next replica.
-    pub fn writable_copies(&self) -> impl Iterator<Item = &ProjectMount> {
-        let mounts = self.containers().flat_map(|container| container.project_mounts.iter());
-        mounts.filter(|mount| {
-            matches!(mount.delivery, Delivery::Copy { read_only: false, .. }) && self.keeps_anonymous_volumes()
-        })
-    }
-
-    /// Returns whether there are any [`Self::writable_copies`].
-    #[must_use]
-    pub fn has_writable_copies(&self) -> bool {
-        self.writable_copies().next().is_some()
-    }
-}

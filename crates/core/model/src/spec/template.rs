@@ -10,8 +10,8 @@ use fnv::FnvHasher;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
-    ContainerPort, ContainerSpec, DataReference, HealthTest, Hooks, Identity, Probes, ProjectedFile, Projection,
-    Protocol, Resources, TokenProjection, ValueSource,
+    ContainerPort, ContainerSpec, DataReference, HealthTest, Hooks, Identity, Join, JoinSource, Probes, ProjectedFile,
+    Projection, Protocol, Resources, TokenProjection, ValueSource,
 };
 use crate::boxed_or_default::static_default;
 use crate::{BoxedOrDefault, ByteSize, DurationMs, Name, ReplicaId, StaticDefault};
@@ -87,7 +87,7 @@ pub struct Container {
     pub shared_mounts: BoxedOrDefault<Vec<SharedMount>>,
     /// The volumes and namespaces of other containers that it uses.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
-    pub joins: BoxedOrDefault<Vec<super::Join>>,
+    pub joins: BoxedOrDefault<Vec<Join>>,
 }
 
 /// A volume with the lifetime of one replica, like Kubernetes' `emptyDir`. It survives container restarts.
@@ -341,6 +341,13 @@ impl Container {
         self.probes.startup.is_some()
             || self.probes.readiness.is_some()
             || check.is_some_and(|check| check.test != HealthTest::Disabled)
+    }
+
+    /// Returns whether the container mounts the volumes of `other`, a container of the same replica.
+    #[must_use]
+    pub fn has_volumes_of(&self, other: &Name) -> bool {
+        let mut volumes = self.joins.iter().filter(|join| join.kind.is_volumes());
+        volumes.any(|join| matches!(&join.source, JoinSource::Container(name) if name == other))
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CronSchedule, MountKind, ServiceSpec, VOLUME_SLOT};
+use super::CronSchedule;
 use crate::{ByteSize, DurationMs, Name};
 
 /// The shortest interval between standby copies. Each freezes the replicas and is a log entry.
@@ -95,69 +95,4 @@ pub struct StandbyPolicy {
     /// If set, the copy is promoted automatically, unless it was older than this when its source was declared down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promote_max_age: Option<DurationMs>,
-}
-
-impl ServiceSpec {
-    /// Returns the policy of the volume that has this name on the node.
-    #[must_use]
-    pub fn volume_policy(&self, namespace: &Name, volume: &str) -> Option<&VolumePolicy> {
-        let policy = |kind: &MountKind| {
-            let MountKind::Volume { name, node_name, .. } = kind else {
-                return None;
-            };
-            let policy = self
-                .volume_policies
-                .iter()
-                .find(|policy| Some(&policy.volume) == name.as_ref())?;
-            let own = format!("{namespace}_{}", policy.volume);
-            is_instance(node_name.as_ref().unwrap_or(&own), volume).then_some(policy)
-        };
-        let mut mounts = self.containers().flat_map(|container| &container.mounts);
-        mounts.find_map(|mount| policy(&mount.kind))
-    }
-
-    /// Whether the service mounts the volume that has this name on the node, and not as an external one.
-    #[must_use]
-    pub fn declares_volume(&self, namespace: &Name, volume: &str) -> bool {
-        let mut names = self.local_volumes(namespace);
-        names.any(|name| is_instance(&name, volume) && !self.external_volumes.contains(&name))
-    }
-
-    /// Whether a standby copy may replace one of the volumes without an operator.
-    #[must_use]
-    pub fn promotes_automatically(&self) -> bool {
-        let mut standbys = self.volume_policies.iter().filter_map(|policy| policy.standby);
-        standbys.any(|standby| standby.promote_max_age.is_some())
-    }
-
-    /// Iterates over the volumes that have a size limit.
-    pub fn volume_sizes(&self) -> impl Iterator<Item = (&Name, ByteSize)> {
-        self.volume_policies
-            .iter()
-            .filter_map(|policy| Some((&policy.volume, policy.size?)))
-    }
-}
-
-/// Whether `name` is `pattern`, with a number in place of [`VOLUME_SLOT`].
-fn is_instance(pattern: &str, name: &str) -> bool {
-    let Some((before, after)) = pattern.split_once(VOLUME_SLOT) else {
-        return pattern == name;
-    };
-    let slot = name.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
-    slot.is_some_and(|slot| slot.bytes().all(|byte| byte.is_ascii_digit()) && !slot.is_empty())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pattern_matches_the_volumes_of_its_slots_only() {
-        let pattern = format!("shop_data.{VOLUME_SLOT}");
-        assert!(is_instance(&pattern, "shop_data.12"));
-        for other in ["shop_data.", "shop_data", "shop_data.old", "shop_data.1.2"] {
-            assert!(!is_instance(&pattern, other), "{other}");
-        }
-        assert!(is_instance("shop_data", "shop_data") && !is_instance("shop_data", "shop_data.1"));
-    }
 }

@@ -285,7 +285,7 @@ fn data_mount(at: Field<'_>, mount: &DataMount) {
     target(at.key("target"), &mount.target);
     at.key("mode").at_most(mount.mode, MODE_MAX);
     if let crate::spec::DataItems::Key(key) = &mount.items {
-        super::resource::check_data_key(at.key("items").key("key"), key);
+        super::object::check_data_key(at.key("items").key("key"), key);
     }
 }
 

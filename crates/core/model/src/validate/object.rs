@@ -13,7 +13,7 @@ use crate::object::{ClusterRecord, ImageRecord, NodeFacts};
 use crate::pools::{POOLS_MAX, ROUTED_NETWORKS_MAX};
 use crate::volume_copy::{ANCESTORS_MAX, CopyKind, RetiredName, VolumeCopy};
 use crate::volume_move::{MOVE_REPORTS_MAX, MOVE_VOLUMES_MAX, MoveReport};
-use crate::{Digest, DurationMs};
+use crate::{Digest, DurationMs, LONG_NAME_LENGTH_MAX};
 
 /// Checks the labels of a node, network, volume, config or secret.
 ///
@@ -158,4 +158,13 @@ impl ImageRecord {
             at.count(manifest.blobs.len() + manifest.manifests.len(), MANIFEST_REFERENCES_MAX);
         })
     }
+}
+
+/// A key becomes a file name, so it must not be able to leave its directory.
+pub(super) fn check_data_key(at: Field<'_>, key: &str) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    if matches!(key, "" | ".") || key.starts_with("..") || !key.bytes().all(is_allowed) {
+        at.reject("invalid key: expected a file name of a-z, A-Z, 0-9, '_', '.', '-'");
+    }
+    at.length(key.len(), LONG_NAME_LENGTH_MAX);
 }

@@ -3,7 +3,7 @@
 use super::Violations;
 use super::field::{Field, collect};
 use super::frontend::{check_frontend, check_route};
-use super::object::check_labels;
+use super::object::{check_data_key, check_labels};
 use crate::limits::{CPU_MAX, IDENTIFIER_BYTES_MAX, RULES_MAX};
 use crate::resource::{
     API_GROUP, BUILT_IN_ROLES, DataObject, GenericType, Kind, ObjectMeta, OwnerKind, Resource, RoleBindingSpec,
@@ -207,15 +207,6 @@ fn check_data(at: Field<'_>, kind: DataKind, object: &DataObject) {
         object.data.values().map(|value| value.0.len()).sum(),
         DataKind::BYTES_MAX,
     );
-}
-
-/// A key becomes a file name, so it must not be able to leave its directory.
-pub(super) fn check_data_key(at: Field<'_>, key: &str) {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-    if matches!(key, "" | ".") || key.starts_with("..") || !key.bytes().all(is_allowed) {
-        at.reject("invalid key: expected a file name of a-z, A-Z, 0-9, '_', '.', '-'");
-    }
-    at.length(key.len(), LONG_NAME_LENGTH_MAX);
 }
 
 fn check_generic_type(at: Field<'_>, GenericType { group, kind }: &GenericType) {

@@ -12,8 +12,6 @@ use serde::{Deserialize, Serialize};
 
 pub use node::{MoveAction, MoveRole, next_action};
 
-use crate::object::VolumeRecord;
-use crate::spec::LocalKind;
 use crate::volume_copy::Lineage;
 use crate::{ByteSize, DurationMs, MoveId, Name, NodeId, Timestamp};
 
@@ -80,16 +78,6 @@ impl Transfer {
     #[must_use]
     pub fn includes(&self, volume: &str) -> bool {
         self.names.contains(volume) || self.prefixes.iter().any(|prefix| volume.starts_with(prefix))
-    }
-
-    /// Returns whether the record describes data of this transfer, on whichever node.
-    #[must_use]
-    pub fn covers(&self, record: &VolumeRecord) -> bool {
-        match record.kind {
-            LocalKind::Named => self.includes(&record.name),
-            LocalKind::Anonymous => self.prefixes.contains(&record.key),
-            LocalKind::Memory | LocalKind::Bind => false,
-        }
     }
 
     /// Returns whether the volumes are replaced on their own node.
@@ -215,7 +203,7 @@ impl fmt::Display for MovePhase {
 pub struct VolumeMove {
     /// The volumes and the nodes.
     pub transfer: Transfer,
-    /// The [keys](VolumeRecord::key) of the records that change their node.
+    /// The [keys](crate::object::VolumeRecord::key) of the records that change their node.
     pub keys: BTreeSet<String>,
     /// The namespace of the volume that was requested.
     pub namespace: Name,

@@ -3,8 +3,7 @@
 use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ScheduledBounds, ServiceSpec};
 
 use super::keys;
-use super::scalar::{count, integer, parsed};
-use super::workload::time_zone;
+use super::scalar::{count, integer, parsed, time_zone};
 use crate::yaml::cursor::Cursor;
 
 /// Reads the autoscaling policy and clamps the initial replica count to its bounds.

@@ -6,7 +6,7 @@ use std::path::Path;
 use gantry_model::spec::{BuildCache, BuildSecret, BuildSpec, ImageLayout};
 
 use super::scalar::{boolean, labels, name, non_empty_text, pairs, parsed, scalar, text, texts, to_name};
-use super::{Context, container, keys, resolver};
+use super::{Context, keys, process, resolver};
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 
@@ -71,9 +71,7 @@ pub(crate) fn build(at: &Cursor<'_>, context: &Context<'_>) -> Option<BuildSpec>
             .read("extra_hosts", |at| Some(resolver::extra_hosts(at)))
             .unwrap_or_default(),
         shm_size: at.read("shm_size", parsed),
-        ulimits: at
-            .read("ulimits", |at| Some(container::ulimits(at)))
-            .unwrap_or_default(),
+        ulimits: at.read("ulimits", |at| Some(process::ulimits(at))).unwrap_or_default(),
         privileged: flag("privileged") | entitlements.contains(&ENTITLEMENT_INSECURE),
         host_network: entitlements.contains(&ENTITLEMENT_NETWORK),
         provenance: at.read("provenance", parsed).unwrap_or_default(),

@@ -1,5 +1,7 @@
 //! `x-gantry: {ingress: […]}` of a service: the rules that route external HTTP requests to it.
 
+pub(super) mod traefik;
+
 use gantry_model::Name;
 use gantry_model::spec::{
     ACME_DIRECTORY, Acme, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT, IngressRedirect,
@@ -8,7 +10,7 @@ use gantry_model::spec::{
 use gantry_model::validate::IngressRoutes;
 
 use super::scalar::{boolean, integer, name, parsed, scalar};
-use super::{Context, data, keys, traefik};
+use super::{Context, data, keys};
 use crate::yaml::cursor::Cursor;
 
 const PROTOCOLS: &[(&str, UpstreamProtocol)] = &[

@@ -4,33 +4,8 @@
 //! **Invariant:** a key of Compose that cannot be carried out produces a warning, so that every project loads. Only a
 //! value that would endanger data or isolation if ignored is an error. A key that is in no table is a typo.
 
-/// The level of support for a key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Support {
-    /// The key is implemented.
-    Supported,
-    /// The key has no effect, and none would be expected.
-    Silent,
-    /// The key has no effect. A warning gives the reason.
-    Ignored(&'static str),
-    /// The key is not allowed in this part of `x-gantry`. An error gives an alternative.
-    Unsupported(&'static str),
-}
-
-use Support::{Ignored, Silent, Supported, Unsupported};
-
-/// A key and its level of support.
-pub(crate) type Key = (&'static str, Support);
-
-/// Returns whether an empty string means the same as omitting the key. This is usually the result of `${VARIABLE:-}`.
-pub(crate) fn is_unset_if_empty(key: &str) -> bool {
-    const KEYS: &str = "cgroup_parent condition context cpuset dns dns_search dockerfile dockerfile_inline domainname \
-        driver endpoint_mode failure_action gateway gid hostname image interface_name ip_range ipc ipv4_address \
-        ipv6_address isolation mac_address mode name network network_mode permissions pid platform propagation protocol \
-        provenance published pull_refresh_after restart runtime sbom source stop_signal subnet subpath target \
-        template_driver tmpfs uid user userns_mode uts working_dir";
-    KEYS.split(' ').any(|known| known == key)
-}
+use crate::yaml::support::Key;
+use crate::yaml::support::Support::{Ignored, Silent, Supported, Unsupported};
 
 pub(crate) const TOP: &[Key] = &[
     ("version", Silent),

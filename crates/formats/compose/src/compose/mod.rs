@@ -4,7 +4,6 @@
 //! the error and continues with a default. The application is only returned if there were no errors.
 
 mod autoscale;
-pub(crate) mod bind_source;
 mod block_io;
 mod build;
 pub(crate) mod canonical;
@@ -20,9 +19,8 @@ mod health;
 mod image;
 mod include;
 mod ingress;
-mod ipam;
 mod joins;
-pub(crate) mod keys;
+mod keys;
 mod logging;
 mod mounts;
 mod names;
@@ -32,6 +30,7 @@ mod policy;
 mod ports;
 mod pre_start;
 mod probes;
+mod process;
 mod project;
 mod rebase;
 #[cfg(test)]
@@ -44,7 +43,6 @@ mod service;
 mod shared_network;
 mod sources;
 mod template;
-mod traefik;
 mod validation;
 mod volume_policy;
 mod workload;
@@ -62,6 +60,9 @@ pub use project::directory_name;
 pub(crate) use project::project_name;
 pub(crate) use rebase::expand_home;
 pub(crate) use sources::{Scope, Sources};
+
+use ingress::traefik;
+use network::ipam;
 
 use crate::diagnostic::Site;
 use crate::yaml::cursor::Cursor;

@@ -10,7 +10,8 @@ use gantry_model::spec::{
 use gantry_model::validate::{MountTargets, volume_subpath};
 
 use super::scalar::{boolean, choice, file_mode, key_name, labels, non_empty_items, non_empty_text, size, to_name};
-use super::{Context, bind_source, keys, network};
+use super::{Context, keys, network};
+use crate::bind_source;
 use crate::files::resolve;
 use crate::yaml::cursor::Cursor;
 

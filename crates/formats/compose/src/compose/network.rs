@@ -1,12 +1,14 @@
 //! Top-level networks and service attachments.
 
+pub(super) mod ipam;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::{EndpointMode, NetworkAttachment, NetworkSpec, ServiceSpec};
 use gantry_model::{Name, NameError, SmallMap};
 
 use super::scalar::{boolean, key_name, labels, name, non_empty_items, non_empty_text, to_name};
-use super::{Context, NETWORK_DEFAULT, ipam, keys, policy};
+use super::{Context, NETWORK_DEFAULT, keys, policy};
 use crate::diagnostic::Site;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::Value;

@@ -4,7 +4,7 @@ use gantry_model::Name;
 use gantry_model::limits::CONTAINERS_MAX;
 use gantry_model::spec::{Container, ContainerSpec, Join, JoinKind, JoinSource, ServiceSpec};
 
-use super::container::{command_line, user};
+use super::process::{command_line, user};
 use super::scalar::{boolean, non_empty_text};
 use super::{Context, environment, keys};
 use crate::yaml::cursor::Cursor;

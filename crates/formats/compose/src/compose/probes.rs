@@ -2,10 +2,11 @@
 
 use gantry_model::spec::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes};
 
-use super::container::{command_line, user};
+use super::process::{command_line, user};
 use super::scalar::{boolean, count, integer, non_empty_text, pairs, parsed, text};
 use super::{Context, environment, keys};
 use crate::yaml::cursor::Cursor;
+use crate::yaml::support::Key;
 
 /// Reads `probes`.
 pub(crate) fn probes(at: &Cursor<'_>) -> Probes {
@@ -56,7 +57,7 @@ fn one_of(at: &Cursor<'_>, keys: &[&'static str]) -> Option<&'static str> {
 }
 
 /// Checks the keys of a network action and reads its port.
-fn port(at: &Cursor<'_>, table: &[keys::Key]) -> Option<u16> {
+fn port(at: &Cursor<'_>, table: &[Key]) -> Option<u16> {
     if !at.check_keys(table) {
         return None;
     }

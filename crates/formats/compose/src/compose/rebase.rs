@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::bind_source::rebased;
 use super::build::is_remote;
+use crate::bind_source::rebased;
 use crate::files::resolve;
 use crate::yaml::tree::{Entry, Node, Value};
 

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::keys::{self, Key, Support};
+use super::keys;
+use crate::yaml::support::{Key, Support};
 
 const UPDATE_COMMAND: &str = "UPDATE_EXPECT=1 cargo test -p gantry-compose reference";
 

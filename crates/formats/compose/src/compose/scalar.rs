@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use gantry_model::{ByteSize, DurationMs, Name, NameError};
+use jiff::tz::TimeZoneDatabase;
 
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::{Scalar, Value};
@@ -236,4 +237,17 @@ pub(crate) fn pairs(at: &Cursor<'_>) -> Vec<(String, Option<String>)> {
 pub(crate) fn labels(at: &Cursor<'_>) -> Option<std::collections::BTreeMap<String, String>> {
     let pairs = pairs(at).into_iter();
     Some(pairs.map(|(key, value)| (key, value.unwrap_or_default())).collect())
+}
+
+/// Reads the name of a time zone.
+pub(crate) fn time_zone(at: &Cursor<'_>) -> Option<String> {
+    let name = non_empty_text(at)?;
+    if TimeZoneDatabase::bundled().get(&name).is_err() {
+        at.error_with(
+            format!("unknown time zone '{name}'"),
+            "use a name from the tz database, such as Europe/Berlin",
+        );
+        return None;
+    }
+    Some(name)
 }

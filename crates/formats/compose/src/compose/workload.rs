@@ -6,9 +6,8 @@ use gantry_model::spec::{
     CanaryStep, Concurrency, CronSpec, JobSpec, Mode, Mount, MountKind, RolloutStrategy, ServiceSpec, StartOrder,
     Stateful, UpdateOrder, VOLUME_SLOT,
 };
-use jiff::tz::TimeZoneDatabase;
 
-use super::scalar::{boolean, choice, count, integer, non_empty_text, parsed, scalar};
+use super::scalar::{boolean, choice, count, integer, parsed, scalar, time_zone};
 use super::{autoscale, keys};
 use crate::yaml::cursor::Cursor;
 
@@ -181,18 +180,6 @@ fn cron(at: &Cursor<'_>, spec: &ServiceSpec) -> Option<CronSpec> {
         suspend: at.read("suspend", boolean).unwrap_or(false),
         schedule: default.schedule,
     })
-}
-
-pub(crate) fn time_zone(at: &Cursor<'_>) -> Option<String> {
-    let name = non_empty_text(at)?;
-    if TimeZoneDatabase::bundled().get(&name).is_err() {
-        at.error_with(
-            format!("unknown time zone '{name}'"),
-            "use a name from the tz database, such as Europe/Berlin",
-        );
-        return None;
-    }
-    Some(name)
 }
 
 /// Warns if the slots have no per-slot volume. This is rarely intended, because two databases on one node would write

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use super::support::{Key, Support, is_unset_if_empty};
 use super::tree::{Node, Value};
-use crate::compose::keys::{Key, Support, is_unset_if_empty};
 use crate::diagnostic::{Position, Sink, Site};
 use crate::suggest::nearest;
 

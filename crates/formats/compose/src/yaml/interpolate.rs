@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::Cursor;
 use super::tree::{Entry, Node, Scalar, Value};
-use crate::compose::bind_source::mark_working_directory;
+use crate::bind_source::mark_working_directory;
 use crate::diagnostic::{Sink, Site};
 use crate::limits::{INTERPOLATED_BYTES_MAX, INTERPOLATION_DEPTH_MAX};
 

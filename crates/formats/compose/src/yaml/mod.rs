@@ -11,5 +11,6 @@ pub(crate) mod interpolate;
 pub(crate) mod merge;
 pub(crate) mod parse;
 mod repair;
+pub(crate) mod support;
 pub(crate) mod tree;
 pub(crate) mod typed;

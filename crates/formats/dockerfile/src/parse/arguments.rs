@@ -1,11 +1,12 @@
 //! Parses the arguments that follow each instruction's keyword and flags.
 
+mod copy;
+
 use std::ops::Range;
 use std::time::Duration;
 
 use gantry_model::go_duration;
 
-use super::copy;
 use super::flags::Flags;
 use super::lines::LogicalLine;
 use super::words::{split_unquoted, split_whitespace, trimmed};

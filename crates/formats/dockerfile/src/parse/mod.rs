@@ -3,7 +3,6 @@
 //! **Invariant:** all errors are reported; parsing continues after an invalid instruction.
 
 mod arguments;
-mod copy;
 mod directives;
 mod flags;
 mod heredoc;

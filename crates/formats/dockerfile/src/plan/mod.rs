@@ -20,21 +20,16 @@ use std::sync::Arc;
 
 use gantry_image_spec::Platform;
 use gantry_model::ImageReference;
-use serde::{Deserialize, Serialize};
 
 use crate::ast::{CheckOptions, Dockerfile};
 use crate::config::Config;
 use crate::diagnostic::{Diagnostic, Span};
 use crate::lint::Lints;
+pub use crate::operation::StageId;
 use crate::operation::{Source, Step};
 use crate::options::PlanOptions;
 use crate::suggest::{did_you_mean, nearest};
 use arguments::Globals;
-
-/// The 0-based index of a stage in the file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct StageId(pub u32);
 
 /// The stages of a Dockerfile, and which of them the target needs.
 #[derive(Debug, Clone)]

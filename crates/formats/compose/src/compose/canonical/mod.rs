@@ -5,7 +5,6 @@
 //!
 //! Out of scope: validation, which is done by reading the application.
 
-mod convert;
 mod shape;
 mod tables;
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Number, Value};
 
 use super::ModelOptions;
 use crate::compose::scalar::{boolean, duration, file_mode, integer, pairs, parsed, text};
-use crate::compose::{Context, container, resolver};
+use crate::compose::{Context, process, resolver};
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::{self, Node};
 
@@ -181,7 +181,7 @@ fn typed(at: &Cursor<'_>, leaf: Leaf) -> Option<Value> {
         Leaf::Duration => go_duration(duration(at)?).into(),
         Leaf::OctalMode => format!("0{:o}", file_mode(at)?).into(),
         Leaf::Mode => file_mode(at)?.into(),
-        Leaf::Command => container::command_line(at)?.into(),
+        Leaf::Command => process::command_line(at)?.into(),
         Leaf::Pairs => {
             let pairs = pairs(at).into_iter();
             mapping(pairs.map(|(key, value)| (key, value.unwrap_or_default())))

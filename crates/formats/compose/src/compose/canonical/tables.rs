@@ -1,6 +1,7 @@
 //! The keys of the canonical model and their shapes, in the order in which Compose prints them.
 
-use super::convert;
+mod convert;
+
 use super::shape::Shape::{Converted, Derived, Fields, InJson, Kept, List, Named, Short, TextOr};
 use super::shape::{Field, Leaf, Shape};
 

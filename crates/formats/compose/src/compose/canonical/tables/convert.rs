@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use gantry_model::spec::{ContainerSpec, DataKind, Mount, MountKind, Propagation};
 use serde_json::{Map, Value, json};
 
-use super::shape::{Leaf, Shape, Writer, as_written, is_zero, mapping};
-use super::tables::{self, INTEGER, TEXT};
+use super::{INTEGER, TEXT};
+use crate::bind_source;
+use crate::compose::canonical::shape::{Leaf, Shape, Writer, as_written, is_zero, mapping};
 use crate::compose::scalar::{pairs, text, texts};
-use crate::compose::{NETWORK_DEFAULT, bind_source, build, data, devices, environment, mounts, network, ports};
+use crate::compose::{NETWORK_DEFAULT, build, data, devices, environment, mounts, network, ports};
 use crate::yaml::cursor::Cursor;
 
 /// Removes the zero values of a mapping.
@@ -65,7 +66,7 @@ pub(super) fn ulimit(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 /// The init containers or sidecars of a service, which have its syntax and stay in their order.
 pub(super) fn auxiliary(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let container = |entry: &Cursor<'_>| {
-        let mut fields = writer.fields(entry, tables::SERVICE);
+        let mut fields = writer.fields(entry, super::SERVICE);
         fields.retain(|key, value| key != "networks" && !value.is_null());
         if let Some(Value::Object(deploy)) = fields.get_mut("deploy") {
             deploy.shift_remove("placement");
@@ -77,7 +78,7 @@ pub(super) fn auxiliary(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 
 pub(super) fn pre_start(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
     let hook = |at: &Cursor<'_>| {
-        let mut fields = writer.fields(at, tables::HOOK);
+        let mut fields = writer.fields(at, super::HOOK);
         if let (false, Some(image)) = (fields.contains_key("image"), service.read("image", text)) {
             let position = usize::from(fields.contains_key("command"));
             fields.shift_insert(position, "image".to_string(), image.into());
@@ -108,7 +109,7 @@ pub(super) fn service_environment(writer: &Writer<'_>, service: &Cursor<'_>) -> 
 }
 
 pub(super) fn env_files(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    const ITEM: Shape = Shape::Short(|writer, at| Some(json!({"path": path(writer, at)?})), tables::ENV_FILE);
+    const ITEM: Shape = Shape::Short(|writer, at| Some(json!({"path": path(writer, at)?})), super::ENV_FILE);
     let files = service.get("env_file").filter(|_| !writer.reads_env_files())?;
     Some(writer.value(&files, &Shape::List(&ITEM)))
 }
@@ -127,7 +128,7 @@ pub(super) fn labels(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value>
 }
 
 pub(super) fn networks(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    const ITEM: Shape = Shape::Fields(tables::ATTACHMENT);
+    const ITEM: Shape = Shape::Fields(super::ATTACHMENT);
     let mut networks = service
         .read("networks", |at| Some(writer.named(at, &ITEM)))
         .unwrap_or_default();
@@ -143,7 +144,7 @@ pub(super) fn networks(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Valu
 
 /// `depends_on`, and the dependencies that other keys imply.
 pub(super) fn depends_on(writer: &Writer<'_>, service: &Cursor<'_>) -> Option<Value> {
-    const ITEM: Shape = Shape::Fields(tables::DEPENDENCY);
+    const ITEM: Shape = Shape::Fields(super::DEPENDENCY);
     let started = |restart: bool| without_zeros(json!({"condition": "service_started", "restart": restart}));
     let mut all = service
         .read("depends_on", |at| Some(writer.named(at, &ITEM)))
@@ -192,7 +193,7 @@ pub(super) fn short_port(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
 pub(super) fn mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
     let (mut fields, mount) = if at.is_map() {
         let mount = writer.interpolates().then(|| mounts::long(at, writer.context));
-        (writer.fields(at, tables::MOUNT), mount.flatten())
+        (writer.fields(at, super::MOUNT), mount.flatten())
     } else if writer.has_variable(at) {
         return None;
     } else {
@@ -262,7 +263,7 @@ pub(super) fn short_data_mount(_: &Writer<'_>, at: &Cursor<'_>) -> Option<Value>
 
 /// Unlike a config, a secret shows its default target.
 pub(super) fn secret_mount(writer: &Writer<'_>, at: &Cursor<'_>) -> Option<Value> {
-    let mut mount = writer.value(at, &Shape::Short(short_data_mount, tables::DATA_MOUNT));
+    let mut mount = writer.value(at, &Shape::Short(short_data_mount, super::DATA_MOUNT));
     let fields = mount.as_object_mut()?;
     if !fields.contains_key("target") {
         let target = data::target(DataKind::Secret, fields.get("source")?.as_str()?);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
-use crate::object::{Node, Replica, RevisionRecord, Service};
+use super::{Node, Replica, RevisionRecord, Service};
+use crate::resource::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 use crate::spec::ServiceSpec;
 use crate::{Name, Uid};
 
@@ -105,7 +105,10 @@ impl Replica {
     /// Returns the common metadata, with the name `SERVICE.SLOT.ID` and the labels of its revision besides the built-in one.
     #[must_use]
     pub fn object_meta(&self, mut labels: BTreeMap<String, String>) -> ObjectMeta {
-        labels.insert(super::LABEL_SERVICE.to_string(), self.service_name.to_string());
+        labels.insert(
+            crate::resource::LABEL_SERVICE.to_string(),
+            self.service_name.to_string(),
+        );
         let name = Name::long(format!("{}.{}", self.name(), self.id)).unwrap_or_else(|_| self.id.into());
         let owner = OwnerReference {
             kind: OwnerKind::Service,

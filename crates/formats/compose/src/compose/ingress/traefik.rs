@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use gantry_model::Name;
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern, ServiceSpec, UpstreamProtocol};
 
-use super::ingress::{default_cookie, only_port};
-use super::scalar::boolean;
+use super::{default_cookie, only_port};
+use crate::compose::scalar::boolean;
 use crate::yaml::cursor::Cursor;
 use crate::yaml::tree::Value;
 

@@ -10,8 +10,9 @@ use gantry_model::Name;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::NetworkAttachment;
 
-use super::scalar::{parsed, scalar, to_name};
-use super::{Context, keys, network};
+use super::foreign_driver;
+use crate::compose::scalar::{parsed, scalar, to_name};
+use crate::compose::{Context, keys};
 use crate::yaml::cursor::Cursor;
 
 const SUBNET_HELP: &str = "use a private network with zero host bits, such as 172.28.0.0/16 or fd00:28::/64";
@@ -74,7 +75,7 @@ pub(crate) fn subnets(networks: &Cursor<'_>) -> Subnets {
         ipam.check_keys(keys::IPAM);
         let Some(config) = ipam.get("config") else { continue };
         // Its subnet is that of a physical network, whose addresses must not become virtual IPs.
-        if network::foreign_driver(&network).is_some() {
+        if foreign_driver(&network).is_some() {
             config.warn_ignored("the network's driver is not supported");
             continue;
         }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** matching takes at most [`WORK_MAX`] comparisons.
 
-use crate::expand::ExpandError;
+use super::ExpandError;
 use crate::limits::VALUE_BYTES_MAX;
 
 /// Comparison budget per substitution: about 0.1 s.

@@ -1,10 +1,10 @@
 //! `COPY` and `ADD`.
 
-use super::arguments::Body;
-use super::heredoc::{marker, markers};
+use super::Body;
 use crate::ast::{CopyArgs, Word};
 use crate::diagnostic::Diagnostic;
 use crate::expand::{Lexer, NoVariables, expand};
+use crate::parse::heredoc::{marker, markers};
 
 pub(crate) fn read(body: &Body<'_>) -> Result<CopyArgs, Diagnostic> {
     let mut words = if body.heredocs.is_empty() {

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use gantry_kube_objects::{Json, ResourceType, Status, convert};
-use gantry_kube_translate::{Entry, ObjectKey, Source, handler, version};
+use gantry_kube_translate::{Entry, ObjectKey, Source, operations, version};
 use gantry_raft::Topic;
 use gantry_state::{Change, State};
 use serde_json::{Value, json};
@@ -105,7 +105,7 @@ pub fn topics(resource: &ResourceType) -> Vec<Topic> {
         Source::Resources(kind) => Topic::Resources(kind),
         Source::Table(table) => Topic::Table(table),
     };
-    handler::of(resource).sources().iter().map(topic).collect()
+    operations::handler_of(resource).sources().iter().map(topic).collect()
 }
 
 /// Returns the last revision whose changes a client with the requested `resourceVersion` has all seen; `None` for any.
@@ -166,7 +166,8 @@ pub fn events_after(context: &Context, resource: &ResourceType, state: &State, m
             }
             let before = after.clone();
             after.replay(transaction);
-            let affected = |change: &Change| handler::of(resource).affected(&before, &after, resource, change);
+            let affected =
+                |change: &Change| operations::handler_of(resource).affected(&before, &after, resource, change);
             let entries: Vec<Entry> = transaction.iter().flat_map(affected).collect();
             let cut = offload(entries.len(), || comparison.compare(Some(&before), &after, entries));
             if cut.is_some() {
@@ -224,7 +225,7 @@ impl<'a> Comparison<'a> {
         let partial = version::encode_partial(revision);
         // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
         let mut last: Option<Difference> = None;
-        let handler = handler::of(resource);
+        let handler = operations::handler_of(resource);
         let mut render_before = before.map(|state| handler.renderer(state, resource));
         let mut render_after = handler.renderer(after, resource);
         for (position, same) in entries.chunk_by(|left, right| left.key == right.key).enumerate() {

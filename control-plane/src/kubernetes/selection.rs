@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_kube_objects::Status;
 use gantry_kube_objects::selector::{FieldSelector, LabelSelector, parse_labels};
-use gantry_kube_translate::{Entry, Object, ObjectKey, handler, operations};
+use gantry_kube_translate::{Entry, Object, ObjectKey, operations};
 use gantry_rpc::limiter::Reservation;
 use gantry_state::State;
 use serde_json::Value;
@@ -69,7 +69,7 @@ impl Selection {
         let scope = &self.scope;
         let namespace = Some(scope.namespace.as_str()).filter(|namespace| !namespace.is_empty());
         let mut entries = match !scope.name.is_empty() && namespace.is_some() == resource.is_namespaced {
-            true => Vec::from_iter(handler::of(resource).find(&state, resource, scope)),
+            true => Vec::from_iter(operations::handler_of(resource).find(&state, resource, scope)),
             false => operations::list(&state, resource, namespace),
         };
         entries.retain(|entry| entry.key > *after && self.includes(&entry.key));
@@ -81,7 +81,7 @@ impl Selection {
     pub fn visit(&self, cursor: &mut Cursor, count: usize, mut visit: impl FnMut(Value) -> bool) {
         let resource = &self.served.resource;
         let state = &cursor.state;
-        let mut render = handler::of(resource).renderer(state, resource);
+        let mut render = operations::handler_of(resource).renderer(state, resource);
         let candidates = cursor.entries.by_ref().take(count);
         let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
         for object in candidates.filter_map(|entry| self.select(render(&entry)?)) {
@@ -102,7 +102,7 @@ impl Selection {
     ) -> Vec<(ObjectKey, Vec<u8>)> {
         let resource = &self.served.resource;
         let state = &cursor.state;
-        let handler = handler::of(resource);
+        let handler = operations::handler_of(resource);
         let mut render = handler.renderer(state, resource);
         let mut encode = handler.encoder(state);
         let item = |entry: Entry| {
@@ -133,7 +133,7 @@ impl Selection {
 
     /// Returns whether the selectors match a candidate, if that is known without rendering it.
     fn selects(&self, state: &State, entry: &Entry) -> Option<bool> {
-        let handler = handler::of(&self.served.resource);
+        let handler = operations::handler_of(&self.served.resource);
         if !self.labels.is_everything() && !self.labels.matches(handler.labels(state, entry)?) {
             return Some(false);
         }

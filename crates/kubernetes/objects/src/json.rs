@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
+/// Maximum number of values in a body. Two bytes can decode to 200, and the largest custom resource definitions have about half as many.
+pub const VALUES_MAX: usize = 120_000;
+
 /// Access to a JSON value by a path of field names separated by dots, such as `spec.template.spec`. The empty path is the value
 /// itself. Keys that contain dots, such as those of labels, need indexing: `object.at("metadata.labels")[key]`.
 pub trait Json {

@@ -10,8 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
 use crate::Status;
-use crate::decode::VALUES_MAX;
-use crate::json::is_empty;
+use crate::json::{VALUES_MAX, is_empty};
 use crate::quantity::Quantity;
 use crate::schema::{Kind, Node, Schema, table};
 

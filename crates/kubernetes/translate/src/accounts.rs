@@ -14,9 +14,12 @@ use gantry_model::object::{ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ReplicaId, Timestamp, TokenId};
-use gantry_state::{Op, State};
+use gantry_state::State;
 use serde_json::{Value, json};
 
+use crate::pod::TOKEN_LIFETIME_DEFAULT;
+pub use crate::provided::is_constant;
+use crate::provided::keep_creation_time;
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
 use crate::workloads::pods;
 use crate::{Object, ObjectKey, Write, document, operations, uid};
@@ -36,8 +39,6 @@ const CLAIM_CREATORS: &str = "gantry/creators";
 /// Maximum length of that list. Every request checks each entry.
 const CREATORS_MAX: usize = 8;
 
-/// The default of `expirationSeconds`, and its range, as in kube-apiserver.
-pub(crate) const LIFETIME_DEFAULT: DurationMs = DurationMs::secs(3600);
 const LIFETIME_SECONDS: std::ops::RangeInclusive<i64> = 600..=1 << 32;
 
 /// A node renews a token after this part of its lifetime, and at the latest after a day, as the kubelet does.
@@ -218,12 +219,6 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     )
 }
 
-/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no requested token may be bound to it.
-#[must_use]
-pub fn is_constant(account: &Value) -> bool {
-    uid::parse(account.text("metadata.uid")).is_none()
-}
-
 /// Stores an account that [is constant](is_constant), which gives it a uid of its own.
 ///
 /// # Errors
@@ -234,17 +229,6 @@ pub fn store(write: &mut Write<'_>, account: &Value) -> Result<Option<Object>, S
     document::put(write, resource, account)?;
     keep_creation_time(write, &key)?;
     Ok(operations::get(write.state(), resource, &key))
-}
-
-/// Gives an account that has just ceased to be constant the creation time that it had, by which [`is_first`] recognizes it.
-pub(crate) fn keep_creation_time(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
-    let stored = document::stored(write.state(), ResourceType::named("ServiceAccount"), key).cloned();
-    let created_at = write.state().cluster().map(|cluster| cluster.created_at);
-    let Some((mut account, created_at)) = stored.zip(created_at) else {
-        return Ok(());
-    };
-    account.metadata.created_at = created_at;
-    write.add_ops(vec![Op::put(account)])
 }
 
 /// Returns whether a rendered ServiceAccount is or was constant, rather than the successor of a deleted one.
@@ -315,7 +299,7 @@ pub fn issue(
     request: &mut Value,
 ) -> Result<Vec<String>, Status> {
     let key = ObjectKey::of(account);
-    request.set_default("spec.expirationSeconds", LIFETIME_DEFAULT.0 / 1000);
+    request.set_default("spec.expirationSeconds", TOKEN_LIFETIME_DEFAULT.0 / 1000);
     if request.items("spec.audiences").is_empty() {
         request.set("spec.audiences", vec![ISSUER]);
     }

@@ -5,36 +5,32 @@
 //! **Invariant:** each step has the permissions of an editor, and passes Pod Security and quotas as an editor's write does.
 //! Out of scope: the dependents of objects that are gone, which the native garbage collector deletes, unless they have native settings.
 
+mod claims;
+
 use gantry_auth::Principal;
 use gantry_env::Env;
-use gantry_kube_objects::{ResourceType, Status};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy, resources};
 use gantry_leader::tasks::garbage;
 use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
 use gantry_state::{Key, Object, State, Transaction};
 
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, handler, namespaces, operations, storage};
-
-/// Keeps an object until its dependents are gone.
-pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
-
-/// Keeps a CustomResourceDefinition until its objects are gone.
-pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage};
 
 /// The transaction of one pass.
-pub(crate) struct Batch<'a> {
+struct Batch<'a> {
     write: Write<'a>,
     size: garbage::BatchSize,
 }
 
 impl Batch<'_> {
-    pub(crate) const fn is_full(&self) -> bool {
+    const fn is_full(&self) -> bool {
         self.size.is_full()
     }
 
     /// Adds all of a step or none of it, and returns whether it did. A step that fails is left for a later pass.
-    pub(crate) fn add(&mut self, step: impl FnOnce(&mut Write<'_>) -> Option<()>) -> bool {
+    fn add(&mut self, step: impl FnOnce(&mut Write<'_>) -> Option<()>) -> bool {
         let state = self.write.state();
         let mut trial = Write::new(state, self.write.env, self.write.principal, &[]);
         if self.is_full() || step(&mut trial).is_none() || trial.is_empty() {
@@ -84,7 +80,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             write.add(step).ok()
         });
     }
-    storage::manage_claims(state, &mut batch);
+    claims::manage(state, &mut batch);
     batch.write.finish().0
 }
 
@@ -95,22 +91,6 @@ fn ownerless_settings(state: &State) -> impl Iterator<Item = &Key> {
     dependents.filter(move |key| {
         matches!(key, Key::Resource(key) if garbage::has_settings(key) && state.resource(key).is_some_and(is_ownerless))
     })
-}
-
-/// Checks that the definition of a custom type is not being deleted.
-pub(crate) fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -> Result<(), Status> {
-    if resource.definition.is_none() {
-        return Ok(());
-    }
-    let name = ObjectKey::new("", resource.qualified_plural());
-    let key = document::key_of(ResourceType::named("CustomResourceDefinition"), &name);
-    let found = write.state().resource(&key);
-    if found.is_none_or(|found| found.metadata.deleted_at.is_some()) {
-        let message = "create not allowed while custom resource definition is terminating";
-        return Err(Status::method_not_allowed(message));
-    }
-    write.depend_on(Key::Resource(key));
-    Ok(())
 }
 
 /// Returns the objects that a finalizer waits for; `None` if it is not one of the collector.
@@ -205,7 +185,9 @@ fn delete_resource(write: &mut Write<'_>, stored: &Resource) -> Option<()> {
             ..DeleteOptions::default()
         };
         // The deletion was authorized with that of its namespace or definition, or when the object got its owners.
-        return handler::of(resource).delete(write, resource, &old.value, &options).ok();
+        return operations::handler_of(resource)
+            .delete(write, resource, &old.value, &options)
+            .ok();
     }
     let admitted = resources::delete(write.state(), write.env, &key, 0).ok()?;
     write.add(admitted.transaction).ok()

@@ -5,9 +5,12 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use gantry_auth::verb::GET;
+use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::Bytes64;
 use gantry_model::resource::{DataObject, Kind, Spec};
+use gantry_model::spec::DataKind;
 use gantry_state::{Key, State};
 use serde_json::{Map, Value};
 
@@ -118,4 +121,23 @@ fn decode(object: &Value, field: &str) -> Result<BTreeMap<String, Bytes64>, Stat
         Err(error) => Err(Status::bad_request(format!("{field}[{key}]: invalid base64: {error}"))),
     });
     decoded.collect()
+}
+
+/// Returns whether the caller may read a ConfigMap or Secret; with an empty name, all of them.
+pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: &str) -> bool {
+    let authorizer = Authorizer::new(write.state().rbac());
+    let on = |plural| Attributes::new(GET, plural, Scope::of(namespace)).named(name);
+    let own = Attributes {
+        api_group: String::new(),
+        ..on(plural(kind))
+    };
+    let either = [own, on(Kind::from(kind).plural())];
+    either.iter().any(|request| authorizer.allows(write.principal, request))
+}
+
+pub(crate) const fn plural(kind: DataKind) -> &'static str {
+    match kind {
+        DataKind::Config => "configmaps",
+        DataKind::Secret => "secrets",
+    }
 }

@@ -14,10 +14,15 @@ use gantry_model::{Bytes64, Name, Uid};
 use gantry_state::{Key, Op, State, Transaction};
 use serde_json::{Value, json};
 
-use crate::collector::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
 use crate::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Write, status_of};
 
 pub use metadata::{owner_reference, render_metadata};
+
+/// Keeps an object until its dependents are gone.
+pub(crate) const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
+
+/// Keeps a CustomResourceDefinition until its objects are gone.
+pub(crate) const FINALIZER_CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// Returns the kind of the resources that store objects of a type.
 #[must_use]

@@ -4,53 +4,36 @@
 //! API. Statuses and views are functions of the state. Out of scope: scheduling, rollouts, HTTP and the permission for a request.
 
 pub mod accounts;
-
+mod appearance;
 mod collector;
-
 mod data;
-
 pub mod document;
-
 pub mod events;
-
 pub mod handler;
-
+mod input;
 mod lengths;
-
 mod messages;
 pub mod namespaces;
-
-mod nodes;
-
 pub mod network;
-
+mod nodes;
+mod object;
 pub mod operations;
-
 pub mod pod;
-
-mod provided;
-
 mod policy;
-
+mod priority;
+mod provided;
 pub mod rbac;
-
-mod storage;
-
 mod references;
-
+mod storage;
 pub mod support;
-
 pub mod uid;
-
 pub mod version;
-
 mod webhooks;
-
 pub mod workloads;
-
 mod write;
 
 pub use collector::collect;
-pub use handler::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Source};
+pub use handler::Handler;
+pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
 pub use policy::record_usage;
 pub use write::{Write, status_of};

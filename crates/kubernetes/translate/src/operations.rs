@@ -2,22 +2,62 @@
 
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::{Json, ResourceType, Status, patch};
-use gantry_state::State;
+use gantry_state::{Key, State};
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Object, ObjectKey, Write, handler, namespaces, support};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, namespaces, support};
+
+/// Returns the handler of a type.
+#[must_use]
+pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
+    match resource.built_in_kind() {
+        "ConfigMap" => &crate::provided::CONFIG_MAPS,
+        "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
+        "Secret" => &crate::data::Secrets,
+
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &crate::webhooks::Configurations,
+
+        "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {
+            &crate::workloads::Workloads
+        }
+        "ReplicaSet" => &crate::workloads::REPLICA_SETS,
+        "ControllerRevision" => &crate::workloads::CONTROLLER_REVISIONS,
+        "Pod" => &crate::workloads::pods::Pods,
+        "PriorityClass" => &crate::priority::PriorityClasses,
+
+        "Service" => &crate::network::Services,
+        "Endpoints" => &crate::network::EndpointViews::Endpoints,
+        "EndpointSlice" => &crate::network::EndpointViews::Slices,
+        "Ingress" => &crate::network::Ingresses,
+        "IngressClass" => &crate::network::IngressClasses,
+        "NetworkPolicy" => &crate::network::NetworkPolicies,
+
+        "PersistentVolumeClaim" => &crate::storage::Claims,
+        "PersistentVolume" => &crate::storage::Volumes,
+        "StorageClass" => &crate::storage::Classes,
+        "HorizontalPodAutoscaler" | "PodDisruptionBudget" | "ResourceQuota" => &crate::policy::Policies,
+
+        "Namespace" => &crate::namespaces::Namespaces,
+        "Node" => &crate::nodes::Nodes,
+        "Event" => &crate::events::Events,
+        "Role" | "ClusterRole" => &crate::rbac::Roles,
+        "RoleBinding" | "ClusterRoleBinding" => &crate::rbac::Bindings,
+
+        _ => &crate::handler::Stored,
+    }
+}
 
 /// Returns an object.
 #[must_use]
 pub fn get(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
-    let handler = handler::of(resource);
+    let handler = handler_of(resource);
     handler.render(state, resource, &handler.find(state, resource, key)?)
 }
 
 /// Returns the entries of one namespace or of all, in order of namespace and name.
 #[must_use]
 pub fn list(state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-    let mut entries = handler::of(resource).list(state, resource, namespace);
+    let mut entries = handler_of(resource).list(state, resource, namespace);
     entries.sort_unstable();
     entries
 }
@@ -35,13 +75,13 @@ pub fn put(
     new: &Value,
 ) -> Result<Object, Status> {
     crate::lengths::check(resource, old, new)?;
-    let handler = handler::of(resource);
+    let handler = handler_of(resource);
     let key = ObjectKey::of(new);
     if old.is_none() {
         if resource.is_namespaced {
             namespaces::check_active(write, resource, &key)?;
         }
-        crate::collector::check_definition(write, resource)?;
+        check_definition(write, resource)?;
         if handler.find(write.state(), resource, &key).is_some() {
             return Err(Status::already_exists(resource, &key.name));
         }
@@ -83,7 +123,7 @@ pub fn delete(
     options: &DeleteOptions,
 ) -> Result<Option<Object>, Status> {
     crate::policy::authorize(write, resource, &ObjectKey::of(old))?;
-    handler::of(resource).delete(write, resource, old, options)?;
+    handler_of(resource).delete(write, resource, old, options)?;
     // kubectl waits until the returned uid is gone, so a successor of the same name must not be returned.
     let remains = |found: &Object| {
         found.value.at("metadata.uid") == old.at("metadata.uid") || found.value.has("metadata.deletionTimestamp")
@@ -95,4 +135,20 @@ fn unversioned(object: &Value) -> Value {
     let mut object = object.clone();
     object.remove_at("metadata.resourceVersion");
     object
+}
+
+/// Checks that the definition of a custom type is not being deleted.
+fn check_definition(write: &mut Write<'_>, resource: &ResourceType) -> Result<(), Status> {
+    if resource.definition.is_none() {
+        return Ok(());
+    }
+    let name = ObjectKey::new("", resource.qualified_plural());
+    let key = document::key_of(ResourceType::named("CustomResourceDefinition"), &name);
+    let found = write.state().resource(&key);
+    if found.is_none_or(|found| found.metadata.deleted_at.is_some()) {
+        let message = "create not allowed while custom resource definition is terminating";
+        return Err(Status::method_not_allowed(message));
+    }
+    write.depend_on(Key::Resource(key));
+    Ok(())
 }

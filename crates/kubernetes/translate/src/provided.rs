@@ -4,10 +4,10 @@
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::resource::Kind;
-use gantry_state::{Change, Key, State};
+use gantry_state::{Change, Key, Op, State};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, accounts, document, namespaces, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, namespaces, uid};
 
 /// The handler of a kind with one such object.
 pub(crate) struct Provided {
@@ -106,8 +106,8 @@ impl Handler for Provided {
             return Err(Status::forbidden(resource, ROOT_CA, "the cluster maintains its data"));
         }
         self.stored.put(write, resource, subresource, old, new)?;
-        if self.name != ROOT_CA && old.is_some_and(accounts::is_constant) {
-            accounts::keep_creation_time(write, &ObjectKey::of(new))?;
+        if self.name != ROOT_CA && old.is_some_and(is_constant) {
+            keep_creation_time(write, &ObjectKey::of(new))?;
         }
         Ok(())
     }
@@ -139,4 +139,21 @@ fn namespace<'a>(state: &'a State, key: &ObjectKey) -> Option<&'a gantry_model::
 
 fn root_ca(state: &State) -> Value {
     json!({"ca.crt": state.cluster().map(|cluster| cluster.trusted_pem()).unwrap_or_default()})
+}
+
+/// Returns whether a rendered ServiceAccount is the constant `default`. Its uid returns after a deletion, so no requested token may be bound to it.
+#[must_use]
+pub fn is_constant(account: &Value) -> bool {
+    uid::parse(account.text("metadata.uid")).is_none()
+}
+
+/// Gives an account that has just ceased to be constant the creation time that it had, by which its tokens recognize it.
+pub(crate) fn keep_creation_time(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
+    let stored = document::stored(write.state(), ResourceType::named("ServiceAccount"), key).cloned();
+    let created_at = write.state().cluster().map(|cluster| cluster.created_at);
+    let Some((mut account, created_at)) = stored.zip(created_at) else {
+        return Ok(());
+    };
+    account.metadata.created_at = created_at;
+    write.add_ops(vec![Op::put(account)])
 }

@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use gantry_auth::verb::GET;
-use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::resource::Kind;
 use gantry_model::spec::DataKind;
 use serde_json::Value;
 
+use crate::data::{may_get, plural};
 use crate::{ObjectKey, Write, pod};
 
 /// Checks a write. One that leaves the pod's spec or the certificates as they are, such as a change of scale, needs nothing.
@@ -50,27 +48,8 @@ pub(crate) fn check(
     Err(Status::forbidden(resource, &key.name, why))
 }
 
-/// Returns whether the caller may read a ConfigMap or Secret; with an empty name, all of them.
-pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: &str) -> bool {
-    let authorizer = Authorizer::new(write.state().rbac());
-    let on = |plural| Attributes::new(GET, plural, Scope::of(namespace)).named(name);
-    let own = Attributes {
-        api_group: String::new(),
-        ..on(plural(kind))
-    };
-    let either = [own, on(Kind::from(kind).plural())];
-    either.iter().any(|request| authorizer.allows(write.principal, request))
-}
-
 fn certificates(ingress: &Value) -> BTreeSet<(DataKind, String)> {
     let names = ingress.items("spec.tls").iter().map(|tls| tls.text("secretName"));
     let names = names.filter(|name| !name.is_empty());
     names.map(|name| (DataKind::Secret, name.to_string())).collect()
-}
-
-const fn plural(kind: DataKind) -> &'static str {
-    match kind {
-        DataKind::Config => "configmaps",
-        DataKind::Secret => "secrets",
-    }
 }

@@ -137,7 +137,7 @@ impl Decision {
     }
 
     /// Adds a warning about an updated service.
-    fn warn(&mut self, service: &Name, warning: impl Into<Warning>) {
+    pub(crate) fn warn(&mut self, service: &Name, warning: impl Into<Warning>) {
         let name = service.to_string();
         match self
             .changes

@@ -28,7 +28,7 @@ pub enum ReplicaStatus {
     Restarting(Exit),
     /// It gets no new traffic, and is stopped next.
     Draining,
-    /// It was told to stop.
+    /// Its node is stopping it.
     Stopping,
     /// Its node is down, so its state is unknown.
     Unreachable,

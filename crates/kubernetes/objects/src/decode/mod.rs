@@ -14,11 +14,10 @@ pub use json::json;
 pub use yaml::{Document, Location, YamlError, yaml, yaml_documents};
 
 use crate::Status;
+pub use crate::json::VALUES_MAX;
 
 /// Maximum nesting of lists and objects. It leaves room for `managedFields` and a list within the 128 levels of `serde_json`.
 pub const DEPTH_MAX: usize = 100;
-/// Maximum number of values in a body. Two bytes can decode to 200, and the largest custom resource definitions have about half as many.
-pub const VALUES_MAX: usize = 120_000;
 /// The capacity of a new list or object. By default, one with a single value has room for three or four, which doubles the worst case.
 const INITIAL_CAPACITY: usize = 1;
 /// Maximum number of duplicate fields that are reported, as in kube-apiserver.

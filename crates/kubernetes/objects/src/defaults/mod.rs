@@ -9,6 +9,17 @@ use crate::quantity::Quantity;
 use crate::rules::{self, Table};
 use crate::{Json, ResourceType};
 
+/// The annotation that preceded `spec.storageClassName`, and takes precedence over it.
+pub const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+
+/// The labels that select the pods of a Job, each with the field that contains its value. The first is in the selector.
+pub(crate) const JOB_LABELS: [(&str, &str); 4] = [
+    ("batch.kubernetes.io/controller-uid", "metadata.uid"),
+    ("batch.kubernetes.io/job-name", "metadata.name"),
+    ("controller-uid", "metadata.uid"),
+    ("job-name", "metadata.name"),
+];
+
 /// The annotation that counts the templates of a DaemonSet.
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 

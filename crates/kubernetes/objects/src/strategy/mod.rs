@@ -7,13 +7,10 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::defaults::{self, set_key};
+use crate::defaults::{self, JOB_LABELS, set_key};
 use crate::json::is_empty;
 use crate::quantity::Quantity;
 use crate::{Json, ResourceType, convert};
-
-/// The annotation that preceded `spec.storageClassName`, and takes precedence over it.
-pub const STORAGE_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// Prepares an object for creation or, with `old`, for an update of it or of its `status` subresource. Returns warnings for the client.
 ///
@@ -205,14 +202,6 @@ fn create_namespace(namespace: &mut Value) {
     }
     namespace.set("spec.finalizers", finalizers);
 }
-
-/// The labels that select the pods of a Job, each with the field that contains its value. The first is in the selector.
-pub(crate) const JOB_LABELS: [(&str, &str); 4] = [
-    ("batch.kubernetes.io/controller-uid", "metadata.uid"),
-    ("batch.kubernetes.io/job-name", "metadata.name"),
-    ("controller-uid", "metadata.uid"),
-    ("job-name", "metadata.name"),
-];
 
 fn generate_selector(job: &mut Value) {
     if job.is_true("spec.manualSelector") {

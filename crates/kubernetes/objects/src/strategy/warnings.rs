@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::STORAGE_CLASS;
+use crate::defaults::STORAGE_CLASS;
 use crate::quantity::Quantity;
 use crate::validate::formats::is_label;
 use crate::{Json, ResourceType};

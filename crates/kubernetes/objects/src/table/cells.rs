@@ -264,7 +264,7 @@ fn access_modes(row: &Row<'_>, path: &str) -> String {
 }
 
 fn class_of<'a>(row: &'a Row<'_>) -> &'a str {
-    let annotated = row.object.at("metadata.annotations")[crate::strategy::STORAGE_CLASS].as_str();
+    let annotated = row.object.at("metadata.annotations")[crate::defaults::STORAGE_CLASS].as_str();
     annotated.unwrap_or(row.text("spec.storageClassName"))
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::field::Field;
 use crate::Json;
+use crate::defaults::STORAGE_CLASS;
 use crate::quantity::Quantity;
-use crate::strategy::STORAGE_CLASS;
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 /// The fields of a PersistentVolume's spec that are not a volume source.

@@ -6,9 +6,9 @@ use super::field::Field;
 use super::formats::amount;
 use super::{pod, schedule, section};
 use crate::Json;
+use crate::defaults::JOB_LABELS;
 use crate::json::is_empty;
 use crate::selector::LabelSelector;
-use crate::strategy::JOB_LABELS;
 
 /// Maximum length of the name of a CronJob. Its Jobs have a suffix of 11 characters, and their names are label values.
 const CRON_JOB_NAME_MAX: usize = 52;

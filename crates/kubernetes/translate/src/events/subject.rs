@@ -12,7 +12,8 @@ use gantry_model::{Name, ObjectKind, ObjectRef, Text};
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use crate::workloads::{self, pods};
+use crate::appearance;
+use crate::workloads::pods;
 
 /// Returns the namespace in which an event is listed. Events about other objects than these are only in the native API, whose
 /// permissions for them differ.
@@ -138,6 +139,6 @@ fn of_service(
         }
         (Some(_), _) => format!("a pod: {message}"),
     };
-    let (kind, name, uid) = workloads::object_of(state, service);
+    let (kind, name, uid) = appearance::object_of(state, service);
     (reference(kind, service.namespace.as_str(), &name, uid), message)
 }

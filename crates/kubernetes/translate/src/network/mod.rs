@@ -3,7 +3,6 @@
 //! A Service owns a frontend and an Ingress a route, each with the object's name. Out of scope: evaluating NetworkPolicies, which the
 //! dispatcher does from their documents.
 
-mod attach;
 mod endpoints;
 mod ingress;
 mod ingress_class;
@@ -20,9 +19,9 @@ use gantry_model::spec::Protocol;
 use gantry_state::{Change, Key, Object as Record, State};
 use serde_json::{Value, json};
 
+use crate::pod::network::{number, protocol_of};
 use crate::{Entry, ObjectKey, document};
 
-pub(crate) use attach::attach;
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub(crate) use ingress::Ingresses;
@@ -39,24 +38,11 @@ fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
     Entry { key, source }
 }
 
-/// Parses the `protocol` of a port; `None` for SCTP.
-fn protocol_of(port: &Value) -> Option<Protocol> {
-    match port["protocol"].as_str().unwrap_or_default() {
-        "" | "TCP" => Some(Protocol::Tcp),
-        "UDP" => Some(Protocol::Udp),
-        _ => None,
-    }
-}
-
 const fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {
         Protocol::Tcp => "TCP",
         Protocol::Udp => "UDP",
     }
-}
-
-fn number(value: &Value) -> Option<u16> {
-    u16::try_from(value.as_u64()?).ok().filter(|number| *number != 0)
 }
 
 /// Returns the `loadBalancer` status with the addresses of the ready nodes that pass `filter`, and the revision of their last change.

@@ -1,6 +1,5 @@
 //! The image, process, ports and resources of a container.
 
-use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
@@ -10,7 +9,7 @@ use gantry_model::spec::{
 use gantry_model::{ByteSize, DurationMs, ImageReference, MilliCpu};
 use serde_json::Value;
 
-use super::{Translation, absolute, number, optional_text, seconds};
+use super::{Translation, absolute, amount, number, optional_text, seconds};
 
 /// The default of `terminationGracePeriodSeconds`.
 const GRACE_PERIOD_DEFAULT: DurationMs = DurationMs::secs(30);
@@ -169,14 +168,4 @@ pub(super) fn limit(container: &Value, resource: &str) -> Option<u64> {
 /// Returns a container's request of a resource, which defaults to its limit.
 pub(super) fn request(container: &Value, resource: &str) -> Option<u64> {
     amount(resource, &container.at("resources.requests")[resource]).or_else(|| limit(container, resource))
-}
-
-/// Returns a quantity in millicores for CPU, and otherwise in whole units.
-pub(crate) fn amount(resource: &str, quantity: &Value) -> Option<u64> {
-    let quantity = Quantity::from_json(quantity)?;
-    let amount = match resource {
-        "cpu" => quantity.milli(),
-        _ => quantity.units(),
-    };
-    Some(u64::try_from(amount.max(0)).unwrap_or(u64::MAX))
 }

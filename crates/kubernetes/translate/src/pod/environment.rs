@@ -8,8 +8,8 @@ use gantry_model::spec::{
 };
 use serde_json::Value;
 
-use super::Translation;
-use super::container::{amount, limit, request};
+use super::container::{limit, request};
+use super::{Translation, amount};
 
 /// The label and annotation of a pod of an indexed Job.
 const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";

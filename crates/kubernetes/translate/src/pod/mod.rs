@@ -5,6 +5,7 @@
 mod claims;
 mod container;
 mod environment;
+pub(crate) mod network;
 mod placement;
 mod probes;
 mod projections;
@@ -21,9 +22,13 @@ use gantry_model::spec::{Behavior, DataKind, Identity, PodNaming, RestartConditi
 use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
+use crate::input::amount;
 use crate::{Write, document};
 
-pub(crate) use container::amount;
+pub use crate::input::Input;
+
+/// The default of a token's `expirationSeconds`, as in kube-apiserver.
+pub(crate) const TOKEN_LIFETIME_DEFAULT: DurationMs = DurationMs::secs(3600);
 
 /// The delay before the first restart of a container. It and its maximum are those of the kubelet's
 /// `ReduceDefaultCrashLoopBackOffDecay`.
@@ -32,25 +37,6 @@ const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(60);
 
 /// The annotation of a pod that sets how long its stop signal waits for requests in flight.
 const ANNOTATION_DRAIN_TIMEOUT: &str = "gantry.io/drain-timeout";
-
-/// A pod template and the object that has it.
-#[derive(Debug, Clone)]
-pub struct Input<'a> {
-    /// The namespace of the object.
-    pub namespace: &'a Name,
-    /// Its type.
-    pub resource: &'a ResourceType,
-    /// Its name.
-    pub name: &'a str,
-    /// The template: `metadata` and `spec`.
-    pub template: &'a Value,
-    /// The path of the template's `spec` in the object, such as `spec.template.spec`.
-    pub path: &'a str,
-    /// How the pods are named.
-    pub naming: PodNaming,
-    /// The `volumeClaimTemplates` of a StatefulSet.
-    pub claim_templates: &'a [Value],
-}
 
 /// Returns a spec with everything that follows from a pod template. The caller sets the mode and how it is updated.
 ///
@@ -78,7 +64,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
         write.warn(warning);
     }
     placement::apply(write, input, &mut translation.spec)?;
-    crate::network::attach(input, &mut translation.spec)?;
+    network::attach(input, &mut translation.spec)?;
     Ok(translation.spec)
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::Input;
 use crate::Write;
-use crate::workloads::priority;
+use crate::priority;
 
 /// The placement of one template.
 struct Rules<'a> {

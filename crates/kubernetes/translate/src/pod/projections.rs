@@ -4,9 +4,9 @@ use gantry_kube_objects::{FieldError, Json};
 use gantry_model::spec::{DataKind, DataReference, FileSource, PodField, ProjectedFile, Projection, TokenProjection};
 use serde_json::Value;
 
+use super::TOKEN_LIFETIME_DEFAULT;
 use super::environment::reference;
 use super::{Translation, number, seconds};
-use crate::accounts::LIFETIME_DEFAULT;
 
 /// The default of `defaultMode`.
 const MODE_DEFAULT: u32 = 0o644;
@@ -70,7 +70,7 @@ impl Translation<'_> {
             "serviceAccountToken" => {
                 let token = TokenProjection {
                     audience: source.text("audience").to_string(),
-                    lifetime: seconds(source, "expirationSeconds").unwrap_or(LIFETIME_DEFAULT),
+                    lifetime: seconds(source, "expirationSeconds").unwrap_or(TOKEN_LIFETIME_DEFAULT),
                 };
                 vec![file(source.text("path"), mode, FileSource::Token(token))]
             }

@@ -8,8 +8,7 @@ use gantry_model::spec::{
 use gantry_model::{ByteSize, Name};
 use serde_json::Value;
 
-use super::container::amount;
-use super::{Translation, absolute, claims, optional_text};
+use super::{Translation, absolute, amount, claims, optional_text};
 
 /// Where client libraries look for the credentials of the service account.
 const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -1,5 +1,7 @@
 //! HorizontalPodAutoscalers as the autoscaling settings of their targets.
 
+pub(super) mod usage;
+
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
 use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ServiceSpec};
@@ -7,10 +9,10 @@ use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::usage::current_metrics;
+use self::usage::current_metrics;
 use super::{SCALED_KINDS, active, count};
-use crate::pod::amount;
-use crate::{ObjectKey, Write, workloads};
+use crate::input::amount;
+use crate::{ObjectKey, Write, appearance};
 
 pub(super) const KIND: &str = "HorizontalPodAutoscaler";
 
@@ -153,7 +155,7 @@ fn target_of(autoscaler: &Value) -> (&str, &str) {
 
 pub(super) fn service_of<'a>(state: &'a State, autoscaler: &Value) -> Option<&'a Service> {
     let (kind, name) = Some(target_of(autoscaler)).filter(|(kind, _)| SCALED_KINDS.contains(kind))?;
-    workloads::service_of(
+    appearance::service_of(
         state,
         ResourceType::named(kind),
         &ObjectKey::new(autoscaler.text("metadata.namespace"), name),

@@ -7,7 +7,7 @@ use gantry_state::State;
 use serde_json::Value;
 
 use super::active;
-use crate::pod::{Input, amount};
+use crate::input::{Input, amount};
 
 const CONTAINER_LISTS: [&str; 2] = ["spec.containers", "spec.initContainers"];
 

@@ -6,7 +6,6 @@ mod autoscaler;
 mod budget;
 mod limits;
 mod quota;
-mod usage;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission;
@@ -17,12 +16,12 @@ use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_state::{Change, Key, State, Table};
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, workloads};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, appearance, document, status_of};
 
+pub use autoscaler::usage::record_usage;
 pub(crate) use budget::eviction_blocker;
 pub(crate) use limits::{limit_claim, limit_template, show_defaults};
 pub(crate) use quota::authorize;
-pub use usage::record_usage;
 
 /// The kinds that have a replica count.
 const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];
@@ -86,7 +85,7 @@ impl Handler for Policies {
         match resource.kind.as_str() {
             "HorizontalPodAutoscaler" => {
                 autoscaler::warn(write, new);
-                stored.set_or_omit("status", usage::stored(write.state(), &ObjectKey::of(new)));
+                stored.set_or_omit("status", autoscaler::usage::stored(write.state(), &ObjectKey::of(new)));
             }
             "ResourceQuota" => {
                 quota::warn(write, new);
@@ -140,7 +139,7 @@ pub(crate) fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), St
     let Some((service, owner)) = service.and_then(|service| Some((service, service.kubernetes_owner()?))) else {
         return Ok(());
     };
-    let (kind, name, _) = workloads::object_of(&state, service);
+    let (kind, name, _) = appearance::object_of(&state, service);
     let mut spec = ServiceSpec::clone(&service.spec);
     configure(write, service.namespace.as_str(), (kind, &name), &mut spec);
     if spec == *service.spec {

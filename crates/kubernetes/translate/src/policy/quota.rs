@@ -11,7 +11,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::active;
-use crate::pod::amount;
+use crate::input::amount;
 use crate::{ObjectKey, Write, status_of};
 
 /// The keys of `spec.hard` that the native quota has.

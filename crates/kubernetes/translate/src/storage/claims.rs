@@ -1,16 +1,16 @@
 //! PersistentVolumeClaims: documents whose status shows their volume.
 
-use gantry_kube_objects::strategy::STORAGE_CLASS;
+use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::claim_volumes::{claim_of, volume_of, volume_of_resource};
-use gantry_model::resource::{Kind, Resource};
+use gantry_model::claim_volumes::{claim_of, volume_of};
+use gantry_model::resource::Kind;
 use gantry_model::spec::PodNaming;
-use gantry_model::volume_move::MovePhase;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::{CLASS, PROVISIONER, entry, policies, reclaim, records, stateful_sets};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, pod, policy};
+use super::{CLASS, PROVISIONER, entry, is_in_use, policies, reclaim, records, stateful_sets};
+use crate::input::Input;
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, policy};
 
 /// Keeps a deleted claim while it is in use.
 pub(crate) const FINALIZER: &str = "kubernetes.io/pvc-protection";
@@ -116,7 +116,7 @@ impl Handler for Claims {
 }
 
 /// Checks the `volumeClaimTemplates` of a StatefulSet.
-pub(crate) fn check_templates(write: &mut Write<'_>, input: &pod::Input<'_>) -> Result<(), Status> {
+pub(crate) fn check_templates(write: &mut Write<'_>, input: &Input<'_>) -> Result<(), Status> {
     let key = ObjectKey::new(input.namespace.as_str(), input.name);
     if !input.claim_templates.is_empty() && matches!(input.naming, PodNaming::Ordinal { start: 1.., .. }) {
         let error = FieldError::forbidden(
@@ -174,15 +174,4 @@ fn check(
         ));
     }
     policy::limit_claim(write.state(), &key.namespace, claim).map_err(|why| Status::forbidden(resource, &key.name, why))
-}
-
-/// Returns whether a replica has the volume of a claim mounted, or a move has yet to decide which node has it.
-pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
-    let Some(volume) = volume_of_resource(&claim.key()) else {
-        return false;
-    };
-    records(state, &volume).any(|record| {
-        let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
-        state.is_mounted(record) || matches!(phase, Some(MovePhase::Activating | MovePhase::Recovering))
-    })
 }

@@ -6,21 +6,24 @@ mod claims;
 mod policies;
 mod reclaim;
 mod settings;
-mod stateful_sets;
+pub(crate) mod stateful_sets;
 mod volumes;
 
-use gantry_kube_objects::strategy::STORAGE_CLASS;
+use gantry_kube_objects::defaults::STORAGE_CLASS;
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
+use gantry_model::resource::Resource;
+use gantry_model::volume_move::MovePhase;
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
 
-pub(crate) use claims::{Claims, FINALIZER, check_templates, is_in_use};
+pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use policies::{authorize, configure};
-pub(crate) use reclaim::{release_volumes, warn_of_namespace};
-pub(crate) use stateful_sets::{apply_retention_policy, manage_claims};
+pub(crate) use reclaim::{DELETE, release_volumes, warn_of_namespace};
+pub(crate) use stateful_sets::apply_retention_policy;
 pub(crate) use volumes::Volumes;
 
 /// The name of the built-in class.
@@ -104,4 +107,15 @@ fn class_of(state: &State, claim: &Value) -> Value {
     let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
     let class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
     document::read(state, "StorageClass", "", class).unwrap_or_default()
+}
+
+/// Returns whether a replica has the volume of a claim mounted, or a move has yet to decide which node has it.
+pub(crate) fn is_in_use(state: &State, claim: &Resource) -> bool {
+    let Some(volume) = volume_of_resource(&claim.key()) else {
+        return false;
+    };
+    records(state, &volume).any(|record| {
+        let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
+        state.is_mounted(record) || matches!(phase, Some(MovePhase::Activating | MovePhase::Recovering))
+    })
 }

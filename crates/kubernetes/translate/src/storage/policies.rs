@@ -18,7 +18,8 @@ use gantry_state::{Key, State};
 use serde_json::Value;
 
 use super::settings::Settings;
-use crate::{ObjectKey, Write, document, pod, references, status_of, workloads};
+use crate::input::amount;
+use crate::{ObjectKey, Write, appearance, data, document, status_of};
 
 const ANNOTATIONS: &str = "metadata.annotations";
 
@@ -36,7 +37,7 @@ pub(super) fn inherit(state: &State, claim: &mut Value) {
 }
 
 fn size_of_claim(claim: &Value) -> ByteSize {
-    ByteSize(pod::amount("storage", claim.at("spec.resources.requests.storage")).unwrap_or(0))
+    ByteSize(amount("storage", claim.at("spec.resources.requests.storage")).unwrap_or(0))
 }
 
 fn any_volume() -> Name {
@@ -121,7 +122,7 @@ fn check_backup(write: &Write<'_>, namespace: &str, settings: &Settings) -> Resu
         ));
     }
     if let Some(secret) = settings.get("backup-secret")
-        && !references::may_get(write, namespace, DataKind::Secret, secret)
+        && !data::may_get(write, namespace, DataKind::Secret, secret)
     {
         return Err(format!(
             "its backup refers to secrets {secret:?}, which User {user:?} cannot get"
@@ -235,7 +236,7 @@ pub(super) fn carry_out(
         let Some(owner) = service.kubernetes_owner() else {
             continue;
         };
-        let (kind, name, _) = workloads::object_of(&state, service);
+        let (kind, name, _) = appearance::object_of(&state, service);
         let object = document::read(&state, kind, &key.namespace, &name).unwrap_or_default();
         let mut spec = ServiceSpec::clone(&service.spec);
         configure(write, object.items("spec.volumeClaimTemplates"), &mut spec);

@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::{class_of, records};
 use crate::{ObjectKey, Write, document, uid};
 
-pub(super) const DELETE: &str = "Delete";
+pub(crate) const DELETE: &str = "Delete";
 pub(super) const RETAIN: &str = "Retain";
 
 /// The reclaim policy of the claim's volume.

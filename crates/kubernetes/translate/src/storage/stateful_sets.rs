@@ -1,55 +1,30 @@
-//! The claims of a StatefulSet: their creation from its templates, and its `persistentVolumeClaimRetentionPolicy`.
+//! The claims of a StatefulSet: their names, and its `persistentVolumeClaimRetentionPolicy`.
 //!
 //! **Invariant:** as in Kubernetes, a policy deletes only claims that have had a pod while it applied.
 //! **Invariant:** the name of a claim belongs to one set, also if those of several sets and their templates yield it.
 
-use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::object::Service;
-use gantry_state::{Key, State};
-use serde_json::{Value, json};
+use gantry_state::State;
+use serde_json::Value;
 
 use super::is_in_use;
 use super::reclaim::DELETE;
-use crate::collector::Batch;
-use crate::{DeleteOptions, ObjectKey, Write, document, operations, uid};
+use crate::{ObjectKey, Write, document};
 
-const CLAIM: &str = "PersistentVolumeClaim";
-const OWNERS: &str = "metadata.ownerReferences";
+pub(crate) const CLAIM: &str = "PersistentVolumeClaim";
+pub(crate) const OWNERS: &str = "metadata.ownerReferences";
 const TEMPLATES: &str = "spec.volumeClaimTemplates";
-const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
-const WHEN_SCALED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenScaled";
+pub(crate) const WHEN_DELETED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenDeleted";
+pub(crate) const WHEN_SCALED: &str = "spec.persistentVolumeClaimRetentionPolicy.whenScaled";
 
 /// The field of a claim's document with the uid of the set whose scale-in deletes it.
-const SCALED_WITH: &str = "status.scaledWith";
+pub(crate) const SCALED_WITH: &str = "status.scaledWith";
 
 /// A stored claim that is named after a template of a set.
-struct Member {
-    claim: Value,
+pub(crate) struct Member {
+    pub claim: Value,
     /// Whether the set wants its pod, or that is still running.
-    has_pod: bool,
-}
-
-/// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
-pub(crate) fn manage_claims(state: &State, batch: &mut Batch<'_>) {
-    let sets = state
-        .services()
-        .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
-    for service in sets {
-        let namespace = service.namespace.as_str();
-        let owner = service.kubernetes_owner();
-        let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
-        else {
-            continue;
-        };
-        let replicas = service.spec.mode.slots().unwrap_or(0);
-        create_missing(state, &set, replicas, batch);
-        if [WHEN_DELETED, WHEN_SCALED].iter().any(|path| set.text(path) == DELETE) {
-            for member in members(state, &set, replicas) {
-                member.advance(service, &set, batch);
-            }
-        }
-    }
+    pub has_pod: bool,
 }
 
 /// Updates the claims of a set in the write that stores it, so that a deletion right after a change of the policy follows the new one.
@@ -63,27 +38,8 @@ pub(crate) fn apply_retention_policy(write: &mut Write<'_>, set: &Value, replica
 }
 
 impl Member {
-    /// Deletes the claim if its pod was scaled in, or else updates it.
-    fn advance(&self, service: &Service, set: &Value, batch: &mut Batch<'_>) {
-        let resource = ResourceType::named(CLAIM);
-        let is_marked = set.text(WHEN_SCALED) == DELETE && self.claim.at(SCALED_WITH) == set.at("metadata.uid");
-        let updated = self.updated(set);
-        if updated.is_none() && (self.has_pod || !is_marked) {
-            return;
-        }
-        batch.add(|write| {
-            write.depend_on(Key::Service(service.id));
-            let set_key = document::key_of(ResourceType::named("StatefulSet"), &ObjectKey::of(set));
-            write.depend_on(Key::Resource(set_key));
-            match &updated {
-                Some(updated) => document::put(write, resource, updated).ok(),
-                None => document::delete(write, resource, &self.claim, &DeleteOptions::default()).ok(),
-            }
-        });
-    }
-
     /// Returns the claim with the owner and the mark that the set's policy requires; `None` if it has them.
-    fn updated(&self, set: &Value) -> Option<Value> {
+    pub(crate) fn updated(&self, set: &Value) -> Option<Value> {
         let mut claim = self.claim.clone();
         let uid = set.text("metadata.uid");
         let mut owners = claim.items(OWNERS).to_vec();
@@ -107,7 +63,7 @@ impl Member {
 }
 
 /// Returns what precedes the ordinal in the names of a template's claims.
-fn prefix(set: &Value, template: &Value) -> String {
+pub(crate) fn prefix(set: &Value, template: &Value) -> String {
     format!("{}-{}-", template.text("metadata.name"), set.text("metadata.name"))
 }
 
@@ -132,7 +88,7 @@ pub(super) fn other_owner(state: &State, set: &ObjectKey, template: &Value) -> O
 }
 
 /// Returns the templates whose claims belong to the set. That is all of them, unless two sets were created concurrently.
-fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value> {
+pub(crate) fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value> {
     let key = ObjectKey::of(set);
     let templates = set.items(TEMPLATES).iter();
     templates
@@ -140,7 +96,7 @@ fn own_templates<'a>(state: &State, set: &'a Value) -> Vec<&'a Value> {
         .collect()
 }
 
-fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
+pub(crate) fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
     let resource = ResourceType::named(CLAIM);
     let mut members = Vec::new();
     for template in own_templates(state, set) {
@@ -167,38 +123,4 @@ fn members(state: &State, set: &Value, replicas: u32) -> Vec<Member> {
         }
     }
     members
-}
-
-fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'_>) {
-    let resource = ResourceType::named(CLAIM);
-    let namespace = set.text("metadata.namespace");
-    for template in own_templates(state, set) {
-        let prefix = prefix(set, template);
-        let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
-        for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
-            let is_added = batch.add(|write| {
-                let claim = from_template(set, template, &key, &uid::generate(write.env));
-                operations::put(write, resource, "", None, &claim).ok().map(drop)
-            });
-            // Its other claims would fail for the same reason.
-            if !is_added {
-                break;
-            }
-        }
-    }
-}
-
-fn from_template(set: &Value, template: &Value, key: &ObjectKey, uid: &str) -> Value {
-    let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": uid});
-    let mut claim =
-        json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
-    let mut labels = template.string_map("metadata.labels");
-    labels.extend(set.string_map("spec.selector.matchLabels"));
-    claim.set_or_omit("metadata.labels", from_string_map(&labels));
-    claim.set_or_omit("metadata.annotations", template.at("metadata.annotations").clone());
-    if set.text(WHEN_DELETED) == DELETE {
-        let owner = document::owner_reference("StatefulSet", set.text("metadata.name"), set.text("metadata.uid"));
-        claim.set(OWNERS, vec![owner]);
-    }
-    claim
 }

@@ -8,7 +8,7 @@ use gantry_state::{Change, Key, State, Table};
 use serde_json::Value;
 
 use super::template::{self, ANNOTATION_REVISION};
-use super::{entry, identity, kind_by_mode, put_document, service, service_of, services, status, views};
+use super::{entry, identity, is_view, kind_by_mode, put_document, service, service_of, services, status, views};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
 
 /// Deployments, StatefulSets, DaemonSets, ReplicationControllers, Jobs and CronJobs.
@@ -31,8 +31,8 @@ impl Handler for Workloads {
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-        let views = services(state, namespace)
-            .filter(|service| views::is_view(service) && kind_by_mode(service) == resource.kind);
+        let views =
+            services(state, namespace).filter(|service| is_view(service) && kind_by_mode(service) == resource.kind);
         let views = views.map(|service| entry(resource, service.namespace.as_str(), service.name.as_str()));
         let mut entries = document::list(state, resource, namespace);
         entries.extend(views.filter(|view| state.get(&view.source).is_none()));

@@ -4,6 +4,7 @@
 //! stands for the one that may still run.
 
 mod encoding;
+pub(super) mod eviction;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,9 +20,7 @@ use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
 use super::template::{self, set_entry};
-use super::{
-    entry, eviction, identity, is_orphan, pod_status, put_document, revisions, service, service_of, services, views,
-};
+use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
@@ -382,7 +381,7 @@ fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, St
     }
     match template::hash_of(kind, spec).filter(|_| kind == "Deployment" && !spec.source.is_empty()) {
         Some(hash) => {
-            let (name, uid) = revisions::name_and_uid(service, hash);
+            let (name, uid) = name_and_uid(service, hash);
             Some(("ReplicaSet", name, uid))
         }
         None => Some((kind, name.to_string(), uid::format(owner))),

@@ -8,7 +8,7 @@ use gantry_model::phase::{RunState, StateReason};
 use gantry_state::State;
 
 use super::pod_status::{self, Waiting};
-use super::{eviction, pods};
+use super::pods::{self, eviction};
 use crate::messages;
 
 /// The reasons of problems, named as in Kubernetes.

@@ -9,7 +9,7 @@ use gantry_state::{Change, Key, Object as Record, State};
 use serde_json::{Value, json};
 
 use super::template::{self, ANNOTATION_REVISION};
-use super::{Workloads, entry, identity, pods, service_of, services, status};
+use super::{Workloads, entry, identity, name_and_uid, pods, service_of, services, status};
 use crate::handler::Stored;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
 
@@ -37,12 +37,6 @@ struct View<'a> {
     record: &'a RevisionRecord,
     numbers: BTreeSet<u32>,
     hash: &'a str,
-}
-
-/// Returns the name and uid of the view of a revision.
-pub(super) fn name_and_uid(service: &Service, hash: &str) -> (String, String) {
-    let (_, name, _) = identity(service);
-    (format!("{name}-{hash}"), uid::of_view(service.id.0, hash))
 }
 
 /// Iterates over the revisions within the history limit, and over older ones that have pods. Those of ended replicas are still stored.

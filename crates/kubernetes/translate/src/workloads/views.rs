@@ -12,11 +12,6 @@ use serde_json::{Value, json};
 use super::{object_of, template};
 use crate::{Object, document};
 
-/// Whether the service appears as an object of its own name.
-pub(super) fn is_view(service: &Service) -> bool {
-    !service.deleting && (service.spec.source.is_empty() || service.owner.is_some())
-}
-
 /// Returns the error for a change of a view.
 pub(super) fn read_only(resource: &ResourceType, service: &Service) -> Status {
     let why = match service.owner {

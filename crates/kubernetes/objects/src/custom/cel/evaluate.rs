@@ -7,8 +7,9 @@ use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, ListExpr, M
 use cel::objects::Key;
 use cel::{IdedExpr, Value};
 
-use super::library::{self, as_optional, no_overload, optional};
+use super::library::{self, as_optional, no_overload};
 use super::objects::Object;
+use super::objects::optional;
 use super::{Outcome, unescape};
 use crate::custom::budget::Budget;
 

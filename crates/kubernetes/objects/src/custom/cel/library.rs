@@ -7,7 +7,7 @@ use cel::common::ast::{CallExpr, Expr, operators};
 use cel::objects::{Key, OptionalValue};
 use cel::{Context, Env, IdedExpr, Value, extensions};
 
-use super::objects::{self, Object};
+use super::objects::{self, Object, optional};
 use super::{Outcome, guarded};
 use crate::custom::budget::Budget;
 
@@ -222,10 +222,6 @@ fn type_name(value: &Value) -> &str {
         Value::Opaque(opaque) => opaque.runtime_type_name(),
         Value::Null => "null_type",
     }
-}
-
-pub(super) fn optional(value: Option<Value>) -> Value {
-    Value::Opaque(Arc::new(value.map_or_else(OptionalValue::none, OptionalValue::of)))
 }
 
 /// Returns the content of an optional, or `None` if the value is not one.

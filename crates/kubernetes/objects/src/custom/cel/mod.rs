@@ -141,7 +141,7 @@ impl Program {
 
     fn run(&self, inputs: &Inputs, budget: &mut Budget) -> Outcome {
         let old = if inputs.is_old_optional {
-            Some(library::optional(inputs.old.clone()))
+            Some(objects::optional(inputs.old.clone()))
         } else {
             inputs.old.clone()
         };

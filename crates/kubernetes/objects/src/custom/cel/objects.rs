@@ -4,10 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use cel::Value;
-use cel::objects::Opaque;
+use cel::objects::{Opaque, OptionalValue};
 
 use super::Outcome;
-use super::library::optional;
 use crate::custom::formats;
 use crate::quantity::Quantity;
 
@@ -203,4 +202,8 @@ fn url_part<'a>(name: &str, url: &'a str) -> Option<&'a str> {
         "getEscapedPath" => path,
         _ => return None,
     })
+}
+
+pub(super) fn optional(value: Option<Value>) -> Value {
+    Value::Opaque(Arc::new(value.map_or_else(OptionalValue::none, OptionalValue::of)))
 }

@@ -5,14 +5,13 @@ use std::net::IpAddr;
 use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::spec::{EndpointMode, NetworkAttachment, PortMode, PortSpec, ServiceSpec};
+use gantry_model::spec::{EndpointMode, NetworkAttachment, PortMode, PortSpec, Protocol, ServiceSpec};
 use serde_json::Value;
 
-use super::{number, protocol_of};
-use crate::pod::Input;
+use super::Input;
 
 /// Puts the replicas on the pod network or the host's. They have no frontend of their own: Services select them.
-pub(crate) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
+pub(super) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), Status> {
     let pod = input.template.at("spec");
     check_words(input.path, pod).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
     spec.endpoint_mode = EndpointMode::None;
@@ -96,6 +95,20 @@ fn host_ports(input: &Input<'_>) -> Result<Vec<PortSpec>, FieldError> {
         }
     }
     Ok(ports)
+}
+
+/// Parses the `protocol` of a port; `None` for SCTP.
+pub(crate) fn protocol_of(port: &Value) -> Option<Protocol> {
+    match port["protocol"].as_str().unwrap_or_default() {
+        "" | "TCP" => Some(Protocol::Tcp),
+        "UDP" => Some(Protocol::Udp),
+        _ => None,
+    }
+}
+
+/// Parses a port number; `None` for 0.
+pub(crate) fn number(value: &Value) -> Option<u16> {
+    u16::try_from(value.as_u64()?).ok().filter(|number| *number != 0)
 }
 
 #[cfg(test)]

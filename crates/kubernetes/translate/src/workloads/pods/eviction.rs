@@ -8,7 +8,7 @@ use gantry_reconcile::is_exclusive;
 use gantry_state::{Key, Op, State};
 use serde_json::json;
 
-use super::{is_orphan, pods, service};
+use crate::workloads::{is_orphan, pods, service};
 use crate::{DeleteOptions, Write};
 
 /// Fails with 429, which clients retry, while a disruption budget forbids stopping the replica.
@@ -87,7 +87,7 @@ pub(super) fn stop(
 }
 
 /// Explains why the pod of a replica remains although its node is down.
-pub(super) fn explain_unreachable(state: &State, replica: &Replica) -> Option<String> {
+pub(crate) fn explain_unreachable(state: &State, replica: &Replica) -> Option<String> {
     let is_stranded = |node: &NodeId| replica.holds_resources() && !state.is_ready(*node);
     let node = &state.node(replica.node.filter(is_stranded)?)?.name;
     let spec = pods::spec_of(state, replica)?;

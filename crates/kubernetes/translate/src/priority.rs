@@ -5,7 +5,7 @@ use gantry_model::spec::PRIORITY_MAX;
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, operations, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
 
 /// The classes that every Kubernetes cluster has.
 const BUILT_IN: [(&str, i64); 2] = [
@@ -24,7 +24,9 @@ pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
             .filter(|class| class.is_true("globalDefault"))
             .min_by_key(|class| class.integer("value"));
     }
-    operations::get(state, ResourceType::named("PriorityClass"), &ObjectKey::new("", name)).map(|found| found.value)
+    let resource = ResourceType::named("PriorityClass");
+    let entry = PriorityClasses.find(state, resource, &ObjectKey::new("", name))?;
+    Some(PriorityClasses.render(state, resource, &entry)?.value)
 }
 
 /// Maps a value to the smaller native range without reversing any order. Values up to 100 are kept, and larger ones keep their

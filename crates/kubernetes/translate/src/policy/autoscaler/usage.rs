@@ -13,8 +13,8 @@ use gantry_model::{ByteSize, ServiceId};
 use gantry_state::{State, Transaction};
 use serde_json::{Value, json};
 
-use super::active;
-use super::autoscaler::{KIND, requested, service_of};
+use super::{KIND, requested, service_of};
+use crate::policy::active;
 use crate::{ObjectKey, Write, document};
 
 /// Maximum number of autoscalers that one transaction changes.
@@ -61,7 +61,7 @@ fn has_changed(stored: &Value, measured: &Value) -> bool {
 }
 
 /// Returns the usage that is stored for an autoscaler.
-pub(super) fn stored(state: &State, key: &ObjectKey) -> Value {
+pub(crate) fn stored(state: &State, key: &ObjectKey) -> Value {
     let autoscaler = document::read(state, KIND, &key.namespace, &key.name);
     autoscaler
         .and_then(|mut object| object.remove_at("status"))

@@ -1,0 +1,89 @@
+//! Creates the claims that the pods of StatefulSets lack, and applies their retention policies after a change of scale.
+
+use gantry_kube_objects::json::from_string_map;
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_model::object::Service;
+use gantry_state::{Key, State};
+use serde_json::{Value, json};
+
+use super::Batch;
+use crate::storage::DELETE;
+use crate::storage::stateful_sets::{
+    CLAIM, Member, OWNERS, SCALED_WITH, WHEN_DELETED, WHEN_SCALED, members, own_templates, prefix,
+};
+use crate::{DeleteOptions, ObjectKey, document, operations, uid};
+
+/// Fills the batch with the claims that the pods of StatefulSets lack, and with what their retention policies require.
+pub(super) fn manage(state: &State, batch: &mut Batch<'_>) {
+    let sets = state
+        .services()
+        .filter(|service| service.spec.stateful.is_some() && !service.deleting && service.spec.has_local_data());
+    for service in sets {
+        let namespace = service.namespace.as_str();
+        let owner = service.kubernetes_owner();
+        let Some(set) = owner.and_then(|owner| document::read(state, "StatefulSet", namespace, owner.name.as_str()))
+        else {
+            continue;
+        };
+        let replicas = service.spec.mode.slots().unwrap_or(0);
+        create_missing(state, &set, replicas, batch);
+        if [WHEN_DELETED, WHEN_SCALED].iter().any(|path| set.text(path) == DELETE) {
+            for member in members(state, &set, replicas) {
+                advance(&member, service, &set, batch);
+            }
+        }
+    }
+}
+
+/// Deletes the claim if its pod was scaled in, or else updates it.
+fn advance(member: &Member, service: &Service, set: &Value, batch: &mut Batch<'_>) {
+    let resource = ResourceType::named(CLAIM);
+    let is_marked = set.text(WHEN_SCALED) == DELETE && member.claim.at(SCALED_WITH) == set.at("metadata.uid");
+    let updated = member.updated(set);
+    if updated.is_none() && (member.has_pod || !is_marked) {
+        return;
+    }
+    batch.add(|write| {
+        write.depend_on(Key::Service(service.id));
+        let set_key = document::key_of(ResourceType::named("StatefulSet"), &ObjectKey::of(set));
+        write.depend_on(Key::Resource(set_key));
+        match &updated {
+            Some(updated) => document::put(write, resource, updated).ok(),
+            None => document::delete(write, resource, &member.claim, &DeleteOptions::default()).ok(),
+        }
+    });
+}
+
+fn create_missing(state: &State, set: &Value, replicas: u32, batch: &mut Batch<'_>) {
+    let resource = ResourceType::named(CLAIM);
+    let namespace = set.text("metadata.namespace");
+    for template in own_templates(state, set) {
+        let prefix = prefix(set, template);
+        let keys = (0..replicas).map(|ordinal| ObjectKey::new(namespace, format!("{prefix}{ordinal}")));
+        for key in keys.filter(|key| document::stored(state, resource, key).is_none()) {
+            let is_added = batch.add(|write| {
+                let claim = from_template(set, template, &key, &uid::generate(write.env));
+                operations::put(write, resource, "", None, &claim).ok().map(drop)
+            });
+            // Its other claims would fail for the same reason.
+            if !is_added {
+                break;
+            }
+        }
+    }
+}
+
+fn from_template(set: &Value, template: &Value, key: &ObjectKey, uid: &str) -> Value {
+    let metadata = json!({"name": key.name, "namespace": key.namespace, "uid": uid});
+    let mut claim =
+        json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1", "metadata": metadata, "spec": template.at("spec")});
+    let mut labels = template.string_map("metadata.labels");
+    labels.extend(set.string_map("spec.selector.matchLabels"));
+    claim.set_or_omit("metadata.labels", from_string_map(&labels));
+    claim.set_or_omit("metadata.annotations", template.at("metadata.annotations").clone());
+    if set.text(WHEN_DELETED) == DELETE {
+        let owner = document::owner_reference("StatefulSet", set.text("metadata.name"), set.text("metadata.uid"));
+        claim.set(OWNERS, vec![owner]);
+    }
+    claim
+}

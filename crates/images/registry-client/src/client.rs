@@ -1,4 +1,4 @@
-//! Registry operations: manifests, tags, referrers, deletion and login checks.
+//! Registry operations: manifests, tags and login checks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -6,16 +6,14 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use gantry_dialer::Dialer;
 use gantry_env::Env;
-use gantry_image_spec::INDEX_OCI;
-use gantry_image_store::Descriptor;
 use gantry_model::{Digest, ImageReference};
-use hyper::header::{ACCEPT as ACCEPT_HEADER, CONTENT_TYPE, HeaderName};
+use hyper::header::{ACCEPT as ACCEPT_HEADER, CONTENT_TYPE};
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 
 use crate::backoff::Backoff;
 use crate::endpoint::Endpoint;
-use crate::error::{Cause, DistributionError, RequestTarget, Result};
+use crate::error::{Cause, RequestTarget, Result};
 use crate::headers;
 use crate::limits::{MANIFEST_BYTES_MAX, PAGES_MAX};
 use crate::manifest::{ACCEPT, FetchedManifest, ManifestDocument};
@@ -29,9 +27,6 @@ use crate::verify;
 pub(crate) const HTML: &str = "text/html";
 /// Tags requested per page. Registries may return fewer.
 const PAGE_TAGS: u32 = 1000;
-/// Set by registries that filtered referrers themselves.
-const FILTERS_APPLIED: HeaderName = HeaderName::from_static("oci-filters-applied");
-
 /// A registry client. Cheap to clone; clones share connections, tokens and concurrency limits.
 #[derive(Debug, Clone)]
 pub struct Client {
@@ -41,15 +36,6 @@ pub struct Client {
 
 /// Locks by registry and blob, so that concurrent pulls fetch a layer only once, and a slow registry delays no pull from another.
 type BlobLocks = HashMap<(String, Digest), Arc<tokio::sync::Mutex<()>>>;
-
-/// An artifact that refers to an image, such as a signature.
-#[derive(Debug, Clone)]
-pub struct Referrer {
-    /// The artifact's manifest.
-    pub descriptor: Descriptor,
-    /// The artifact type.
-    pub artifact_type: Option<String>,
-}
 
 #[derive(Deserialize)]
 struct TagList {
@@ -254,115 +240,6 @@ impl Client {
         Err(Cause::malformed(format!("more than {PAGES_MAX} pages of tags")).at(&target))
     }
 
-    /// Lists the referrers of the image with the reference's digest, optionally filtered by artifact type. Falls back
-    /// to the tag schema for registries without the referrers API.
-    ///
-    /// # Errors
-    /// Fails if the registry returns an error or the reference has no digest.
-    pub async fn referrers(
-        &self,
-        image: &ImageReference,
-        artifact_type: Option<&str>,
-        keychain: &Keychain,
-    ) -> Result<Vec<Referrer>> {
-        let endpoint = Endpoint::origin(image.registry(), &self.transport.options)?;
-        let target = RequestTarget::new(image.registry(), image.repository(), "referrers");
-        let Some(digest) = image.digest() else {
-            return Err(Cause::Configuration {
-                what: "reference".to_string(),
-                reason: "listing referrers requires a digest".to_string(),
-            }
-            .at(&target));
-        };
-        let path = format!("{}/referrers/{digest}", image.repository());
-        let mut call = self
-            .transport
-            .get(&target, &endpoint, keychain, &path)
-            .header(ACCEPT_HEADER, INDEX_OCI);
-        if let Some(wanted) = artifact_type {
-            call.url.query_pairs_mut().append_pair("artifactType", wanted);
-        }
-        let mut found = Vec::new();
-        for _ in 0..PAGES_MAX {
-            let response = match self.transport.send(&call, &[StatusCode::OK]).await {
-                Ok(response) => response,
-                Err(DistributionError {
-                    cause: Cause::NotFound { .. } | Cause::NotARegistry { .. },
-                    ..
-                }) => {
-                    let old = self.referrers_by_tag(image, digest, keychain).await?;
-                    return Ok(of_type(old, artifact_type));
-                }
-                Err(error) => return Err(error),
-            };
-            let next = headers::next_page(response.headers());
-            let is_filtered = response.headers().contains_key(FILTERS_APPLIED);
-            let parts: ManifestDocument = self.transport.json(response).await.map_err(|cause| cause.at(&target))?;
-            let page = referrers_in(&parts);
-            found.extend(if is_filtered {
-                page
-            } else {
-                of_type(page, artifact_type)
-            });
-            let Some(next) = next else { return Ok(found) };
-            let joined = self.transport.safe_join(&call.url, &next, &endpoint);
-            call.url = joined.map_err(|cause| cause.at(&target))?;
-        }
-        Err(Cause::malformed(format!("more than {PAGES_MAX} pages of referrers")).at(&target))
-    }
-
-    /// Reads referrers from the fallback tag (OCI distribution specification, "Referrers Tag Schema").
-    async fn referrers_by_tag(
-        &self,
-        image: &ImageReference,
-        digest: Digest,
-        keychain: &Keychain,
-    ) -> Result<Vec<Referrer>> {
-        let name = format!("{}/{}:sha256-{}", image.registry(), image.repository(), digest.hex());
-        let Ok(tag) = name.parse::<ImageReference>() else {
-            return Ok(Vec::new());
-        };
-        match self.fetch_manifest(&tag, keychain).await {
-            Ok(manifest) => {
-                let parts = ManifestDocument::parse(&manifest.bytes);
-                let target = RequestTarget::new(image.registry(), image.repository(), "referrers");
-                Ok(referrers_in(&parts.map_err(|cause| cause.at(&target))?))
-            }
-            Err(error) if matches!(error.cause, Cause::NotFound { .. }) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Deletes a tag, or the manifest with the reference's digest and all its tags.
-    ///
-    /// # Errors
-    /// Fails if the registry returns an error. Many registries do not allow deletion.
-    pub async fn delete_manifest(&self, reference: &ImageReference, keychain: &Keychain) -> Result<()> {
-        let endpoint = Endpoint::origin(reference.registry(), &self.transport.options)?;
-        let target = manifest_target(&endpoint, reference);
-        self.delete(&target, &endpoint, keychain, &manifest_path(reference))
-            .await
-    }
-
-    /// Deletes a blob from a repository.
-    ///
-    /// # Errors
-    /// Fails if the registry returns an error. Many registries do not allow deletion.
-    pub async fn delete_blob(&self, repository: &ImageReference, digest: Digest, keychain: &Keychain) -> Result<()> {
-        let endpoint = Endpoint::origin(repository.registry(), &self.transport.options)?;
-        let target = RequestTarget::new(repository.registry(), repository.repository(), format!("blob {digest}"));
-        let path = format!("{}/blobs/{digest}", repository.repository());
-        self.delete(&target, &endpoint, keychain, &path).await
-    }
-
-    async fn delete(&self, target: &RequestTarget, endpoint: &Endpoint, keychain: &Keychain, path: &str) -> Result<()> {
-        let mut call = self.transport.get(target, endpoint, keychain, path);
-        call.method = Method::DELETE;
-        call.scope = Scope::delete(&target.repository);
-        let wanted = [StatusCode::ACCEPTED, StatusCode::OK, StatusCode::NO_CONTENT];
-        self.transport.send(&call, &wanted).await.map(drop)
-    }
-
     /// Tries each endpoint in turn. If all fail, returns the error of the last one, which is the origin registry.
     async fn first_success<'a, T, F>(
         &self,
@@ -404,19 +281,4 @@ fn manifest_path(reference: &ImageReference) -> String {
         (Some(digest), _) => format!("{repository}/manifests/{digest}"),
         (None, tag) => format!("{repository}/manifests/{}", tag.unwrap_or("latest")),
     }
-}
-
-fn referrers_in(parts: &ManifestDocument) -> Vec<Referrer> {
-    let entries = parts.manifests.iter().flatten();
-    entries
-        .map(|entry| Referrer {
-            descriptor: entry.descriptor(),
-            artifact_type: entry.artifact_type.clone(),
-        })
-        .collect()
-}
-
-fn of_type(mut referrers: Vec<Referrer>, wanted: Option<&str>) -> Vec<Referrer> {
-    referrers.retain(|referrer| wanted.is_none_or(|wanted| referrer.artifact_type.as_deref() == Some(wanted)));
-    referrers
 }

@@ -34,7 +34,7 @@ mod upload;
 mod verify;
 
 pub use blob::BlobReader;
-pub use client::{Client, Referrer};
+pub use client::Client;
 pub use docker_config::{ConfigError, DockerConfig};
 pub use download::Downloader;
 pub use error::{Cause, DistributionError, RequestTarget, Result};

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Maximum size of a manifest or index. Registries must accept 4 MiB (OCI distribution specification, "Pushing
 /// Manifests"); anything larger would only waste memory.
 pub const MANIFEST_BYTES_MAX: u64 = 4 << 20;
-/// Maximum size of any other JSON response: tags, referrers, tokens. A page of 1,000 tags of 128 bytes is 128 KiB.
+/// Maximum size of any other JSON response: tags and tokens. A page of 1,000 tags of 128 bytes is 128 KiB.
 pub const RESPONSE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum bytes read from an error body. Registries send a few hundred.
 pub const ERROR_BYTES_MAX: u64 = 64 << 10;

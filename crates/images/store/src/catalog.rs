@@ -83,9 +83,6 @@ pub(crate) struct Catalog {
     /// the push.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pushed: BTreeMap<ImageReference, (Digest, Digest)>,
-    /// Images and indexes that are retained until they are unpinned.
-    #[serde(default)]
-    pub(crate) pinned: BTreeSet<Digest>,
 }
 
 #[derive(Deserialize)]
@@ -216,11 +213,9 @@ impl Catalog {
             .map(|(index, _)| *index)
     }
 
-    /// Returns whether a tag, a pin or an index references the digest.
+    /// Returns whether a tag or an index references the digest.
     pub(crate) fn is_referenced(&self, digest: Digest) -> bool {
-        self.tags.values().any(|target| *target == digest)
-            || self.pinned.contains(&digest)
-            || self.indexes_with(digest).next().is_some()
+        self.tags.values().any(|target| *target == digest) || self.indexes_with(digest).next().is_some()
     }
 
     /// Returns all images and indexes as nodes of the GC graph.

@@ -246,7 +246,6 @@ impl Store {
             }
             let targets: BTreeSet<Digest> = catalog.images.keys().chain(catalog.indexes.keys()).copied().collect();
             catalog.tags.retain(|_, target| targets.contains(target));
-            catalog.pinned.retain(|digest| targets.contains(digest));
             Ok(())
         })
     }

@@ -45,10 +45,6 @@ impl Scope {
         Self::new(repository, "pull,push")
     }
 
-    pub(crate) fn delete(repository: &str) -> Self {
-        Self::new(repository, "delete,pull")
-    }
-
     /// Adds pull access to another repository.
     pub(crate) fn and_pull(mut self, repository: &str) -> Self {
         self.0.push(format!("repository:{repository}:pull"));

@@ -136,7 +136,7 @@ impl std::io::Read for FailingReader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tags_mounts_and_deletion_work_with_dockers_registry() {
+async fn tags_and_mounts_work_with_dockers_registry() {
     let Some(registry) = Registry::start() else { return };
     let side = TestClient::new(&registry);
     let image = Image::new(4, &[2_000_000]);
@@ -158,14 +158,9 @@ async fn tags_mounts_and_deletion_work_with_dockers_registry() {
         .filter(|line| line.contains("derived") && line.contains("mount="))
         .count();
     assert!(mounted > 0 && !log.contains("PATCH /v2/derived"), "{log}");
-    let pinned = base.clone().with_digest(image.digest());
-    side.client
-        .delete_manifest(&pinned, &side.keychain)
-        .await
-        .expect("deletion is enabled");
     let error = side
         .client
-        .fetch_manifest(&base, &side.keychain)
+        .fetch_manifest(&registry.reference("derived:missing"), &side.keychain)
         .await
         .expect_err("not found");
     assert_eq!(error.problem().code, ErrorCode::NotFound, "{error}");

@@ -311,61 +311,6 @@ async fn tags_are_paginated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn referrers_are_found_by_api_and_by_tag() {
-    let registry = FakeRegistry::start().await;
-    let image = Image::new(7, &[10]);
-    let index = serde_json::json!({"schemaVersion": 2, "mediaType": INDEX_OCI, "manifests": [
-        {"mediaType": crate::image::MANIFEST_OCI, "digest": image.layer(0).to_string(), "size": 5, "artifactType": "sig"},
-        {"mediaType": crate::image::MANIFEST_OCI, "digest": image.digest().to_string(), "size": 6, "artifactType": "sbom"},
-    ]});
-    let index = serde_json::to_vec(&index).expect("JSON");
-    let subject = reference(&registry, "app").without_digest().with_digest(image.digest());
-    let client = client(plain(&[&registry]));
-    let keychain = anonymous();
-    assert!(
-        client
-            .referrers(&subject, None, &keychain)
-            .await
-            .expect("none yet")
-            .is_empty()
-    );
-    registry.add_manifest("app", &format!("sha256-{}", image.digest().hex()), INDEX_OCI, &index);
-    let by_tag = client
-        .referrers(&subject, Some("sig"), &keychain)
-        .await
-        .expect("by tag");
-    assert_eq!(
-        by_tag.iter().map(|found| found.descriptor.digest).collect::<Vec<_>>(),
-        [image.layer(0)]
-    );
-    let body = index.clone();
-    registry.set_handler(move |recorded| {
-        let is_referrers = recorded.target.starts_with("/v2/app/referrers/");
-        is_referrers.then(|| Response::new(200).header("Content-Type", INDEX_OCI).body(body.clone()))
-    });
-    let by_api = client.referrers(&subject, None, &keychain).await.expect("by the API");
-    assert_eq!(by_api.len(), 2);
-    let sbom = client
-        .referrers(&subject, Some("sbom"), &keychain)
-        .await
-        .expect("by the API, not filtered there");
-    assert_eq!(sbom[0].artifact_type.as_deref(), Some("sbom"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_tag_can_be_deleted() {
-    let registry = FakeRegistry::start().await;
-    registry.add_image("app", "v1", &Image::new(8, &[10]));
-    let client = client(plain(&[&registry]));
-    let keychain = anonymous();
-    let name = reference(&registry, "app:v1");
-    client.delete_manifest(&name, &keychain).await.expect("exists");
-    assert_eq!(registry.manifest("app", "v1"), None);
-    let error = client.delete_manifest(&name, &keychain).await.expect_err("not found");
-    assert!(error.problem().to_string().contains("manifest unknown"), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn index_is_pushed_only_when_complete() {
     let from = FakeRegistry::start().await;
     let to = FakeRegistry::start().await;

@@ -2,7 +2,7 @@
 //! the disk fills up ([`Store::collect`]).
 //!
 //! All three update the catalog first and then sweep: [`mark`] computes the live set, and the remaining candidates are
-//! deleted. The roots are the catalog (tags, pins, children of indexes), the images that the caller reports as in use,
+//! deleted. The roots are the catalog (tags and children of indexes), the images that the caller reports as in use,
 //! leases and root sets.
 //!
 //! **Invariant:** the catalog and lease locks are held across marking and deletion, so nothing can acquire a new
@@ -88,9 +88,6 @@ impl Store {
             };
             for reference in &removed.untagged {
                 catalog.tags.remove(reference);
-            }
-            if by_digest {
-                catalog.pinned.remove(&target);
             }
             candidates = remove_unreferenced(
                 &mut catalog,
@@ -182,29 +179,6 @@ impl Store {
     /// Fails on an I/O error.
     pub fn prune_layers(&self) -> Result<ByteSize> {
         self.remove_unused(&self.all_nodes()?)
-    }
-
-    /// Retains an image or index until [`Store::unpin`], regardless of its tags.
-    ///
-    /// # Errors
-    /// Fails if it is missing, or on an I/O error.
-    pub fn pin(&self, digest: Digest) -> Result<()> {
-        self.update(|catalog| {
-            let target = select(catalog, &Selector::Digest(digest))?;
-            catalog.pinned.insert(target);
-            Ok(())
-        })
-    }
-
-    /// Reverts [`Store::pin`].
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn unpin(&self, digest: Digest) -> Result<()> {
-        self.update(|catalog| {
-            catalog.pinned.remove(&digest);
-            Ok(())
-        })
     }
 
     /// Returns the size of the blobs that `images` reference in the old catalog and that nothing references in the new

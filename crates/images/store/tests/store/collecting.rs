@@ -172,7 +172,8 @@ fn recent_and_pinned_content_is_retained() {
     let fixture = Fixture::new();
     let kept = fixture.image("kept");
     let gone = fixture.image("gone");
-    fixture.store.pin(kept).expect("pinned");
+    let roots = [GcNode::Manifest(kept)].into_iter().collect();
+    fixture.store.set_roots("pins", roots).expect("pinned");
     for image in [kept, gone] {
         let name = fixture.store.info(image).expect("exists").references[0].clone();
         fixture.store.tag(&reference("other"), image).expect("tagged");
@@ -188,7 +189,7 @@ fn recent_and_pinned_content_is_retained() {
     assert_eq!(fixture.collect(10), []);
     assert!(!fixture.store.has_chain(layer));
     assert_eq!(fixture.collect(99), [], "one is tagged, the other pinned");
-    fixture.store.unpin(kept).expect("unpinned");
+    fixture.store.set_roots("pins", Default::default()).expect("unpinned");
     assert_eq!(fixture.collect(99), [kept]);
 }
 

@@ -33,6 +33,7 @@ use gantry_model::assignment::{Assignment, ReplicaAssignment};
 use gantry_model::spec::{Container, DataKind, HealthCheck};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_sys::boot_id;
 use gantry_sys::process::is_locked_by_exiting_process;
 use nix::fcntl::{Flock, FlockArg};
 use serde::de::DeserializeOwned;
@@ -191,14 +192,17 @@ impl Disk {
         let dir = self.replica(container);
         create_private_dir(&dir).map_err(|error| io_error("create", &dir, &error))?;
         let path = dir.join("boot.json");
-        let text = serde_json::json!(boot_id()).to_string();
+        let text = serde_json::json!(boot_id().unwrap_or_default()).to_string();
         write_atomic(&path, text.as_bytes(), options).map_err(|error| io_error("write", &path, &error))
     }
 
     /// Returns whether the host is known to have rebooted since [`Self::save_boot`].
     pub(crate) fn has_rebooted_since_start(&self, container: ReplicaId) -> bool {
         let saved = read::<String>(&self.replica(container).join("boot.json"));
-        saved.ok().flatten().is_some_and(|boot| boot != boot_id())
+        saved
+            .ok()
+            .flatten()
+            .is_some_and(|boot| boot != boot_id().unwrap_or_default())
     }
 
     /// Removes a replica's directory and its contents. Succeeds if it does not exist.
@@ -207,10 +211,7 @@ impl Disk {
     /// Fails on an I/O error.
     pub fn remove_replica(&self, id: ReplicaId) -> Result<(), ApiError> {
         let dir = self.replica(id);
-        match gantry_sys::tree::remove_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", &dir, &error)),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_error("remove", &dir, &error))
     }
 
     /// Loads all records. A corrupt record is skipped with a warning; its replica is either reassigned or cleaned up as
@@ -334,12 +335,6 @@ impl Disk {
             .flatten()
             .unwrap_or_default()
     }
-}
-
-/// Returns the kernel's identifier of this boot.
-pub(crate) fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-    id.trim().to_string()
 }
 
 fn io_error(action: &str, path: &Path, error: &io::Error) -> ApiError {

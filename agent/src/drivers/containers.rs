@@ -467,13 +467,10 @@ impl Inner {
         self.user_ids.release(&self.dir(replica));
         match Handle::open(&self.bundle(replica), &self.layout) {
             Ok(handle) => handle.delete().map_err(|error| to_api_error(replica, &error)),
-            Err(HandleError::NotFound { path }) => match gantry_sys::tree::remove_all(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    let reason = format!("failed to remove {}: {error}", path.display());
-                    Err(ApiError::new(ErrorCode::Internal, object(replica), reason))
-                }
-                Ok(()) | Err(_) => Ok(()),
-            },
+            Err(HandleError::NotFound { path }) => gantry_sys::tree::remove_if_exists(&path).map_err(|error| {
+                let reason = format!("failed to remove {}: {error}", path.display());
+                ApiError::new(ErrorCode::Internal, object(replica), reason)
+            }),
             Err(error) => Err(to_api_error(replica, &error)),
         }
     }

@@ -699,22 +699,17 @@ impl Volumes for LocalVolumes {
     }
 
     async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError> {
-        let anonymous = self.owned(replica);
-        let shared = self.shared_dir(replica);
-        let mounts = Arc::clone(&self.mounts);
-        blocking(move || {
-            ephemeral::unmount_all(&shared, &mounts, replica);
-            [anonymous, shared]
-                .iter()
-                .try_for_each(|dir| match gantry_sys::tree::remove_all(dir) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        let reason = format!("failed to remove the volumes in {}: {error}", dir.display());
-                        Err(ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason))
-                    }
-                    Ok(()) | Err(_) => Ok(()),
+        let remove = move |own: &Self| {
+            let shared = own.shared_dir(replica);
+            ephemeral::unmount_all(&shared, &own.mounts, replica);
+            [own.owned(replica), shared].iter().try_for_each(|dir| {
+                gantry_sys::tree::remove_if_exists(dir).map_err(|error| {
+                    let reason = format!("failed to remove the volumes in {}: {error}", dir.display());
+                    ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason)
                 })
-        })
-        .await
+            })
+        };
+        self.run(remove).await
     }
 
     async fn retain_anonymous(&self, replica: ReplicaId) -> Result<(), ApiError> {

@@ -18,10 +18,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use gantry_env::{Env, System, WriteOptions, write_atomic};
+use gantry_env::{Env, System, WriteOptions, sync_dir, write_atomic};
 use gantry_model::volume_copy::{CopyKind, RetiredName, VolumeCopy};
 use gantry_model::volume_move::{CopyState, MoveReport, Origin, ReplacedCopy, Transfer};
 use gantry_model::{MoveId, Timestamp, Uid};
+use gantry_sys::tree::remove_if_exists;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 
 use crate::drivers::volumes::copies::{self, rename_new};
@@ -108,7 +109,7 @@ impl MoveStore {
 
     /// Loads the records, and removes what interrupted operations have left.
     pub(super) fn load(&self) -> io::Result<Vec<MoveReport>> {
-        if let Err(error) = remove(&self.volumes.join(SCRATCH)) {
+        if let Err(error) = remove_if_exists(self.volumes.join(SCRATCH)) {
             tracing::warn!(%error, "failed to remove the scratch directories of backups");
         }
         let mut reports = Vec::new();
@@ -116,7 +117,7 @@ impl MoveStore {
             let Ok(id) = name.parse() else { continue };
             match self.record(id)? {
                 Some((state, path)) => reports.push(self.report(serde_json::from_slice(&fs::read(path)?)?, state)?),
-                None => remove(&self.dir(id))?,
+                None => remove_if_exists(self.dir(id))?,
             }
         }
         Ok(reports)
@@ -182,7 +183,7 @@ impl MoveStore {
         if dir.join(SPARE_RECORD).try_exists()? {
             return Ok(());
         }
-        remove(&dir)?;
+        remove_if_exists(&dir)?;
         create_dir(&dir)?;
         write_atomic(&dir.join(SPARE_RECORD), &vec![b' '; SPARE_BYTES], WriteOptions::PRIVATE)
     }
@@ -195,7 +196,7 @@ impl MoveStore {
         record.write_all(content)?;
         record.sync_all()?;
         sync_dir(&spare)?;
-        remove(dir)?;
+        remove_if_exists(dir)?;
         fs::rename(spare, dir)
     }
 
@@ -216,7 +217,7 @@ impl MoveStore {
             self.save(transfer, CopyState::Copying)?;
         }
         self.remove_copies(transfer)?;
-        remove(&dir)?;
+        remove_if_exists(&dir)?;
         sync_dir(&self.volumes.join(".moves"))
     }
 
@@ -296,7 +297,7 @@ impl MoveStore {
         }
         ["volumes", "index", "work", "complete"]
             .iter()
-            .try_for_each(|name| remove(&dir.join(name)))
+            .try_for_each(|name| remove_if_exists(dir.join(name)))
     }
 
     /// Returns the volumes of the transfer that exist on this node.
@@ -321,8 +322,8 @@ impl MoveStore {
         let work = self.work(transfer);
         for name in names_in(&work.join("volumes"))? {
             if !names.contains(&name) {
-                remove(&self.staged(transfer, &name))?;
-                remove(&self.index(transfer, &name))?;
+                remove_if_exists(self.staged(transfer, &name))?;
+                remove_if_exists(self.index(transfer, &name))?;
             }
         }
         create_dir(&work.join("index"))?;
@@ -487,12 +488,12 @@ impl MoveStore {
     /// Creates an empty directory for the backup of a volume.
     pub(super) fn create_scratch(&self, name: &str) -> io::Result<PathBuf> {
         let dir = self.volumes.join(SCRATCH).join(name);
-        remove(&dir)?;
+        remove_if_exists(&dir)?;
         create_dir(&dir).map(|()| dir)
     }
 
     pub(super) fn remove_scratch(&self, name: &str) -> io::Result<()> {
-        remove(&self.volumes.join(SCRATCH).join(name))
+        remove_if_exists(self.volumes.join(SCRATCH).join(name))
     }
 
     /// Returns the names of the volumes and the retired copies.
@@ -529,17 +530,6 @@ fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => text.map(Some),
-    }
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    match gantry_sys::tree::remove_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
     }
 }
 

@@ -4,7 +4,6 @@
 //! The lease is also written to an in-memory file. The shims of exclusive containers read it to stop them when no agent
 //! is running, and a restarted agent continues with the same lease. After a reboot there is no lease.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,8 +14,6 @@ use gantry_runtime::{LeaseRecord, since_boot_ms};
 
 /// Name of the lease file in the run directory.
 const FILE: &str = "lease.json";
-/// Identifies the current boot (`random(4)`).
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// Maximum sleep. Timers pause while the host is suspended, but leases do not.
 const POLL_INTERVAL: DurationMs = DurationMs::secs(1);
 
@@ -34,7 +31,7 @@ impl Lease {
     /// Loads the previous agent's lease, unless the host has rebooted since.
     #[must_use]
     pub fn open(run_dir: &Path) -> Self {
-        let boot_id = fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_string();
+        let boot_id = gantry_sys::boot_id().unwrap_or_default();
         let known = LeaseRecord::read(&run_dir.join(FILE)).filter(|known| known.boot == boot_id && !boot_id.is_empty());
         Self {
             run_dir: run_dir.to_path_buf(),

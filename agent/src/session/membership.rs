@@ -47,7 +47,7 @@ pub(crate) fn instance(data_dir: &Path) -> String {
     let inode = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.ino());
     format!(
         "{}-{:x}-{:x}",
-        data_dir::boot_id(),
+        gantry_sys::boot_id().unwrap_or_default(),
         inode(Path::new("/proc/self/ns/net")),
         inode(data_dir)
     )

@@ -2,16 +2,17 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_archive::{CopyMode, copy_tree};
 use gantry_lifecycle::Failure;
-use gantry_sys::path::{Resolve, open_subpath};
+use gantry_sys::mount::mount_overlay;
+use gantry_sys::path::{Resolve, open_subpath, proc_path};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 use nix::sys::stat::fstat;
 
 use super::device::Mounts;
@@ -42,25 +43,17 @@ pub(super) fn source(mounts: &Mounts, layers: &[PathBuf], subpath: Option<&str>)
     })
 }
 
-/// The layers are named by descriptor, which keeps the options within one page. Overlayfs does not accept a single one, so the
-/// empty mount point is the lowest.
+/// Overlayfs does not accept a single layer, so the empty mount point is the lowest.
 fn mount_layers(layers: &[PathBuf], point: &Path) -> io::Result<()> {
     let directories = layers.iter().map(PathBuf::as_path).chain([point]);
-    let opened = directories.map(File::open).collect::<io::Result<Vec<File>>>()?;
-    let names: Vec<String> = opened.iter().map(by_descriptor).collect();
-    let options = format!("lowerdir={}", names.join(":"));
-    let flags = MsFlags::MS_RDONLY | MsFlags::MS_NODEV;
-    Ok(mount(
-        Some("overlay"),
+    let opened = directories.map(|dir| File::open(dir).map(OwnedFd::from));
+    let lower = opened.collect::<io::Result<Vec<_>>>()?;
+    Ok(mount_overlay(
         point,
-        Some("overlay"),
-        flags,
-        Some(options.as_str()),
+        &lower,
+        None,
+        MsFlags::MS_RDONLY | MsFlags::MS_NODEV,
     )?)
-}
-
-fn by_descriptor(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
 /// Copies the directory `target` of the image mounted at `root` into a volume, if that is empty. Takes the same lock as the
@@ -74,9 +67,9 @@ pub(crate) fn populate(root: &Path, target: &str, volume: &Path) -> Result<(), F
         };
         let lock = Flock::lock(File::open(volume)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
         // Both paths end in a symlink, which `copy_tree` would not follow.
-        let from = Path::new(&by_descriptor(&source)).join(".");
+        let from = proc_path(&source).join(".");
         gantry_sys::populate::populate(lock.as_fd(), &fstat(&source)?, |staging| {
-            copy_tree(&from, &Path::new(&by_descriptor(staging)).join("."), CopyMode::Copy)
+            copy_tree(&from, &proc_path(staging).join("."), CopyMode::Copy)
         })
     };
     copy().map_err(|error| io_failure("populate volume", volume, &error))

@@ -180,12 +180,7 @@ impl Builder {
 }
 
 fn clear_memory(dir: &Path) -> Result<()> {
-    match gantry_sys::tree::remove_all(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(BuildError::io("clear", dir)(error));
-        }
-        _ => {}
-    }
+    gantry_sys::tree::remove_if_exists(dir).map_err(BuildError::io("clear", dir))?;
     fs::create_dir_all(dir).map_err(BuildError::io("create directory", dir))?;
     // This directory holds secrets.
     use std::os::unix::fs::PermissionsExt;

@@ -5,10 +5,12 @@
 //! a mount on the node: [`Mounted`], which [`clear`] unmounts after a crash.
 
 use std::fs;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use gantry_sys::mount::mount_overlay;
+use gantry_sys::path::proc_path;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
@@ -120,48 +122,30 @@ fn open_dir(path: &Path) -> Result<OwnedFd> {
     open(path, flags, Mode::empty()).map_err(BuildError::errno("open", path))
 }
 
-/// Mounts the layers. They are referenced by descriptor, which keeps the options within one page and free of separator
-/// characters.
 fn mount_layers(layers: &Layers, point: &Path) -> Result<()> {
     let lower = layers
         .lower
         .iter()
         .map(|dir| open_dir(dir))
         .collect::<Result<Vec<_>>>()?;
-    let by_fd = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
-    let names = lower.iter().map(by_fd).collect::<Vec<_>>().join(":");
-    let failed = BuildError::errno("mount layers on", point);
-    let (options, _held) = match &layers.writable {
-        Some((upper, work)) => {
-            let upper = open_dir(upper)?;
-            let work = open_dir(work)?;
-            let options = format!("lowerdir={names},upperdir={},workdir={}", by_fd(&upper), by_fd(&work));
-            (options, Some((upper, work)))
-        }
+    let mounted = match &layers.writable {
+        Some((upper, work)) => mount_overlay(
+            point,
+            &lower,
+            Some([&open_dir(upper)?, &open_dir(work)?]),
+            MsFlags::empty(),
+        ),
         None if lower.len() == 1 => return mount_single_layer(&lower[0], point),
-        None => (format!("lowerdir={names}"), None),
+        None => mount_overlay(point, &lower, None, MsFlags::empty()),
     };
-    mount(
-        Some("overlay"),
-        point,
-        Some("overlay"),
-        MsFlags::empty(),
-        Some(options.as_str()),
-    )
-    .map_err(failed)
+    mounted.map_err(BuildError::errno("mount layers on", point))
 }
 
 /// Bind-mounts a single read-only layer, which overlayfs does not accept.
 fn mount_single_layer(layer: &OwnedFd, point: &Path) -> Result<()> {
-    let source = format!("/proc/self/fd/{}", layer.as_raw_fd());
-    mount(
-        Some(source.as_str()),
-        point,
-        None::<&str>,
-        MsFlags::MS_BIND,
-        None::<&str>,
-    )
-    .map_err(BuildError::errno("bind a layer on", point))?;
+    let source = proc_path(layer);
+    mount(Some(&source), point, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+        .map_err(BuildError::errno("bind a layer on", point))?;
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
     mount(None::<&str>, point, None::<&str>, flags, None::<&str>).map_err(BuildError::errno("remount read-only", point))
 }

@@ -101,16 +101,7 @@ impl Blobs {
     /// Creates the directories and clears `tmp/`. The caller must hold the store's lock.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
         let tmp = dir.join(TMP);
-        match gantry_sys::tree::remove_all(&tmp) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(ImageError::Io {
-                    action: "clear",
-                    path: tmp,
-                    source: error,
-                });
-            }
-            _ => {}
-        }
+        gantry_sys::tree::remove_if_exists(&tmp).map_err(ImageError::io("clear", &tmp))?;
         for name in [BLOBS, PARTIAL, TMP, LAYERS, RECORDS, UPLOADS] {
             create_dir(&dir.join(name))?;
         }

@@ -122,7 +122,7 @@ pub struct Store {
     pub(crate) blobs: Blobs,
     pub(crate) env: Arc<dyn Env>,
     pub(crate) leases: Arc<Leases>,
-    /// The kernel's boot ID, which changes after a power loss.
+    /// The kernel's boot ID, which changes after a power loss. An empty ID never matches a record.
     pub(crate) boot_id: String,
     state: Mutex<State>,
     /// Blobs being received.
@@ -180,7 +180,7 @@ impl Store {
             blobs: Blobs::open(dir)?,
             leases: Arc::new(Leases::load(dir, Arc::clone(&env))?),
             env,
-            boot_id: boot_id(),
+            boot_id: gantry_sys::boot_id().unwrap_or_default(),
             state: Mutex::new(State {
                 catalog,
                 pins: BTreeMap::new(),
@@ -517,12 +517,6 @@ pub(crate) fn select(catalog: &Catalog, selector: &Selector) -> Result<Digest> {
         what: "image",
         name: selector.to_string(),
     })
-}
-
-/// Returns the kernel's boot ID. An empty ID never matches a record.
-fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.map_or_else(|_| String::new(), |id| id.trim().to_string())
 }
 
 fn lock(dir: &Path) -> Result<File> {

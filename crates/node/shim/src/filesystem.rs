@@ -2,11 +2,11 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use gantry_sys::Errno;
-use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree};
+use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree, mount_overlay};
 use gantry_sys::path::{Kind, kind_of, open_in_root};
 use nix::fcntl::{AT_FDCWD, OFlag, open, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -66,17 +66,7 @@ fn mount_layers(
         }
         None => (open_dir(&writable.join("upper"))?, open_dir(&writable.join("work"))?),
     };
-    let by_fd = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
-    let layers = lower.iter().map(by_fd).collect::<Vec<_>>().join(":");
-    let options = format!("lowerdir={layers},upperdir={},workdir={}", by_fd(&upper), by_fd(&work));
-    mount(
-        Some("overlay"),
-        point,
-        Some("overlay"),
-        MsFlags::empty(),
-        Some(options.as_str()),
-    )
-    .context(
+    mount_overlay(point, &lower, Some([&upper, &work]), MsFlags::empty()).context(
         "mount root",
         format!("of {} layers on {}", lower.len(), point.display()),
     )

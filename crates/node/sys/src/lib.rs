@@ -32,6 +32,13 @@ pub type Result<T> = std::result::Result<T, Errno>;
 
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
+/// Returns the kernel's identifier of this boot (`random(4)`), or `None` if it cannot be read.
+#[must_use]
+pub fn boot_id() -> Option<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(id.trim().to_string())
+}
+
 /// Converts the return value of a raw system call that creates a file descriptor.
 fn owned_fd(result: libc::c_long) -> Result<OwnedFd> {
     let raw = Errno::result(result)?;

@@ -1,11 +1,14 @@
 //! The descriptor-based mount API of Linux 5.2 and later, which attaches mounts to targets that were resolved safely
-//! beforehand.
+//! beforehand, and overlays of directories that are already open.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 
 use nix::NixPath;
+use nix::mount::MsFlags;
 
+use crate::path::proc_path;
 use crate::{Errno, Result, owned_fd};
 
 const FSOPEN_CLOEXEC: u32 = 1;
@@ -206,4 +209,19 @@ fn set_attributes(mount: BorrowedFd<'_>, attributes: &MountAttr, recursive: bool
     // SAFETY: `attributes` has the kernel's layout and outlives the call, `size` is its size.
     let result = unsafe { libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, attributes, size) };
     Errno::result(result).map(drop)
+}
+
+/// Mounts an overlay of `lower`, topmost first, with the upper and the work directory in `writable`. The layers are named by descriptor,
+/// which keeps the options within one page and free of separator characters.
+///
+/// # Errors
+/// Any error from the kernel.
+pub fn mount_overlay(point: &Path, lower: &[OwnedFd], writable: Option<[&OwnedFd; 2]>, flags: MsFlags) -> Result<()> {
+    let name = |fd: &OwnedFd| proc_path(fd).display().to_string();
+    let lower: Vec<String> = lower.iter().map(name).collect();
+    let mut options = format!("lowerdir={}", lower.join(":"));
+    if let Some([upper, work]) = writable {
+        options += &format!(",upperdir={},workdir={}", name(upper), name(work));
+    }
+    nix::mount::mount(Some("overlay"), point, Some("overlay"), flags, Some(options.as_str()))
 }

@@ -216,6 +216,17 @@ pub fn remove_all(path: impl AsRef<Path>) -> io::Result<()> {
     Ok(remove_at(AT_FDCWD, path.as_ref())?)
 }
 
+/// Like [`remove_all`], but succeeds if the path does not exist.
+///
+/// # Errors
+/// Any other error from the kernel.
+pub fn remove_if_exists(path: impl AsRef<Path>) -> io::Result<()> {
+    match remove_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 /// Returns the total size in bytes of the regular files below a directory. If the tree is missing or the walk fails
 /// because of a concurrent change, returns the size counted so far.
 #[must_use]

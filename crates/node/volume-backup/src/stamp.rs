@@ -7,6 +7,7 @@
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 
+use gantry_sys::boot_id;
 use rustix::fs::{FsWord, fstatfs, syncfs};
 use serde::{Deserialize, Serialize};
 
@@ -51,13 +52,4 @@ impl Flush {
             && (old.device_id, old.inode, old.size) == (new.device_id, new.inode, new.size)
             && (&old.ctime, &old.mtime) == (&new.ctime, &new.mtime)
     }
-}
-
-fn boot_id() -> Option<String> {
-    Some(
-        std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
-            .ok()?
-            .trim()
-            .into(),
-    )
 }

@@ -1,12 +1,12 @@
 //! Opens a container's root as a descriptor, on a dedicated thread.
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use gantry_shim::plan::IdRanges;
 use gantry_sys::Errno;
 use gantry_sys::capability::keep_across_setuid;
-use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree};
+use gantry_sys::mount::{FsContext, MountChange, attach, attribute, change, clone_tree, mount_overlay};
 use gantry_sys::path::{ensure_in_root, kind_of, open_in_root, open_subpath};
 use nix::fcntl::{AT_FDCWD, OFlag, open};
 use nix::mount::{MsFlags, mount};
@@ -159,23 +159,9 @@ fn assemble(record: &RootRecord, with_mounts: bool) -> Result<RootView, CopyErro
         .iter()
         .map(|layer| open_dir(layer))
         .collect::<Result<Vec<_>, _>>()?;
-    let by_fd = |fd: &OwnedFd| format!("/proc/self/fd/{}", fd.as_raw_fd());
     let upper = open_dir(&record.writable.join("upper"))?;
     let work = open_dir(&record.writable.join("work"))?;
-    let options = format!(
-        "lowerdir={},upperdir={},workdir={}",
-        lower.iter().map(by_fd).collect::<Vec<_>>().join(":"),
-        by_fd(&upper),
-        by_fd(&work)
-    );
-    mount(
-        Some("overlay"),
-        point,
-        Some("overlay"),
-        MsFlags::empty(),
-        Some(options.as_str()),
-    )
-    .map_err(failed("mount the root at"))?;
+    mount_overlay(point, &lower, Some([&upper, &work]), MsFlags::empty()).map_err(failed("mount the root at"))?;
     let root = open_dir(point)?;
     if !with_mounts {
         return Ok(RootView { root, ranges: None });

@@ -2,10 +2,13 @@
 //! serves the node API.
 //!
 //! ```text
-//!   leader ⇄ session ─ incoming → core ─ commands → workers ─ drivers → containers, images, volumes
-//!               ↑                   └── desired → datapath ─ drivers → links, rules, names
-//!               └──── status outbox, acknowledgements, inventory
+//!   leader ⇄ session ⇄ replica (supervisor, workers) ──┬─ container ─ drivers → containers, images, volumes
+//!                │       user ⇄ grpc ⇄ engine (actors) ─┘
+//!                └──── desired network → network ─ drivers → links, rules, names
 //! ```
+//!
+//! `node` holds what these tasks share in memory, and `data_dir` what they store.
+//! **Invariant:** `replica` and `engine` import nothing from each other. What both do to a container is in `container`.
 //!
 //! **Invariant:** containers outlive the agent, and the agent outlives the control plane. Replicas keep running
 //! whatever exits here, unless the cluster rejects the node (`membership`).
@@ -39,7 +42,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use futures::FutureExt;
 use gantry_cgroup::Layout;
 use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
@@ -84,7 +86,7 @@ use crate::node::lease::Lease;
 use crate::node::outbox::StatusOutbox;
 use crate::node::report::NodeDynamicInfo;
 use crate::node::scans;
-use crate::replica::supervisor::{self, Ack, Core};
+use crate::replica::supervisor::{self, Ack, Supervisor};
 use crate::session::identity::{self, Member};
 use crate::session::membership::{self, Rejected};
 use crate::session::{NodeInfo, Session};
@@ -332,12 +334,12 @@ impl Agent {
             running: JoinSet::new(),
             scope: self.service.shutdown.clone(),
         };
-        let Some((core, session, datapath)) = self.connect(&tasks.scope).await? else {
+        let Some((supervisor, session, datapath)) = self.connect(&tasks.scope).await? else {
             return Ok(());
         };
         let port = listener.local_addr().map_or(AGENT_PORT, |address| address.port());
         let host_ports = HostPorts::new(member.servers.clone(), port, member.local_run_dir.clone());
-        tasks.running.spawn_boxed(core.run());
+        tasks.running.spawn_boxed(supervisor.run());
         tasks.running.spawn_boxed(self.service.moves.clone().run());
         tasks.spawn(datapath.with_host_ports(host_ports).run());
         self.spawn_membership(&mut tasks, &session);
@@ -360,7 +362,7 @@ impl Agent {
 
     /// Builds the components that run replicas, or returns `None` on shutdown. After a boot, first verifies that this
     /// host is not a clone.
-    async fn connect(&self, scope: &CancellationToken) -> Result<Option<(Core, Session, Datapath)>, ApiError> {
+    async fn connect(&self, scope: &CancellationToken) -> Result<Option<(Supervisor, Session, Datapath)>, ApiError> {
         let (incoming, from_session) = mpsc::channel(INCOMING_QUEUE_CAPACITY);
         let (acks, to_session) = watch::channel(Ack::default());
         let (desired, to_datapath) = watch::channel(DesiredNetwork::default());
@@ -368,7 +370,7 @@ impl Agent {
         let shared = Arc::clone(&self.service.shared);
         let (saved, records) = blocking(move || (shared.disk.load_set(), shared.disk.records())).await;
         let records = records?;
-        let core_ports = supervisor::Channels {
+        let supervisor_ports = supervisor::Channels {
             incoming: from_session,
             acks,
             desired,
@@ -400,15 +402,15 @@ impl Agent {
             }
             membership::save_instance(disk, instance);
         }
-        let core = Core::new(
+        let supervisor = Supervisor::new(
             Arc::clone(&self.service.shared),
-            core_ports,
+            supervisor_ports,
             saved,
             records,
             scope.clone(),
         );
         let datapath = Datapath::new(Arc::clone(&self.service.shared), to_datapath, applied);
-        Ok(Some((core, session, datapath)))
+        Ok(Some((supervisor, session, datapath)))
     }
 
     /// Saves what the agent must remember as a member, and renews its certificate.

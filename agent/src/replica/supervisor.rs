@@ -83,7 +83,7 @@ pub(crate) struct Channels {
 }
 
 /// Applies assignments to the workers and the datapath.
-pub(crate) struct Core {
+pub(crate) struct Supervisor {
     shared: Arc<Shared>,
     channels: Channels,
     shutdown: CancellationToken,
@@ -137,7 +137,7 @@ enum Wake {
     Shutdown,
 }
 
-impl Core {
+impl Supervisor {
     /// Creates the core from the set and replica records saved by the previous agent.
     pub(crate) fn new(
         shared: Arc<Shared>,

@@ -23,7 +23,7 @@ use crate::network::applier::{Datapath, DesiredNetwork, SetNumber};
 use crate::node::context::Shared;
 use crate::node::lease::Lease;
 use crate::node::outbox::{StatusOutbox, StatusUpdate};
-use crate::replica::supervisor::{self, Ack, Core, Incoming};
+use crate::replica::supervisor::{self, Ack, Incoming, Supervisor};
 use crate::session::{self, NodeInfo, Session};
 use crate::testing::machine::FakeHost;
 use crate::testing::server::Cluster;
@@ -105,7 +105,7 @@ impl Fixture {
         };
         let saved = shared.disk.load_set();
         let records = shared.disk.records().expect("readable");
-        let core = Core::new(Arc::clone(&shared), channels, saved, records, shutdown.clone());
+        let core = Supervisor::new(Arc::clone(&shared), channels, saved, records, shutdown.clone());
         let core = tokio::spawn(async move { core.run().await.expect("no worker crashes") });
         let datapath = tokio::spawn(Datapath::new(Arc::clone(&shared), to_datapath, applied).run());
         Agent {

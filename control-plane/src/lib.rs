@@ -1,12 +1,12 @@
 //! The control plane: the server process and the leader's tasks.
 //!
-//! A thin driver of the pure crates. `grpc` and `session` translate client and agent requests, and `leader_tasks` runs the
-//! leader's controller; the `leader` crate decides what they write and send. All writes go through `raft`, and all
-//! components follow its change feed.
+//! A thin driver of the pure crates. `grpc` and `kubernetes` translate the requests of clients into `operations`, `session` serves the
+//! agents, and `leader_tasks` runs the leader's controller; the `leader` crate decides what they write and send. All writes go through
+//! `raft`, and all components follow its change feed.
 //!
-//! The modules have no import cycles (`cargo xtask tidy`). From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`;
-//! `watch_engine`; `access`; the writes that several services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`;
-//! `operations`; `grpc` and `kubernetes`; `server`.
+//! From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`; `watch_engine`; `access`; the writes that several
+//! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `operations`; `grpc` and
+//! `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
 //!

@@ -1,6 +1,6 @@
 //! Records the images on a node, and compares the node's image names with the cluster's tags.
 //!
-//! Out of scope: changing tags (`grpc::tags`), which agents are not allowed to do.
+//! Out of scope: changing tags (`operations::tags`), which agents are not allowed to do.
 
 use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{add_location, is_recorded};

@@ -252,7 +252,7 @@ fn routes(
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())
         .add_service(ResourcesServer::new(ResourcesService::new(context.clone())))
         .add_service(SummariesServer::new(SummariesService::new(context.clone())))
-        .add_service(AccessServer::new(AccessService::new(context.clone())))
+        .add_service(AccessServer::new(AccessService(context.clone())))
         .add_service(DiagnosticsServer::new(diagnostics))
         .add_service(ManifestsServer::new(manifests))
         .add_service(UpgradeServer::new(upgrade))

@@ -8,9 +8,9 @@ use gantry_proto::api::backups_server::Backups;
 use gantry_proto::api::{BackupPart, BackupSummary, ConfirmBackupRequest, CreateBackupRequest, Empty};
 use gantry_rpc::status::from_error;
 use sha2::{Digest, Sha256};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::backup::{self, Protection};
 use crate::context::Context;
 use crate::recovery;
@@ -26,7 +26,7 @@ pub struct BackupService(pub Arc<Context>);
 impl Backups for BackupService {
     type CreateStream = ResponseStream<BackupPart>;
 
-    async fn create(&self, request: Request<CreateBackupRequest>) -> Result<Response<Self::CreateStream>, Status> {
+    async fn create(&self, request: Request<CreateBackupRequest>) -> RpcResult<Self::CreateStream> {
         let protection = match request.get_ref().client_encrypts {
             true => Protection::None,
             false => Protection::Recipients(Vec::new()),
@@ -51,7 +51,7 @@ impl Backups for BackupService {
         Ok(Response::new(stream))
     }
 
-    async fn confirm(&self, request: Request<ConfirmBackupRequest>) -> Result<Response<Empty>, Status> {
+    async fn confirm(&self, request: Request<ConfirmBackupRequest>) -> RpcResult<Empty> {
         let recorded = match request.get_ref().taken_at_ms {
             0 => Err(ApiError::new(ErrorCode::Invalid, "backup", "taken_at_ms is required")),
             taken_at => backup::record(&self.0, Timestamp(taken_at)).await,
@@ -59,7 +59,7 @@ impl Backups for BackupService {
         respond(recorded.map(|()| Empty {}))
     }
 
-    async fn resume(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
+    async fn resume(&self, _: Request<Empty>) -> RpcResult<Empty> {
         respond(recovery::confirm(&self.0).await.map(|()| Empty {}))
     }
 }

@@ -22,7 +22,7 @@ use gantry_rpc::turns::Turns;
 use gantry_state::State;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
 use crate::operations::{
@@ -39,8 +39,6 @@ pub struct ClusterService {
     /// One requested backup per volume.
     backups: Arc<Turns>,
 }
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 impl ClusterService {
     /// Creates the service.

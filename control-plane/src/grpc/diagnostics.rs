@@ -27,7 +27,7 @@ use gantry_rpc::{Credentials, Remote, diagnostics};
 use gantry_state::State;
 use tonic::{Code, Request, Response, Status};
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::operations::members;
 use crate::volume_backups;
@@ -105,11 +105,11 @@ impl DiagnosticsService {
 
 #[tonic::async_trait]
 impl Diagnostics for DiagnosticsService {
-    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> Result<Response<DiagnoseReply>, Status> {
+    async fn diagnose(&self, request: Request<DiagnoseRequest>) -> RpcResult<DiagnoseReply> {
         Ok(Response::new(self.measure(request.into_inner()).await))
     }
 
-    async fn get_findings(&self, request: Request<GetFindingsRequest>) -> Result<Response<GetFindingsReply>, Status> {
+    async fn get_findings(&self, request: Request<GetFindingsRequest>) -> RpcResult<GetFindingsReply> {
         respond(findings::get(self, request.into_inner()).await)
     }
 }

@@ -16,9 +16,9 @@ use gantry_proto::api::{
 use gantry_raft::Member;
 use gantry_rpc::{CONNECT_TIMEOUT, Remote, require, status};
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::enrollment::EnrollmentService;
 use crate::keys::LocalKeys;
@@ -135,31 +135,31 @@ impl KeysService {
 
 #[tonic::async_trait]
 impl Keys for KeysService {
-    async fn list_server_keys(&self, _: Request<Empty>) -> Result<Response<ListServerKeysReply>, Status> {
+    async fn list_server_keys(&self, _: Request<Empty>) -> RpcResult<ListServerKeysReply> {
         respond(self.list().await)
     }
 
-    async fn get_server_keys(&self, _: Request<Empty>) -> Result<Response<ServerKeys>, Status> {
+    async fn get_server_keys(&self, _: Request<Empty>) -> RpcResult<ServerKeys> {
         Ok(Response::new(self.local.describe()))
     }
 
-    async fn rotate_data_keys(&self, request: Request<RotateDataKeysRequest>) -> Result<Response<Empty>, Status> {
+    async fn rotate_data_keys(&self, request: Request<RotateDataKeysRequest>) -> RpcResult<Empty> {
         respond(self.rotate(request.get_ref()).await)
     }
 
-    async fn get_unlock_key(&self, _: Request<Empty>) -> Result<Response<UnlockKeyReply>, Status> {
+    async fn get_unlock_key(&self, _: Request<Empty>) -> RpcResult<UnlockKeyReply> {
         respond(self.unlock_key().await)
     }
 
-    async fn get_ca(&self, _: Request<Empty>) -> Result<Response<CaStatus>, Status> {
+    async fn get_ca(&self, _: Request<Empty>) -> RpcResult<CaStatus> {
         respond(ca::status(&self.context).await)
     }
 
-    async fn rotate_ca(&self, request: Request<RotateCaRequest>) -> Result<Response<CaStatus>, Status> {
+    async fn rotate_ca(&self, request: Request<RotateCaRequest>) -> RpcResult<CaStatus> {
         respond(ca::rotate(&self.context, request.get_ref()).await)
     }
 
-    async fn sync_trust(&self, request: Request<SyncTrustRequest>) -> Result<Response<SyncTrustReply>, Status> {
+    async fn sync_trust(&self, request: Request<SyncTrustRequest>) -> RpcResult<SyncTrustReply> {
         let peer = require(&request, &Role::ALL)?;
         let enrollment = EnrollmentService::new(self.context.clone());
         respond(enrollment.sync_trust(&peer, &request.get_ref().issuer).await)

@@ -23,11 +23,11 @@ use gantry_rpc::task;
 use gantry_rpc::turns::Turns;
 use tokio::task::JoinError;
 use tokio::time::timeout;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 use self::loopback::Loopback;
 pub use self::trial::run_manifest_trial_if_invoked;
-use super::respond;
+use super::{RpcResult, respond};
 use crate::current_call::Call;
 
 /// Maximum size of the text. The largest Compose files in public repositories have a tenth of it.
@@ -102,15 +102,15 @@ impl ManifestsService {
 
 #[tonic::async_trait]
 impl Manifests for ManifestsService {
-    async fn check(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+    async fn check(&self, request: Request<ManifestRequest>) -> RpcResult<ManifestReply> {
         respond(self.serve(Goal::Check, request).await)
     }
 
-    async fn plan(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+    async fn plan(&self, request: Request<ManifestRequest>) -> RpcResult<ManifestReply> {
         respond(self.serve(Goal::Plan, request).await)
     }
 
-    async fn apply(&self, request: Request<ManifestRequest>) -> Result<Response<ManifestReply>, Status> {
+    async fn apply(&self, request: Request<ManifestRequest>) -> RpcResult<ManifestReply> {
         respond(self.serve(Goal::Apply, request).await)
     }
 }

@@ -30,7 +30,9 @@ pub use summaries::SummariesService;
 pub use upgrade::UpgradeService;
 pub use usage::UsageService;
 
+type RpcResult<T> = Result<Response<T>, Status>;
+
 /// Converts the result of a handler.
-fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+fn respond<T>(result: Result<T, ApiError>) -> RpcResult<T> {
     result.map(Response::new).map_err(|error| from_error(&error))
 }

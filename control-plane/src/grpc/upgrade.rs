@@ -17,9 +17,9 @@ use gantry_upgrade::{RUNNING_BINARY, Upgrader};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Streaming};
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::keys::LocalKeys;
 use crate::lookup;
@@ -214,14 +214,11 @@ fn send_own_binary(parts: &mpsc::Sender<StartUpgradeRequest>) {
 
 #[tonic::async_trait]
 impl Upgrade for UpgradeService {
-    async fn get_upgrade_status(
-        &self,
-        request: Request<UpgradeStatusRequest>,
-    ) -> Result<Response<UpgradeStatus>, Status> {
+    async fn get_upgrade_status(&self, request: Request<UpgradeStatusRequest>) -> RpcResult<UpgradeStatus> {
         respond(self.status(request.into_inner()).await)
     }
 
-    async fn start_upgrade(&self, request: Request<Streaming<StartUpgradeRequest>>) -> Result<Response<Empty>, Status> {
+    async fn start_upgrade(&self, request: Request<Streaming<StartUpgradeRequest>>) -> RpcResult<Empty> {
         respond(self.start(request.into_inner()).await)
     }
 }

@@ -1,5 +1,4 @@
-//! Has the nodes delete and rename volumes, and remove expendable copies. `volume_deletion`, `volume_renaming` and `retention` of
-//! `gantry_leader` decide each step.
+//! Has the nodes delete and rename volumes, and remove expendable copies. `gantry_leader::volumes` decides each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

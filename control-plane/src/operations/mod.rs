@@ -1,10 +1,11 @@
 //! What a client can do with the cluster, whichever API it uses. gRPC, the Kubernetes API and the console all end here.
 //!
-//! `access` has authorized the call. An operation reads a linearizable view, has `gantry_leader::admission` decide, and `commit` checks
+//! `crate::access` has authorized the call. An operation reads a linearizable view, has `gantry_leader::admission` decide, and `commit` checks
 //! the policy and stores the decision with its audit record. Other operations are forwarded to the leader or to an agent.
 //!
 //! **Invariant:** nothing here imports `grpc` or `kubernetes`, and neither of those imports the other (`cargo xtask tidy`).
 
+pub mod access;
 pub mod actions;
 pub mod applications;
 pub mod ca;
@@ -28,7 +29,7 @@ pub mod settings;
 pub mod suspension;
 pub mod tags;
 pub mod tokens;
-pub mod users;
+mod users;
 pub mod version;
 pub mod volume_backups;
 pub mod volume_moves;

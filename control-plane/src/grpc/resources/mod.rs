@@ -21,10 +21,10 @@ use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api;
 use gantry_proto::api::resources_server::Resources;
 use gantry_state::{Key, State};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use self::services::Verb;
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::watch_engine::ResponseStream;
@@ -115,20 +115,20 @@ impl ResourcesService {
 impl Resources for ResourcesService {
     type WatchStream = ResponseStream<api::WatchEvent>;
 
-    async fn get(&self, request: Request<api::GetRequest>) -> Result<Response<api::Resource>, Status> {
+    async fn get(&self, request: Request<api::GetRequest>) -> RpcResult<api::Resource> {
         list::get(&self.context, request.get_ref()).await.map(Response::new)
     }
 
-    async fn list(&self, request: Request<api::ListRequest>) -> Result<Response<api::ListResponse>, Status> {
+    async fn list(&self, request: Request<api::ListRequest>) -> RpcResult<api::ListResponse> {
         list::list(&self.context, request.get_ref()).await.map(Response::new)
     }
 
-    async fn watch(&self, request: Request<api::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<api::WatchRequest>) -> RpcResult<Self::WatchStream> {
         let events = watch::start(&self.context, request.into_inner()).await?;
         Ok(Response::new(events))
     }
 
-    async fn create(&self, request: Request<api::WriteRequest>) -> Result<Response<api::Resource>, Status> {
+    async fn create(&self, request: Request<api::WriteRequest>) -> RpcResult<api::Resource> {
         let request = request.into_inner();
         respond(match services::is_service(&request) {
             true => services::write(&self.context, Verb::Create, request).await,
@@ -136,7 +136,7 @@ impl Resources for ResourcesService {
         })
     }
 
-    async fn update(&self, request: Request<api::WriteRequest>) -> Result<Response<api::Resource>, Status> {
+    async fn update(&self, request: Request<api::WriteRequest>) -> RpcResult<api::Resource> {
         let request = request.into_inner();
         respond(match services::is_service(&request) {
             true => services::write(&self.context, Verb::Update, request).await,
@@ -144,7 +144,7 @@ impl Resources for ResourcesService {
         })
     }
 
-    async fn delete(&self, request: Request<api::DeleteRequest>) -> Result<Response<api::Resource>, Status> {
+    async fn delete(&self, request: Request<api::DeleteRequest>) -> RpcResult<api::Resource> {
         respond(self.delete_resource(request.into_inner()).await)
     }
 }

@@ -10,8 +10,6 @@ mod selection;
 
 use std::sync::Arc;
 
-use agents::Agents;
-use expiring::Expiring;
 use futures::future::join_all;
 use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
 use gantry_proto::api::usage_server::Usage;
@@ -21,15 +19,17 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::UsageQuery;
 use gantry_rpc::turns::Turns;
-use merge::Merged;
 use prost::Message;
-use selection::Selection;
 use tokio::sync::OnceCell;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
-use super::respond;
+use super::{RpcResult, respond};
 use crate::context::Context;
 use crate::current_call::Call;
+use agents::Agents;
+use expiring::Expiring;
+use merge::Merged;
+use selection::Selection;
 
 /// Maximum number of nodes that one request calls, as `usage.proto` states it.
 const NODES_MAX: usize = 64;
@@ -268,24 +268,15 @@ fn next_interval(now: Timestamp, step_ms: u32) -> Timestamp {
 
 #[tonic::async_trait]
 impl Usage for UsageService {
-    async fn get_resource_history(
-        &self,
-        request: Request<ResourceHistoryRequest>,
-    ) -> Result<Response<ResourceHistory>, Status> {
+    async fn get_resource_history(&self, request: Request<ResourceHistoryRequest>) -> RpcResult<ResourceHistory> {
         respond(self.resource_history(request.into_inner()).await)
     }
 
-    async fn get_traffic_history(
-        &self,
-        request: Request<TrafficHistoryRequest>,
-    ) -> Result<Response<TrafficHistory>, Status> {
+    async fn get_traffic_history(&self, request: Request<TrafficHistoryRequest>) -> RpcResult<TrafficHistory> {
         respond(self.traffic_history(request.into_inner()).await)
     }
 
-    async fn list_node_usage(
-        &self,
-        request: Request<ListNodeUsageRequest>,
-    ) -> Result<Response<ListNodeUsageReply>, Status> {
+    async fn list_node_usage(&self, request: Request<ListNodeUsageRequest>) -> RpcResult<ListNodeUsageReply> {
         respond(self.node_usage(request.into_inner()).await)
     }
 }

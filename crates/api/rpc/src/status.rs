@@ -114,6 +114,16 @@ pub const fn error_code(grpc_code: Code) -> ErrorCode {
 }
 
 /// Returns the status that carries an error.
+///
+/// ```
+/// use gantry_model::{ApiError, ErrorCode};
+/// use gantry_rpc::status::{from_error, to_error};
+///
+/// let error = ApiError::new(ErrorCode::NotFound, "node alpha", "not found").hint("run `gantry node ls`");
+/// let status = from_error(&error);
+/// assert_eq!(status.message(), "node alpha: not found");
+/// assert_eq!(to_error(&status, "server"), error);
+/// ```
 #[must_use]
 pub fn from_error(error: &ApiError) -> Status {
     with_code(grpc_code(error.code), error)

@@ -3,6 +3,26 @@
 //! **Invariant:** admission is pure and reads one view of the state. Preconditions make the transaction fail if its
 //! inputs have changed, and the caller then retries on a newer view.
 //! Out of scope: what the leader does without a request (`tasks`, `volumes`, `moves`).
+//!
+//! ```
+//! use gantry_env::Seeded;
+//! use gantry_leader::admission::resources;
+//! use gantry_model::resource::{NamespaceSpec, Resource, Spec};
+//! use gantry_model::{ErrorCode, Name, Timestamp};
+//! use gantry_state::State;
+//!
+//! let env = Seeded::new(1, Timestamp(1));
+//! let mut state = State::default();
+//! let shop = Resource::new(None, Name::new("shop")?, Spec::Namespace(NamespaceSpec::default()));
+//!
+//! let admitted = resources::create(&state, &env, &shop)?;
+//! assert!(state.resource(&shop.key()).is_none(), "admission changes nothing");
+//!
+//! state.apply(1, 1, &admitted.transaction);
+//! let error = resources::create(&state, &env, &shop).unwrap_err();
+//! assert_eq!(error.code, ErrorCode::AlreadyExists);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod apply;
 mod cron;

@@ -224,7 +224,8 @@ impl Worker {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            // A replica's node, address and spec never change.
+            // A replica's node, address and template never change. One that is released or adopted keeps the service and slot that its
+            // volumes are named after.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
             Wake::Command(Some(Command::Unassigned)) => {
                 self.unassigned = true;

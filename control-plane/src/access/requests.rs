@@ -476,6 +476,12 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
                 ..write_service(verb, &metadata, service)?
             });
         }
+        Some(api::resource::Spec::Replica(_)) if verb == UPDATE => {
+            return Ok(Requirement {
+                is_dry_run: request.dry_run,
+                ..Requirement::new(verb, REPLICAS, Scope::of(&metadata.namespace)).targeting(&metadata.name)
+            });
+        }
         Some(api::resource::Spec::Replica(_) | api::resource::Spec::Revision(_) | api::resource::Spec::Node(_)) => {
             return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only"));
         }

@@ -105,6 +105,31 @@ async fn a_change_of_the_status_is_an_event_but_no_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_replica_is_labeled_unless_the_caller_has_missed_another_write() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    admin.create(service("shop", "web", 1)).await.expect("created");
+    cluster.ready(1).await;
+    let name = names(&admin, Kind::Replica, FieldSelector::default()).await.remove(0);
+    let read = admin.get(Kind::Replica, "shop", &name).await.expect("it exists");
+    let labeled = |role: &str| {
+        let mut replica = read.clone();
+        let labels = &mut replica.metadata.get_or_insert_default().labels;
+        labels.insert("role".to_string(), role.to_string());
+        replica
+    };
+    let updated = admin.update(labeled("primary")).await.expect("updated");
+    assert_eq!(metadata(&updated).labels["role"], "primary");
+    assert_eq!(code(admin.update(labeled("standby")).await), Code::Aborted);
+    let stored = admin.get(Kind::Replica, "shop", &name).await.expect("it exists");
+    assert_eq!(metadata(&stored).labels, metadata(&updated).labels);
+
+    let mut elsewhere = stored;
+    elsewhere.metadata.get_or_insert_default().namespace = "other".to_string();
+    assert_eq!(code(admin.update(elsewhere).await), Code::NotFound);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_checks_the_quota_and_stores_nothing() {
     let (cluster, _agents) = with_agents(1, 1).await;
     let admin = cluster.admin();

@@ -16,11 +16,10 @@ use gantry_model::Bytes64;
 use gantry_model::assignment::{PodAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::{API_ADDRESS, API_PORT, POD_NETWORK};
 use gantry_model::limits::{ARGUMENT_BYTES_MAX, PATH_BYTES_MAX};
-use gantry_model::object::DataRecord;
+use gantry_model::object::{DataRecord, MapDiff};
 use gantry_model::spec::{
-    ContainerSpec, DataKind, DataReference, EnvValue, Expansion, FileSource, MountedSize, PodField, PodNaming,
-    PortMapping, ProjectedFile, Projection, Protocol, ServiceLinks, TokenProjection, User, ValueSource,
-    expand_variables, pod_uid,
+    ContainerSpec, DataKind, DataReference, EnvValue, Expansion, FileSource, MountedSize, PodField, PortMapping,
+    ProjectedFile, Projection, Protocol, ServiceLinks, TokenProjection, User, ValueSource, expand_variables, pod_uid,
 };
 
 use crate::node::cluster_view::ClusterView;
@@ -231,7 +230,10 @@ impl<'a> Values<'a> {
         let amount = |divisor: &u64, of: fn(&PodAssignment) -> u64| {
             Some(of(self.assigned()?).div_ceil((*divisor).max(1)).to_string())
         };
-        let line = |(key, value): (String, String)| format!("{key}={}", serde_json::Value::from(value));
+        let unchanged = MapDiff::default();
+        let assigned = self.assigned();
+        let labels = assigned.map_or(&unchanged, |assigned| &assigned.labels);
+        let annotations = assigned.map_or(&unchanged, |assigned| &assigned.annotations);
         let value = match field {
             PodField::Constant(text) => Some(text.clone()),
             PodField::Name => identity.name(item.id, item.slot).or_else(|| Some(item.name())),
@@ -244,11 +246,13 @@ impl<'a> Values<'a> {
                     .map_or_else(first, |naming| naming.index(item.slot));
                 index.map(|index| index.to_string())
             }
-            PodField::Label(key) => {
-                let own = self.own_labels().remove(key);
-                own.or_else(|| item.spec.template.labels.get(key).cloned())
+            PodField::Label(key) => labels.apply(&item.spec.template.labels).get(key).cloned(),
+            PodField::Labels => Some(lines(&labels.apply(&item.spec.template.labels))),
+            PodField::Annotation { key, initial } => {
+                let value = annotations.set.get(key).unwrap_or(initial);
+                (!annotations.removed.contains(key)).then(|| value.clone())
             }
-            PodField::Labels => Some(self.labels().into_iter().map(line).collect::<Vec<_>>().join("\n")),
+            PodField::Annotations { initial } => Some(lines(&annotations.apply(initial))),
             PodField::NodeName => self.view.node.as_ref().map(|node| node.name.clone()),
             PodField::HostIp => host_ip(),
             PodField::PodIp if item.spec.host_network => host_ip(),
@@ -258,25 +262,6 @@ impl<'a> Values<'a> {
             PodField::NodeDisk(divisor) => amount(divisor, |node| node.node_disk.0),
         };
         value.unwrap_or_default()
-    }
-
-    fn labels(&self) -> BTreeMap<String, String> {
-        let mut labels = self.item.spec.template.labels.clone();
-        labels.extend(self.own_labels());
-        labels
-    }
-
-    /// Returns the labels that are not those of the template.
-    fn own_labels(&self) -> BTreeMap<String, String> {
-        let mut labels = BTreeMap::new();
-        if let Some(PodNaming::Ordinal { .. }) = self.item.spec.template.identity.naming {
-            let own = [
-                ("statefulset.kubernetes.io/pod-name", PodField::Name),
-                ("apps.kubernetes.io/pod-index", PodField::Index),
-            ];
-            labels.extend(own.map(|(key, field)| (key.to_string(), self.field(&field))));
-        }
-        labels
     }
 
     /// A headless service has no virtual IP, and so no variables.
@@ -409,4 +394,10 @@ fn describe(source: &DataReference) -> String {
         DataKind::Config => format!("configmap \"{}\"", source.name),
         DataKind::Secret => format!("secret \"{}\"", source.name),
     }
+}
+
+/// Formats a map as `key="value"` lines.
+fn lines(entries: &BTreeMap<String, String>) -> String {
+    let line = |(key, value): (&String, &String)| format!("{key}={}", serde_json::Value::from(value.as_str()));
+    entries.iter().map(line).collect::<Vec<_>>().join("\n")
 }

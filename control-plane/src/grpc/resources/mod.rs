@@ -3,6 +3,7 @@
 //! **Invariant:** a write is checked for privilege escalation on the view that it is decided on.
 
 mod list;
+mod replicas;
 mod selection;
 mod services;
 pub(super) mod views;
@@ -140,6 +141,7 @@ impl Resources for ResourcesService {
         let request = request.into_inner();
         respond(match services::is_service(&request) {
             true => services::write(&self.context, Verb::Update, request).await,
+            false if replicas::is_replica(&request) => replicas::update(&self.context, request).await,
             false => self.write(request, resources::update).await,
         })
     }

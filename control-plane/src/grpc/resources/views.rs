@@ -191,13 +191,14 @@ impl View {
         })
     }
 
-    fn replica(&self, replica: &Replica) -> api::Resource {
+    /// Returns a replica, without a version.
+    pub fn replica(&self, replica: &Replica) -> api::Resource {
         let revision = self.parent(&Key::Revision(replica.service, replica.revision));
         let labels = match revision.as_deref() {
             Some(Object::Revision(revision)) => revision.spec.template.labels.clone(),
             _ => Default::default(),
         };
-        let metadata = api::ObjectMeta::new(&replica.object_meta(labels), 0);
+        let metadata = api::ObjectMeta::new(&replica.object_meta(&labels), 0);
         view(metadata, Spec::Replica(replica.to_proto()))
     }
 

@@ -110,7 +110,7 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
         ),
         Rule::new(&[GET, LIST, WATCH], &[SECRETS]),
         Rule::new(&[GET], &[IMAGES_CONTENT]),
-        Rule::new(&[UPDATE], &[SERVICES_SCALE]),
+        Rule::new(&[UPDATE], &[SERVICES_SCALE, REPLICAS]),
         Rule::new(&[CREATE, LIST], &[VOLUMES_SNAPSHOTS]),
         Rule::new(&[CREATE], &[REPLICAS_EXEC, REPLICAS_PORT_FORWARD, BUILDS]),
     ]);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{NodeStatus, Replica, Rollout, Service, Slot, StopCause, StopReason};
+use gantry_model::object::{NodeStatus, Replica, ReplicaExtra, Rollout, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::volume_move::VolumeMove;
@@ -20,7 +20,7 @@ use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
 use crate::revisions::runnable_revisions;
-use crate::{copies, depends, exclusive, pod_claims, strategy, volumes};
+use crate::{copies, depends, exclusive, pod_claims, predecessor, strategy, volumes};
 
 /// Interval between checks of a disputed volume. A report of any node may end the dispute.
 const DISPUTE_POLL_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -154,6 +154,9 @@ impl<'a> PlanBuilder<'a> {
         if let Some(gate) = self.gate_of(revision) {
             return Some(gate);
         }
+        if let Some(gate) = predecessor::finalizer_gate(self.spec_of(revision), self.slot(slot)) {
+            return Some(Arc::new(gate));
+        }
         let gate = pod_claims::slot_gate(self.view.state, (self.service, self.spec_of(revision)), slot)?;
         self.requeue_at(self.view.now.after(CLAIM_RECHECK_INTERVAL));
         Some(Arc::new(gate))
@@ -170,8 +173,9 @@ impl<'a> PlanBuilder<'a> {
             self.require_unchanged_service();
         }
         let created_at = self.next_created_at(slot);
+        let id = (self.ids)();
         let replica = Replica {
-            id: (self.ids)(),
+            id,
             service: self.service.id,
             namespace: self.service.namespace.clone(),
             service_name: self.service.name.clone(),
@@ -191,12 +195,25 @@ impl<'a> PlanBuilder<'a> {
             desired_since: Default::default(),
             held: strategy::holds(self.changed.as_ref().unwrap_or(self.service), revision),
             is_watched: false,
-            extra: Default::default(),
+            extra: self.initial_extra(id, slot, revision).into(),
         };
         if replica.explanation.is_none() && !self.awaits_predecessor(&replica) {
             self.place(&replica);
         }
         self.push(Op::Put(Box::new(Object::Replica(replica))));
+    }
+
+    /// Returns what distinguishes a new replica from its template.
+    fn initial_extra(&self, id: ReplicaId, slot: Slot, revision: u32) -> ReplicaExtra {
+        let spec = self.spec_of(revision);
+        let mut extra = ReplicaExtra::default();
+        if let Some(single) = &self.service.metadata.single_replica {
+            extra.metadata.labels.clone_from(&single.labels);
+            extra.metadata.annotations.clone_from(&single.annotations);
+        } else if let Some(naming) = spec.template.identity.naming.as_ref().filter(|_| !spec.is_one_off()) {
+            extra.metadata.labels.set = naming.ordinal_labels(id, slot, spec.mode.is_job());
+        }
+        extra
     }
 
     /// Returns the number of further disruptions allowed, or `None` if there is no budget.
@@ -212,6 +229,9 @@ impl<'a> PlanBuilder<'a> {
             |other: &&&Replica| other.id != replica.id && budget::serves(state, other) && !self.is_retired(other);
         let others = self.slot(replica.slot).iter();
         if !budget::serves(state, replica) || self.is_retired(replica) || others.filter(is_other_serving).count() > 0 {
+            return true;
+        }
+        if disruption == Disruption::Eviction && state.is_outside_shared_budgets(self.service, replica) {
             return true;
         }
         let budget = match disruption {
@@ -255,10 +275,7 @@ impl<'a> PlanBuilder<'a> {
     /// Stops a replica that has no traffic or can no longer receive any.
     pub(crate) fn terminate(&mut self, replica: &Replica, reason: impl Into<StopReason>, disposition: Disposition) {
         if replica.node.is_none() {
-            if self.retired.insert(replica.id) {
-                self.push(Op::Delete(Key::Replica(replica.id)));
-            }
-            return;
+            return self.delete_replica(replica);
         }
         match disposition {
             Disposition::Stop => self.set_desired(replica, Desired::Stop, reason),
@@ -267,7 +284,12 @@ impl<'a> PlanBuilder<'a> {
     }
 
     fn set_desired(&mut self, replica: &Replica, desired: Desired, reason: impl Into<StopReason>) {
+        let desired = replica.allowed(desired);
         if replica.desired < desired && self.retired.insert(replica.id) {
+            // The replica may be released concurrently, and must then keep running.
+            if replica.is_active() && self.service.metadata.selector.is_some() {
+                self.require_unchanged_metadata(replica);
+            }
             let replica = replica.id;
             let reason = reason.into();
             let op = match self.down_since(replica).filter(|_| desired > Desired::Drain) {
@@ -312,9 +334,9 @@ impl<'a> PlanBuilder<'a> {
         });
     }
 
-    /// Deletes a replica's record.
+    /// Deletes a replica's record, unless finalizers keep it.
     pub(crate) fn delete_replica(&mut self, replica: &Replica) {
-        if self.retired.insert(replica.id) {
+        if !replica.awaits_finalizers() && self.retired.insert(replica.id) {
             self.push(Op::Delete(Key::Replica(replica.id)));
         }
     }
@@ -353,6 +375,14 @@ impl<'a> PlanBuilder<'a> {
         self.require(Precondition::Unchanged {
             modified: self.view.state.modified(&key),
             key,
+        });
+    }
+
+    /// Makes the plan fail if the replica's metadata is written concurrently.
+    pub(crate) fn require_unchanged_metadata(&mut self, replica: &Replica) {
+        self.plan.require.push(Precondition::MetadataUnchanged {
+            replica: replica.id,
+            version: replica.metadata().version,
         });
     }
 

@@ -162,24 +162,9 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         cause: format!("run of {}", service.name),
     };
     let run = Service {
-        id,
-        namespace: service.namespace.clone(),
-        name,
-        spec,
-        revision: 1,
         networks,
-        ports: Vec::new(),
-        rollout: None,
-        deleting: false,
         owner: Some(service.id),
-        job: Default::default(),
-        suspension: None,
-        certificates: Default::default(),
-        pull: Default::default(),
-        quarantine: Default::default(),
-        metadata: Default::default(),
-        created_at: now,
-        updated_at: now,
+        ..Service::new(id, service.namespace.clone(), name, spec, now)
     };
     CronRun {
         require: vec![

@@ -3,7 +3,7 @@
 use gantry_model::event::EventKind;
 use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, OwnerKind, ResourceKey};
+use gantry_model::resource::{Kind, OwnerKind};
 use gantry_model::{DurationMs, ObjectRef};
 use gantry_state::{Key, NewEvent, Op, Precondition, State};
 
@@ -56,14 +56,10 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
 fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
     let state = builder.view.state;
     let service = builder.service;
-    let Some(owner) = service.kubernetes_owner() else {
+    let Some((owner, key)) = service.kubernetes_owner().zip(service.kubernetes_owner_key()) else {
         return;
     };
-    let OwnerKind::Generic(generic) = &owner.kind else {
-        return;
-    };
-    let key = ResourceKey::new(Kind::Generic, service.namespace.as_str(), owner.name.as_str());
-    let found = state.resource(&key.with_type(Some(generic.clone())));
+    let found = state.resource(&key);
     let found = found.filter(|object| object.metadata.uid == owner.uid && object.metadata.deleted_at.is_none());
     let Some(mut object) = found.cloned() else { return };
     let key = Key::Resource(object.key());
@@ -94,6 +90,15 @@ pub fn deletion_blocker(state: &State, service: &Service) -> Option<(String, Str
         let hint = "wait for the controller that set them, or remove them from the service's metadata";
         return Some((
             format!("waiting for finalizers: {}", finalizers.join(", ")),
+            hint.to_string(),
+        ));
+    }
+    let mut replicas = state.replicas_of(service.id);
+    if let Some(held) = replicas.find(|replica| service.deleting && replica.awaits_finalizers()) {
+        let finalizers = held.metadata().finalizers.join(", ");
+        let hint = "wait for the controller that set them, or remove them from the replica's metadata";
+        return Some((
+            format!("waiting for the finalizers of {}: {finalizers}", held.name()),
             hint.to_string(),
         ));
     }

@@ -10,7 +10,7 @@
 //!    `depends`, `released`, `revisions`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
-//!    `stage`, `slot`. For a service: `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
+//!    `stage`, `slot`. For a service: `adoption`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
 //! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
@@ -20,6 +20,7 @@
 //! **Invariant:** a slot has one replica, and a second only while it is being replaced.
 //! Out of scope: placement (`scheduler`), commits and timing (`control-plane`), in-place restarts (`agent`).
 
+mod adoption;
 mod autoscale;
 mod backoff;
 mod blocker;
@@ -81,6 +82,7 @@ mod verdict;
 mod volumes;
 mod window;
 
+pub use adoption::{adopter, release, release_obstacle};
 pub use autoscale::{
     Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
     Scaling,

@@ -4,6 +4,7 @@
 
 use gantry_model::explain::{Blocker, Explanation, WaitReason};
 use gantry_model::object::{Replica, Service};
+use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
 
 /// Explains which deleted service the first replicas of `service` wait for, if any.
@@ -13,6 +14,17 @@ pub(crate) fn gate(state: &State, service: &Service) -> Option<Explanation> {
     let old = others.find(|old| precedes(old, service) && runs(old))?;
     let summary = format!("waiting for the replicas of the deleted service {} to exit", old.name);
     Some(Explanation::new(WaitReason::Service(Blocker::Pending), summary, ""))
+}
+
+/// Explains which finalizers a new replica waits for: those of an earlier replica of its slot that still has its name.
+pub(crate) fn finalizer_gate(spec: &ServiceSpec, slot: &[&Replica]) -> Option<Explanation> {
+    let keeps_name = |replica: &&&Replica| !replica.is_active() && !replica.metadata().finalizers.is_empty();
+    let earlier = slot.iter().find(keeps_name);
+    let earlier = earlier.filter(|_| spec.template.identity.has_stable_names())?;
+    let finalizers = earlier.metadata().finalizers.join(", ");
+    let summary = format!("waiting for the finalizers of its predecessor: {finalizers}");
+    let hint = "wait for the controller that set them, or remove them from the predecessor's metadata";
+    Some(Explanation::new(WaitReason::Service(Blocker::Pending), summary, hint))
 }
 
 /// Returns the services that may wait for `old`.

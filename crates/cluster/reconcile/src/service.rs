@@ -2,7 +2,7 @@
 
 use gantry_model::object::Replica;
 use gantry_model::spec::Mode;
-use gantry_model::{ReplicaId, ServiceId, Timestamp};
+use gantry_model::{DurationMs, ReplicaId, ServiceId, Timestamp};
 use gantry_scheduler::Request;
 use gantry_state::{Op, State};
 
@@ -10,7 +10,10 @@ use crate::builder::PlanBuilder;
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
-use crate::{cron, delete, drain, exposure, fence, job, placement_status, reap, replicated, stage, suspend};
+use crate::{adoption, cron, delete, drain, exposure, fence, job, placement_status, reap, replicated, stage, suspend};
+
+/// Interval at which a service that takes part in an adoption is checked again.
+const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
 
 /// Plans the next steps of a service. `ids` generates new IDs. A nonexistent service has an empty plan.
 ///
@@ -31,6 +34,12 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         builder.requeue_at(view.now);
         return builder.finish_plan();
     }
+    if adoption::adopt(&mut builder) {
+        // An adopter that changes its mind does not queue the service that waits for it.
+        builder.requeue_at(view.now.after(ADOPTION_RECHECK_INTERVAL));
+        return builder.finish_plan();
+    }
+    adoption::sync_metadata(&mut builder);
     let wanted = wanted(view.state, service);
     if let Some(suspension) = service.suspension {
         suspend::advance(&mut builder, suspension);

@@ -63,9 +63,10 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
     };
     // A scale-out must not add replicas of a revision that may be broken.
     let has = |stage| states.iter().any(|slot_state| slot_state.stage == stage);
-    let is_unproven = order == UpdateOrder::StartFirst && has(Stage::Started) && !has(Stage::Updated);
+    let is_rolling = limits.replacement == Replacement::Rolling;
+    let is_unproven = is_rolling && order == UpdateOrder::StartFirst && has(Stage::Started) && !has(Stage::Updated);
     let is_unproven = is_unproven && states.iter().any(|slot_state| slot_state.is_available);
-    if limits.replacement == Replacement::Rolling {
+    if is_rolling {
         start_next(builder, &mut states, &limits, order);
         release_capacity(builder, &states, &limits);
     }
@@ -77,9 +78,7 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
                 revision: stored.from,
                 replacing: None,
             },
-            Stage::Waiting if is_held || limits.replacement == Replacement::Rolling || !is_empty() => {
-                rollout::keep(builder, state.slot, stored)
-            }
+            Stage::Waiting if is_held || is_rolling || !is_empty() => rollout::keep(builder, state.slot, stored),
             Stage::Fresh | Stage::Waiting | Stage::Started | Stage::Updated => Goal {
                 revision: stored.to,
                 replacing: Some(order),

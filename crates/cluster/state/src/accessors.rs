@@ -249,6 +249,39 @@ impl State {
         })
     }
 
+    /// The services of a namespace that can adopt replicas, in order of id.
+    pub fn selecting_services(&self, namespace: &Name) -> impl Iterator<Item = &Service> + use<'_> {
+        let range = (namespace.clone(), ServiceId(0))..=(namespace.clone(), ServiceId(u64::MAX));
+        self.indexes
+            .selecting
+            .range(range)
+            .filter_map(|(_, id)| self.service(*id))
+    }
+
+    /// The services of a namespace whose single replica can be adopted, in order of id.
+    pub fn adoptable_services(&self, namespace: &Name) -> impl Iterator<Item = &Service> + use<'_> {
+        let range = (namespace.clone(), ServiceId(0))..=(namespace.clone(), ServiceId(u64::MAX));
+        self.indexes
+            .adoptable
+            .range(range)
+            .filter_map(|(_, id)| self.service(*id))
+    }
+
+    /// Returns whether any replica can be adopted.
+    #[must_use]
+    pub fn has_adoptable_services(&self) -> bool {
+        !self.indexes.adoptable.is_empty()
+    }
+
+    /// The adopted replicas whose [origin](gantry_model::object::ReplicaMetadata::origin) has this name.
+    pub fn replicas_adopted_as(&self, namespace: Name, name: Name) -> impl Iterator<Item = &Replica> {
+        let range = (namespace.clone(), name.clone(), ReplicaId(0))..=(namespace, name, ReplicaId(u64::MAX));
+        self.indexes
+            .origins
+            .range(range)
+            .filter_map(|(_, _, id)| self.replica(*id))
+    }
+
     /// The replicas placed on a node in order of id, including terminated ones.
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = &Replica> {
         self.indexes.replicas_on(node).filter_map(|id| self.replica(id))

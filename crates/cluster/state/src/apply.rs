@@ -204,6 +204,9 @@ impl State {
                 self.intern(&mut object, explanations);
                 self.put(object, at, changes);
             }
+            Op::Delete(Key::Replica(id)) if self.replica(*id).is_some_and(has_finalizers) => {
+                self.edit_replica(*id, at, changes, |edited| terminate(edited, at));
+            }
             Op::Delete(key) => self.delete(key, changes),
             Op::Assign {
                 replica,
@@ -238,13 +241,27 @@ impl State {
                 let mark = |edited: &mut Replica| !std::mem::replace(&mut edited.is_watched, true);
                 self.edit_replica(*replica, at, changes, mark);
             }
-            Op::SetMetadata { replica, metadata } => {
-                let version = self.revision;
-                self.edit_replica(*replica, at, changes, |edited| {
-                    edited.extra.metadata.clone_from(metadata);
-                    edited.extra.metadata.version = version;
-                    true
-                });
+            Op::SetMetadata { replica, metadata } => self.edit_metadata(*replica, at, changes, |edited| {
+                edited.extra.metadata.clone_from(metadata);
+                // The removal has won a race with the write, and its node reports it only once.
+                if edited.desired == Desired::Remove {
+                    edited.extra.metadata.finalizers.clear();
+                }
+            }),
+            Op::Transfer {
+                replica,
+                service,
+                slot,
+                revision,
+            } => {
+                if let Some(name) = self.service(*service).map(|target| target.name.clone()) {
+                    self.edit_metadata(*replica, at, changes, |edited| {
+                        edited.service = *service;
+                        edited.service_name = name;
+                        edited.slot = *slot;
+                        edited.revision = *revision;
+                    });
+                }
             }
             Op::Relocate { replica, reason } => {
                 self.edit_replica(*replica, at, changes, |edited| relocate(edited, reason.as_deref(), at));
@@ -276,6 +293,7 @@ impl State {
         changes: &mut Vec<Change>,
     ) {
         self.edit_replica(id, at, changes, |edited| {
+            let desired = edited.allowed(desired);
             if desired <= edited.desired {
                 return false;
             }
@@ -413,6 +431,22 @@ impl State {
         });
     }
 
+    /// Edits a replica if it exists, and starts a new version of its metadata.
+    fn edit_metadata(
+        &mut self,
+        id: ReplicaId,
+        at: Timestamp,
+        changes: &mut Vec<Change>,
+        edit: impl FnOnce(&mut Replica),
+    ) {
+        let version = self.revision;
+        self.edit_replica(id, at, changes, |edited| {
+            edit(edited);
+            edited.extra.metadata.version = version;
+            true
+        });
+    }
+
     /// Edits a replica if it exists, and stores it if `edit` returns true.
     fn edit_replica(
         &mut self,
@@ -496,6 +530,28 @@ impl State {
 /// would lower its phase.
 fn is_unplaced(replica: &Replica) -> bool {
     replica.node.is_none() && replica.observed.phase == Phase::Pending
+}
+
+fn has_finalizers(replica: &Replica) -> bool {
+    !replica.metadata().finalizers.is_empty()
+}
+
+/// Ends a replica whose record cannot be deleted yet. Returns whether the replica changed.
+fn terminate(replica: &mut Replica, at: Timestamp) -> bool {
+    if replica.awaits_finalizers() {
+        return false;
+    }
+    replica.desired = replica.desired.max(Desired::Stop);
+    replica.desired_since = replica.desired_since.get().unwrap_or(at).into();
+    if !replica.observed.phase.is_terminal() {
+        replica.observed.phase = if replica.node.is_some() {
+            Phase::Lost
+        } else {
+            Phase::Stopped
+        };
+        replica.observed.ready = false;
+    }
+    true
 }
 
 /// Places a pending replica. Returns whether the replica changed.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service, Slot};
+use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{Mode, SharedBudget};
 
 use crate::State;
@@ -36,6 +37,7 @@ impl State {
     #[must_use]
     pub fn shared_budgets(&self, service: &Service, serves: &dyn Fn(&Replica) -> bool) -> Vec<SharedBudgetStatus> {
         let status_of = |budget: &SharedBudget| {
+            let selector = selector_of(budget);
             let mut status = SharedBudgetStatus::default();
             for member in self.services_in(&service.namespace) {
                 let Mode::Replicated { replicas } = member.spec.mode else {
@@ -45,18 +47,52 @@ impl State {
                 if member.deleting || !budgets.any(|other| other.name == budget.name) {
                     continue;
                 }
+                let is_desired = |slot: &Slot| matches!(slot, Slot::Index(number) if *number <= replicas);
                 let serving = self.replicas_of(member.id).filter(|replica| serves(replica));
-                let mut slots: BTreeSet<Slot> = serving.map(|replica| replica.slot).collect();
-                slots.retain(|slot| matches!(slot, Slot::Index(number) if *number <= replicas));
+                let serving = serving.filter(|replica| selector.matches(&self.replica_labels(replica)));
+                let serving: BTreeSet<Slot> = serving.map(|replica| replica.slot).filter(is_desired).collect();
                 status.members.insert(member.id);
-                status.wanted = status.wanted.saturating_add(replicas);
+                status.wanted = status.wanted.saturating_add(self.selected_slots(member, &selector));
                 status.serving = status
                     .serving
-                    .saturating_add(u32::try_from(slots.len()).unwrap_or(replicas));
+                    .saturating_add(u32::try_from(serving.len()).unwrap_or(replicas));
             }
             status.required = budget.required(status.wanted);
             status
         };
         service.spec.placement.shared_budgets.iter().map(status_of).collect()
     }
+
+    /// The number of desired slots of a service that a selector matches: by the labels of their replicas, or else of the template.
+    #[must_use]
+    pub fn selected_slots(&self, service: &Service, selector: &LabelSelector) -> u32 {
+        let slots = service.spec.mode.slots().unwrap_or(0);
+        let matches_template = selector.matches(&service.spec.template.labels);
+        let differs = |replica: &&Replica| {
+            replica.is_active()
+                && replica.slot.index().is_some_and(|index| index < slots)
+                && selector.matches(&self.replica_labels(replica)) != matches_template
+        };
+        let exceptions = self.relabeled_replicas_of(service.id).filter(differs);
+        let exceptions: BTreeSet<Slot> = exceptions.map(|replica| replica.slot).collect();
+        let exceptions = u32::try_from(exceptions.len()).unwrap_or(slots);
+        if matches_template {
+            slots - exceptions
+        } else {
+            exceptions
+        }
+    }
+
+    /// Whether the service has shared budgets, and none of them counts this replica.
+    #[must_use]
+    pub fn is_outside_shared_budgets(&self, service: &Service, replica: &Replica) -> bool {
+        let budgets = &service.spec.placement.shared_budgets;
+        let counts = |budget: &SharedBudget| selector_of(budget).matches(&self.replica_labels(replica));
+        !budgets.is_empty() && !budgets.iter().any(counts)
+    }
+}
+
+/// A malformed selector matches all replicas, which protects more than was asked for.
+fn selector_of(budget: &SharedBudget) -> LabelSelector {
+    LabelSelector::parse(&budget.selector).unwrap_or_default()
 }

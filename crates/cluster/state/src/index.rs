@@ -43,6 +43,12 @@ pub(crate) struct Indexes {
     pub(crate) deleted_volumes: OrdSet<String>,
     /// The keys of the volume records that are being renamed, or may have to be.
     pub(crate) renamable_volumes: OrdSet<String>,
+    /// The services that have a selector, by namespace.
+    pub(crate) selecting: OrdSet<(Name, ServiceId)>,
+    /// The services whose single replica can be adopted, by namespace.
+    pub(crate) adoptable: OrdSet<(Name, ServiceId)>,
+    /// Adopted replicas by the namespace and name of the object that they stood for.
+    pub(crate) origins: OrdSet<(Name, Name, ReplicaId)>,
     pub(crate) owners: OwnerIndex,
     pub(crate) replica_labels: ReplicaLabelIndex,
     pub(crate) nodes_ready: Trie<()>,
@@ -92,6 +98,9 @@ impl Indexes {
                     self.volume_users.insert((volume, service.id));
                 }
                 count_images(&mut self.service_images, &service.spec, 1);
+                if let Some(index) = self.adoption_index(service) {
+                    index.insert((service.namespace.clone(), service.id));
+                }
             }
             Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, 1),
             Object::Node(node) => {
@@ -147,6 +156,9 @@ impl Indexes {
                     self.volume_users.remove(&(volume, service.id));
                 }
                 count_images(&mut self.service_images, &service.spec, -1);
+                if let Some(index) = self.adoption_index(service) {
+                    index.remove(&(service.namespace.clone(), service.id));
+                }
             }
             Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, -1),
             Object::Node(node) => {
@@ -179,6 +191,16 @@ impl Indexes {
         }
     }
 
+    /// Returns the index that lists a service as one that can adopt replicas, or lose its replica that way.
+    fn adoption_index(&mut self, service: &Service) -> Option<&mut OrdSet<(Name, ServiceId)>> {
+        match (&service.metadata.selector, &service.metadata.single_replica) {
+            _ if service.deleting => None,
+            (Some(_), _) => Some(&mut self.selecting),
+            (None, Some(single)) if single.is_adoptable => Some(&mut self.adoptable),
+            (None, _) => None,
+        }
+    }
+
     fn set_claims(&mut self, object: &Object, is_present: bool) {
         self.frontends.set(object, is_present);
         if let Some(claimant) = Claimant::of(object) {
@@ -191,6 +213,7 @@ impl Indexes {
         if let (Object::Replica(old), Object::Replica(new)) = (before, after) {
             self.counts.remove(before);
             self.counts.insert(after);
+            self.owners.replace(Some(before), Some(after));
             self.replace_replica(Some(old), Some(new));
         } else if let (Object::Image(old), Object::Image(new)) = (before, after)
             && old.manifest == new.manifest
@@ -238,6 +261,10 @@ impl Indexes {
             |replica: &Replica| replica.desired == Desired::Drain || replica.extra.relocation.is_some();
         update_entry(&mut self.unclustered, both, |replica| {
             (replica.id.with_service_bits(replica.service) != replica.id).then_some((replica.service, replica.id))
+        });
+        update_entry(&mut self.origins, both, |replica| {
+            let origin = replica.metadata().origin.as_ref()?;
+            Some((replica.namespace.clone(), origin.name.clone(), replica.id))
         });
         update_entry(&mut self.in_transition, both, |replica| {
             is_in_transition(replica).then_some(replica.id)

@@ -4,7 +4,7 @@
 //! over unordered maps. Servers that applied the same entries have equal states and equal values of
 //! [`State::fingerprint`].
 //! **Invariant:** transactions are atomic.
-//! **Invariant:** a replica's observed phase and desired state only increase, and its placement never changes.
+//! **Invariant:** a replica's observed phase and desired state only increase, and its node and address never change.
 //!
 //! The tables are persistent maps. Cloning the whole [`State`] costs a few pointer copies, so every reader gets a
 //! consistent snapshot without a lock.

@@ -65,12 +65,14 @@ fn ownership(object: &Object) -> Option<(Uid, &[OwnerReference])> {
         Object::Service(service) => Some((Uid(service.id.0), service.metadata.owners.as_slice())),
         Object::Node(node) => Some((Uid(node.id.0), node.metadata.owners.as_slice())),
         Object::Resource(resource) => Some((resource.metadata.uid, resource.metadata.owners.as_slice())),
+        // The dependents of an adopted pod stay with it.
+        Object::Replica(replica) => Some((replica.metadata().origin.as_ref()?.uid, [].as_slice())),
         _ => None,
     }
 }
 
 impl State {
-    /// Returns whether a service, node or resource has this uid.
+    /// Returns whether a service, node, resource or adopted replica has this uid.
     #[must_use]
     pub fn has_uid(&self, uid: Uid) -> bool {
         self.indexes.owners.existing.get(uid.0).is_some()

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use gantry_model::audit::AuditRecord;
 use gantry_model::event::EventKind;
 use gantry_model::explain::Explanation;
-use gantry_model::object::{ImageRecord, ReplicaMetadata, Service, StopReason};
+use gantry_model::object::{ImageRecord, ReplicaMetadata, Service, Slot, StopReason};
 use gantry_model::phase::{Desired, Observed};
-use gantry_model::{NodeId, ObjectRef, ReplicaId, Timestamp};
+use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{Claim, Key, Object};
@@ -72,7 +72,7 @@ pub enum Precondition {
 pub enum Op {
     /// Creates or replaces an object. A replica can only be created this way, never replaced.
     Put(Box<Object>),
-    /// Deletes an object, if it exists.
+    /// Deletes an object, if it exists. A replica with finalizers is only marked as terminated.
     Delete(Key),
     /// Places a pending replica; ignored if it is already placed or was deleted.
     Assign {
@@ -85,7 +85,7 @@ pub enum Op {
         /// The reason for the placement.
         explanation: Option<Arc<Explanation>>,
     },
-    /// Advances a replica's desired state; ignored if that would lower it.
+    /// Advances a replica's desired state; ignored if that would lower it. A replica with finalizers is stopped instead of removed.
     SetDesiredState {
         /// The replica.
         replica: ReplicaId,
@@ -122,6 +122,17 @@ pub enum Op {
         replica: ReplicaId,
         /// The metadata. Its version is set when it is applied.
         metadata: Box<ReplicaMetadata>,
+    },
+    /// Moves a replica to another service of its namespace, without touching its containers. Ignored if that service does not exist.
+    Transfer {
+        /// The replica.
+        replica: ReplicaId,
+        /// Its new service.
+        service: ServiceId,
+        /// Its slot there.
+        slot: Slot,
+        /// A revision of that service with the replica's template.
+        revision: u32,
     },
     /// Requests that a replica be replaced on a better node, at most once per replica, or cancels that request.
     Relocate {
@@ -184,6 +195,7 @@ impl Op {
             | Self::EnableTraffic { replica }
             | Self::MarkWatched { replica }
             | Self::SetMetadata { replica, .. }
+            | Self::Transfer { replica, .. }
             | Self::Relocate { replica, .. }
             | Self::Observe { replica, .. }
             | Self::Explain { replica, .. } => Some(*replica),

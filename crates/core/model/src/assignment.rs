@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
-use crate::object::{DataRecord, ServiceNetwork, Slot};
+use crate::object::{DataRecord, MapDiff, ServiceNetwork, Slot};
 use crate::phase::Desired;
 use crate::spec::{
     Balance, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec,
@@ -178,6 +178,12 @@ pub struct PodAssignment {
     pub node_disk: ByteSize,
     /// The certificates that the API's clients trust, in PEM.
     pub ca_certificate: String,
+    /// How its labels differ from those of its template.
+    #[serde(default, skip_serializing_if = "MapDiff::is_empty")]
+    pub labels: MapDiff,
+    /// How its annotations differ.
+    #[serde(default, skip_serializing_if = "MapDiff::is_empty")]
+    pub annotations: MapDiff,
 }
 
 impl ReplicaAssignment {

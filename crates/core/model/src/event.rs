@@ -67,6 +67,8 @@ pub enum EventKind {
     // A service.
     Started,
     Autoscaled,
+    Adopted,
+    Released,
     Deleting,
     Deleted,
     Pulling,

@@ -52,6 +52,9 @@ pub const CONTAINERS_MAX: usize = 64;
 pub const HOOKS_MAX: usize = 64;
 /// Items of a list that the leader evaluates per node or per pass: constraints, affinities, tolerations, networks, schedules.
 pub const RULES_MAX: usize = 256;
+
+/// Maximum encoded size of the metadata that a replica has besides that of its template. It is Kubernetes' limit for annotations.
+pub const REPLICA_METADATA_BYTES_MAX: usize = 256 << 10;
 /// Values that placeholders such as `{{.Service.Labels.KEY}}` insert into a spec, in bytes.
 pub const EXPANSION_BYTES_MAX: usize = 256 << 10;
 /// Files that the configs and secrets of one replica create. Every mount has its own copies on the node.

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Write, status_of};
 
+pub(crate) use metadata::track_owner;
 pub use metadata::{owner_reference, render_metadata};
 
 /// Keeps an object until its dependents are gone.

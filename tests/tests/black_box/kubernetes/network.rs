@@ -77,6 +77,45 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     }
 }
 
+#[test]
+fn a_service_follows_a_label_and_a_released_pod_keeps_its_container() {
+    let Some(cluster) = start() else { return };
+    let service = "apiVersion: v1\nkind: Service\nmetadata: {name: primary}\n\
+                   spec: {selector: {role: primary}, ports: [{port: 8080}]}";
+    let _ = cluster.apply(service).ok();
+    let names = ["get", "pods", "-lapp=web", "-o", "jsonpath={.items[*].metadata.name}"];
+    let pods = cluster.kubectl(&names).ok();
+    let (first, second) = pods.trim().split_once(' ').expect("two pods");
+    let label = |pod: &str, label: &str| drop(cluster.kubectl(&["label", "--overwrite", "pod", pod, label]).ok());
+    label(first, "role=primary");
+    until_client(&cluster, "primary:8080", first);
+    label(second, "role=primary");
+    label(first, "role-");
+    until_client(&cluster, "primary:8080", second);
+
+    // The start time of its first process.
+    let process = ["exec", second, "--", "cat", "/proc/1/stat"];
+    let started = || {
+        cluster
+            .kubectl(&process)
+            .ok()
+            .rsplit(") ")
+            .next()
+            .and_then(|fields| fields.split(' ').nth(19))
+            .map(str::to_string)
+    };
+    let before = started();
+    label(second, "app=debug");
+    until("the Deployment has replaced the released pod", || {
+        let now = cluster.kubectl(&names).ok();
+        (now.split_whitespace().count() == 2 && !now.contains(second))
+            .then_some(())
+            .ok_or(now)
+    });
+    until_client(&cluster, "primary:8080", second);
+    assert!(before.is_some() && started() == before, "{before:?}");
+}
+
 fn streams(client: &Container) -> Vec<Stream<'_>> {
     let outside =
         ["h2", "h3"].map(|host| NODE_PORTS.map(|port| ("h1", None, format!("{}:{port}", Lab::address(host)))));

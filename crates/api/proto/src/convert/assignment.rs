@@ -59,6 +59,7 @@ message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta { removed, 
 
 message! { assignment::PodAssignment => internal::PodAssignment {
     host_ip, node_cpu as node_cpu_millis, node_memory as node_memory_bytes, node_disk as node_disk_bytes, ca_certificate,
+    labels, annotations,
 } }
 
 /// Not declared with `message!`, because the name may be longer than others.

@@ -22,6 +22,7 @@ enumeration! { spec::ServiceLinks => api::ServiceLinks { None, Api, Namespace } 
 oneof! { spec::PodField => api::PodField, kind: api::pod_field::Kind {
     Constant(constant), Name, Uid, Index, Label(label), Labels, NodeName, HostIp, PodIp,
     NodeCpu(node_cpu), NodeMemory(node_memory), NodeDisk(node_disk),
+    Annotation { key, initial } in api::AnnotationField, Annotations { initial } in api::AnnotationsField,
 } }
 
 message! { spec::Projection => api::Projection { files } }

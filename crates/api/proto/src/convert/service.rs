@@ -62,7 +62,7 @@ message! { object::Replica => api::Replica {
 
 message! { object::ReplicaExtra => api::ReplicaExtra { relocation, metadata } }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
-    annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), uid: None, document: Default::default(), version: 0,
+    annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), origin: None, document: Default::default(), version: 0,
 } }
 message! { object::MapDiff => api::MapDiff { set, removed } }
 message! { object::ReplicaCondition => api::ReplicaCondition { kind, status, reason, message, since as since_ms } }

@@ -30,7 +30,7 @@ message! { spec::Placement => api::Placement {
     priority, volumes, image_volumes, max_unavailable, alternatives, label_affinity, shared_budgets,
 } }
 
-message! { spec::SharedBudget => api::SharedBudget { name, min_available, max_unavailable } }
+message! { spec::SharedBudget => api::SharedBudget { name, selector, min_available, max_unavailable } }
 
 message! { spec::ConstraintSet => api::ConstraintSet { constraints } }
 

@@ -41,6 +41,7 @@ mod operate;
 pub mod owners;
 pub mod policy;
 pub mod pools;
+pub mod replicas;
 pub mod resources;
 mod rollout;
 pub(crate) mod services;

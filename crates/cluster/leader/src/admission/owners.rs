@@ -94,24 +94,35 @@ pub fn set_service_metadata(
             .labels
             .retain(|key, value| stored.spec.labels.get(key) != Some(&*value));
     }
+    edit_metadata(state, (namespace, &requested.name), transaction, |service| {
+        service.set_object_meta(&requested);
+    });
+    Ok(())
+}
+
+/// Edits the metadata of a service: of the record that the transaction writes, or else of the stored one, if that changes it.
+pub fn edit_metadata(
+    state: &State,
+    (namespace, name): (&Name, &Name),
+    transaction: &mut Transaction,
+    edit: impl FnOnce(&mut Service),
+) {
     for op in transaction.ops.iter_mut().rev() {
         if let Some(service) = op.service_mut()
             && service.namespace == *namespace
-            && service.name == requested.name
+            && service.name == *name
         {
-            service.set_object_meta(&requested);
-            return Ok(());
+            return edit(service);
         }
     }
-    if let Some(stored) = stored {
+    if let Some(stored) = state.service_named(namespace, name) {
         let mut service = stored.clone();
-        service.set_object_meta(&requested);
+        edit(&mut service);
         if service.metadata != stored.metadata {
             transaction.require.push(unchanged(state, Key::Service(stored.id)));
             transaction.ops.push(Op::put(service));
         }
     }
-    Ok(())
 }
 
 /// Returns whether the owner exists, and is cluster-scoped or in `namespace`.
@@ -156,7 +167,13 @@ pub(crate) fn metadata(object: &Object) -> Option<ObjectMeta> {
 pub(crate) fn retain_owners(object: &Object, keep: impl Fn(&OwnerReference) -> bool) -> Op {
     let mut object = object.clone();
     match &mut object {
-        Object::Service(service) => service.metadata.owners.retain(keep),
+        Object::Service(service) => {
+            service.metadata.owners.retain(keep);
+            // The selector was that of the workload.
+            if service.metadata.owners.is_empty() {
+                service.metadata.selector = None;
+            }
+        }
         Object::Resource(resource) => resource.metadata.owners.retain(keep),
         _ => {}
     }

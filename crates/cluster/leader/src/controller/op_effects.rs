@@ -32,6 +32,7 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
         | Op::EvictUnreachable { .. }
         | Op::EnableTraffic { .. }
         | Op::MarkWatched { .. }
+        | Op::Transfer { .. }
         | Op::SetMetadata { .. }
         | Op::Relocate { .. }
         | Op::Observe { .. }
@@ -63,6 +64,7 @@ pub fn estimated_size(op: &Op) -> usize {
         | Op::SetDesiredState { .. }
         | Op::EnableTraffic { .. }
         | Op::MarkWatched { .. }
+        | Op::Transfer { .. }
         | Op::Relocate { .. }
         | Op::EvictUnreachable { .. }
         | Op::Explain { .. }

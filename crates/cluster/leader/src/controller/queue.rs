@@ -84,9 +84,10 @@ impl Work {
                 match object {
                     Object::Service(service) => {
                         self.note_service(service, change.after.is_some());
+                        self.note_adoptable(state, service.id);
                         progressed.insert(service.id);
                     }
-                    Object::Replica(replica) => self.note_replica(replica, change.revision),
+                    Object::Replica(replica) => self.note_replica(state, replica, change.revision),
                     Object::Volume(volume) => self.note_volume(state, volume, change),
                     Object::VolumeMove(record) => self.note_move(state, record),
                     Object::Resource(_) => self.note_claim(state, change),
@@ -146,8 +147,16 @@ impl Work {
         }
     }
 
-    fn note_replica(&mut self, replica: &Replica, revision: u64) {
+    /// Queues the service that is to adopt the single replica of this one.
+    fn note_adoptable(&mut self, state: &State, service: ServiceId) {
+        let source = state.has_adoptable_services().then(|| state.service(service)).flatten();
+        let adopter = source.and_then(|source| gantry_reconcile::adopter(state, source));
+        self.dirty.extend(adopter.map(|adopter| adopter.id));
+    }
+
+    fn note_replica(&mut self, state: &State, replica: &Replica, revision: u64) {
         self.dirty.insert(replica.service);
+        self.note_adoptable(state, replica.service);
         if replica.desired == Desired::Drain {
             self.drains(replica.service, revision);
         }

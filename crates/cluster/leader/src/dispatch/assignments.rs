@@ -15,7 +15,7 @@ use gantry_state::{Change, Object, State};
 
 use super::members::Networks;
 use super::network_policy::PolicyCache;
-use super::sent::{HashedAssignment, credentials_mark};
+use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
 use super::shared::SharedAssignments;
 use super::{frontends, ingress};
 
@@ -34,7 +34,7 @@ pub fn assignment(
         AssignmentKey::Replica(id) => replica_assignment(state, node, *id).map(|assignment| {
             let credentials = credentials_mark(state, assignment.pod.is_some());
             let mut hashed = HashedAssignment::new(Assignment::Replica(assignment));
-            hashed.hash |= u64::from(credentials);
+            hashed.hash |= u64::from(credentials) | state.replica(*id).map_or(0, metadata_mark);
             hashed
         }),
         AssignmentKey::Frontend(id) => shared
@@ -129,6 +129,7 @@ pub fn changes_set(change: &Change) -> bool {
         Some(Object::Replica(replica)) => Some((
             replica.node,
             replica.desired,
+            replica.metadata().version,
             replica.is_endpoint(),
             replica.observed.phase.is_terminal(),
         )),
@@ -222,11 +223,11 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
         pod: state
             .node(node)
             .filter(|_| revision.spec.template.uses_assigned_values())
-            .map(|node| pod_assignment(state, node)),
+            .map(|node| pod_assignment(state, node, replica)),
     })
 }
 
-fn pod_assignment(state: &State, node: &Node) -> Arc<PodAssignment> {
+fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssignment> {
     let disk = node.facts.generic.iter().find(|resource| resource.kind == "disk");
     Arc::new(PodAssignment {
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
@@ -234,6 +235,8 @@ fn pod_assignment(state: &State, node: &Node) -> Arc<PodAssignment> {
         node_memory: node.facts.memory,
         node_disk: ByteSize(disk.map_or(0, |resource| resource.value)),
         ca_certificate: state.cluster().map(ClusterRecord::trusted_pem).unwrap_or_default(),
+        labels: replica.metadata().labels.clone(),
+        annotations: replica.metadata().annotations.clone(),
     })
 }
 

@@ -12,7 +12,7 @@ use gantry_state::State;
 use super::assignments::{assignment, ingress_keys, stop_timeout};
 use super::ingress;
 use super::members::Networks;
-use super::sent::{credentials_mark, replica_mark};
+use super::sent::{credentials_mark, metadata_mark, replica_mark};
 use super::shared::SharedAssignments;
 
 /// Returns the hashes of all assignments of `node`, a member of `networks`, in order of key. Peers are not included.
@@ -41,7 +41,10 @@ pub fn assignment_hashes(
         if replica.node == Some(node) && replica.address.is_some() {
             let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics)
                 | credentials_mark(state, revision.has_credentials);
-            hashes.push((AssignmentKey::Replica(replica.id), mark.into()));
+            hashes.push((
+                AssignmentKey::Replica(replica.id),
+                u64::from(mark) | metadata_mark(replica),
+            ));
         }
     }
     data.sort_unstable();

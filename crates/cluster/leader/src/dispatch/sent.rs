@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssignment, ReplicaAssignment};
 use gantry_model::id_map::{IdHasher, mix};
+use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
 use gantry_model::{DurationMs, ServiceId, SmallMap};
 use gantry_state::State;
@@ -54,6 +55,12 @@ pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_me
 pub fn credentials_mark(state: &State, has_credentials: bool) -> u8 {
     let cluster = state.cluster().filter(|_| has_credentials);
     cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)
+}
+
+/// Returns the bits of a replica's hash that change with its metadata and its service. They are above those of the other marks, and
+/// zero for an untouched replica.
+pub fn metadata_mark(replica: &Replica) -> u64 {
+    replica.metadata().version << u8::BITS
 }
 
 /// Computes a 64-bit hash. Missing an update through a collision is less likely than losing it to a disk failure.
@@ -151,7 +158,7 @@ pub struct SentHashes {
     /// Their [`mark`]s by the bytes of the id, which need no padding.
     replicas: SmallMap<[u8; 8], u8>,
     services: SmallMap<ServiceId, u64>,
-    /// The node itself, configs and secrets.
+    /// The node itself, configs, secrets, and the replicas with a [`metadata_mark`].
     others: SmallMap<AssignmentKey, u64>,
 }
 
@@ -164,7 +171,10 @@ impl SentHashes {
         for &(key, hash) in hashes {
             match key {
                 AssignmentKey::Peer(_) => {}
-                AssignmentKey::Replica(id) => replicas.push((id.0.to_be_bytes(), hash.to_le_bytes()[0])),
+                AssignmentKey::Replica(id) => match u8::try_from(hash) {
+                    Ok(mark) => replicas.push((id.0.to_be_bytes(), mark)),
+                    Err(_) => others.push((key, hash)),
+                },
                 AssignmentKey::Frontend(id) => services.push((id, hash)),
                 AssignmentKey::Node | AssignmentKey::Data(_) => others.push((key, hash)),
             }
@@ -183,10 +193,13 @@ impl SentHashes {
         let hash = hashed.hash;
         let is_new = match hashed.assignment.as_ref() {
             Assignment::Peer(_) => true,
-            Assignment::Replica(replica) => {
-                let mark = hash.to_le_bytes()[0];
-                self.replicas.insert(replica.id.0.to_be_bytes(), mark) != Some(mark)
-            }
+            Assignment::Replica(replica) => match u8::try_from(hash) {
+                Ok(mark) => self.replicas.insert(replica.id.0.to_be_bytes(), mark) != Some(mark),
+                Err(_) => {
+                    self.replicas.remove(&replica.id.0.to_be_bytes());
+                    self.others.insert(hashed.assignment.key(), hash) != Some(hash)
+                }
+            },
             Assignment::Frontend(service) => match self.services.insert(service.id, hash) {
                 Some(previous) if previous != hash => return Need::DeltaFrom(previous),
                 previous => previous.is_none(),
@@ -202,7 +215,9 @@ impl SentHashes {
     pub fn remove(&mut self, key: &AssignmentKey) -> bool {
         match key {
             AssignmentKey::Peer(_) => true,
-            AssignmentKey::Replica(id) => self.replicas.remove(&id.0.to_be_bytes()).is_some(),
+            AssignmentKey::Replica(id) => {
+                self.replicas.remove(&id.0.to_be_bytes()).is_some() || self.others.remove(key).is_some()
+            }
             AssignmentKey::Frontend(id) => self.services.remove(id).is_some(),
             AssignmentKey::Node | AssignmentKey::Data(_) => self.others.remove(key).is_some(),
         }

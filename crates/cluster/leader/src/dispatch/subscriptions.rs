@@ -351,8 +351,8 @@ impl Subscriptions {
         pending.networks |= membership_changed;
         pending.left |= membership_changed && was_there;
         // Do not echo the node's own reports back to it.
-        let desired = |replica: Option<&Replica>| replica.map(|replica| (replica.node, replica.desired));
-        if desired(before) != desired(after) {
+        let assigned = |replica: &Replica| (replica.node, replica.desired, replica.metadata().version);
+        if before.map(assigned) != after.map(assigned) {
             pending.keys.insert(AssignmentKey::Replica(replica.id));
             pending.keys.extend(data_keys(state, replica));
         }

@@ -9,10 +9,10 @@ use gantry_model::audit::AuditRecord;
 use gantry_model::event::EventKind;
 use gantry_model::explain::{Explanation, Filter, NodeRejection, WaitReason};
 use gantry_model::object::{
-    ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, Node,
-    NodeCondition, NodeFacts, RegistryAction, RegistryToken, Replica, RepositoryManifest, RepositoryPattern,
-    RevisionRecord, Role, RootCertificate, Service, ServiceCondition, ServiceStatus, StopCause, StopReason, TagRecord,
-    TokenRecord, UnlockKey, UploadedBlob, VolumeRecord,
+    ClusterConfig, ClusterRecord, ConditionKind, ConditionReason, DataRecord, IdentityRecord, ImageRecord, MapDiff,
+    Node, NodeCondition, NodeFacts, RegistryAction, RegistryToken, Replica, ReplicaMetadata, RepositoryManifest,
+    RepositoryPattern, RevisionRecord, Role, RootCertificate, Service, ServiceCondition, ServiceStatus, Slot,
+    StopCause, StopReason, TagRecord, TokenRecord, UnlockKey, UploadedBlob, VolumeRecord,
 };
 use gantry_model::phase::{Desired, Observed, Phase};
 use gantry_model::resource::{
@@ -453,10 +453,16 @@ fn operations() -> Vec<Op> {
         observe(2),
         Op::EnableTraffic { replica },
         Op::MarkWatched { replica },
+        Op::Transfer {
+            replica: ReplicaId(u64::MAX),
+            service: ServiceId(u64::MAX),
+            slot: Slot::Index(1),
+            revision: 1,
+        },
         Op::SetMetadata {
             replica,
-            metadata: Box::new(gantry_model::object::ReplicaMetadata {
-                labels: gantry_model::object::MapDiff {
+            metadata: Box::new(ReplicaMetadata {
+                labels: MapDiff {
                     set: [("role".to_string(), "primary".to_string())].into(),
                     removed: ["app".to_string()].into(),
                 },

@@ -12,7 +12,8 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
     // Evictions follow the shared budgets, which may allow more than the service's own.
     let is_shared = |status: &SharedBudgetStatus| {
         let allowed = Amount::Count(status.wanted.saturating_sub(status.required));
-        status.members.len() > 1 || spec.placement.max_unavailable != Some(allowed)
+        let is_partial = Some(status.wanted) != spec.mode.slots();
+        status.members.len() > 1 || is_partial || spec.placement.max_unavailable != Some(allowed)
     };
     if shared(step.before, step.service).iter().any(is_shared) {
         return None;

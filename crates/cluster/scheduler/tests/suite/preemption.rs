@@ -176,6 +176,7 @@ fn a_shared_budget_counts_the_victims_of_all_its_services() {
         spec.mode = Mode::Replicated { replicas: 1 };
         spec.placement.shared_budgets = vec![SharedBudget {
             name: "all".to_string(),
+            selector: String::new(),
             min_available: Some(Amount::Count(min_available)),
             max_unavailable: None,
         }];

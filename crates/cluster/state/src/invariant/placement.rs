@@ -1,4 +1,4 @@
-//! A replica's node, address, slot and revision never change.
+//! A replica's node and address never change. Its slot and revision change only together with its service.
 
 use gantry_model::object::Replica;
 
@@ -9,7 +9,8 @@ pub(super) fn check(before: &Replica, after: &Replica, findings: &mut Findings) 
     findings.require(same_node, after, "node changed");
     let same_address = before.address.is_none() || after.address == before.address;
     findings.require(same_address, after, "address changed");
-    let same_slot = after.service == before.service && after.slot == before.slot;
-    findings.require(same_slot, after, "slot changed");
-    findings.require(after.revision == before.revision, after, "revision changed");
+    if after.service == before.service {
+        findings.require(after.slot == before.slot, after, "slot changed");
+        findings.require(after.revision == before.revision, after, "revision changed");
+    }
 }

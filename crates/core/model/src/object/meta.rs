@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Node, Replica, RevisionRecord, Service};
-use crate::resource::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
+use crate::resource::{Kind, LABEL_SERVICE, ObjectMeta, OwnerKind, OwnerReference, RecordMeta, ResourceKey};
 use crate::spec::ServiceSpec;
 use crate::{Name, Uid};
 
@@ -37,12 +37,9 @@ impl Service {
         let metadata = RecordMeta {
             labels,
             annotations: requested.annotations.clone(),
-            spec_changes: self.metadata.spec_changes,
             owners: requested.owners.clone(),
             finalizers: requested.finalizers.clone(),
-            deleted_at: self.metadata.deleted_at,
-            stop_timeout: self.metadata.stop_timeout,
-            loopback_ports: self.metadata.loopback_ports.clone(),
+            ..RecordMeta::clone(&self.metadata)
         };
         self.metadata = metadata.into();
     }
@@ -76,6 +73,17 @@ impl Service {
         })
     }
 
+    /// Returns the key of the resource that stores [`Self::kubernetes_owner`].
+    #[must_use]
+    pub fn kubernetes_owner_key(&self) -> Option<ResourceKey> {
+        let owner = self.kubernetes_owner()?;
+        let OwnerKind::Generic(generic) = &owner.kind else {
+            return None;
+        };
+        let key = ResourceKey::new(Kind::Generic, self.namespace.as_str(), owner.name.as_str());
+        Some(key.with_type(Some(generic.clone())))
+    }
+
     /// Returns the reference that an object owned by this service holds.
     #[must_use]
     pub fn owner_reference(&self) -> OwnerReference {
@@ -102,22 +110,24 @@ impl RevisionRecord {
 }
 
 impl Replica {
-    /// Returns the common metadata, with the name `SERVICE.SLOT.ID` and the labels of its revision besides the built-in one.
+    /// Returns the common metadata, with the name `SERVICE.SLOT.ID`, given the labels of its template. The first owner is its service.
     #[must_use]
-    pub fn object_meta(&self, mut labels: BTreeMap<String, String>) -> ObjectMeta {
-        labels.insert(
-            crate::resource::LABEL_SERVICE.to_string(),
-            self.service_name.to_string(),
-        );
+    pub fn object_meta(&self, template: &BTreeMap<String, String>) -> ObjectMeta {
+        let own = self.metadata();
+        let mut labels = own.labels.apply(template).into_owned();
+        labels.insert(LABEL_SERVICE.to_string(), self.service_name.to_string());
         let name = Name::long(format!("{}.{}", self.name(), self.id)).unwrap_or_else(|_| self.id.into());
-        let owner = OwnerReference {
+        let service = OwnerReference {
             kind: OwnerKind::Service,
             name: self.service_name.clone(),
             uid: Uid(self.service.0),
         };
         ObjectMeta {
             labels,
-            owners: vec![owner],
+            annotations: own.annotations.set.clone(),
+            owners: std::iter::once(service).chain(own.owners.clone()).collect(),
+            finalizers: own.finalizers.clone(),
+            deleted_at: self.desired_since.get(),
             ..ObjectMeta::derived(Uid(self.id.0), Some(self.namespace.clone()), name, self.created_at)
         }
     }

@@ -23,6 +23,7 @@ mod token;
 mod views;
 mod volume;
 
+pub use crate::resource::map_diff::{MapDiff, SingleReplica};
 pub use crate::resource::{CertificateStatus, ServiceNetwork};
 pub use crate::slot::Slot;
 pub use cluster::{ClusterConfig, ClusterRecord, ELECTION_TIMEOUT_MAX, ELECTION_TIMEOUT_MIN, TunnelRotation};
@@ -40,7 +41,7 @@ pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};
 pub use registry::{RegistryAction, RegistryToken, RepositoryManifest, RepositoryPattern, UploadedBlob};
 pub use replica::{Relocation, Replica, ReplicaExtra};
-pub use replica_metadata::{MapDiff, ReplicaCondition, ReplicaMetadata};
+pub use replica_metadata::{ReplicaCondition, ReplicaMetadata};
 pub use replica_status::ReplicaStatus;
 pub use rollout::{AcknowledgedFailure, Exposure, Rollout, RolloutKind, RolloutState};
 pub use service::{HISTORY_REVISIONS, JobOutcome, JobStatus, RevisionRecord, Service, Suspension};

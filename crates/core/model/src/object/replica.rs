@@ -16,7 +16,8 @@ use crate::{
 
 /// A replica: placed once, on one node, never moved.
 ///
-/// **Invariant:** `node`, `address`, `service`, `slot` and `revision` never change once `node` is set.
+/// **Invariant:** `node`, `address` and the template never change once `node` is set. `service`, `slot` and `revision` change only when a
+/// workload releases or adopts the replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replica {
@@ -143,6 +144,21 @@ impl Replica {
     #[must_use]
     pub fn is_relabeled(&self) -> bool {
         !self.metadata().labels.is_empty()
+    }
+
+    /// Returns `desired`, lowered to [`Desired::Stop`] while finalizers keep the replica from being removed.
+    #[must_use]
+    pub fn allowed(&self, desired: Desired) -> Desired {
+        match self.metadata().finalizers.is_empty() {
+            true => desired,
+            false => desired.min(Desired::Stop),
+        }
+    }
+
+    /// Returns whether the replica has been stopped, and its record stays only for its finalizers.
+    #[must_use]
+    pub fn awaits_finalizers(&self) -> bool {
+        !self.metadata().finalizers.is_empty() && self.desired >= Desired::Stop && self.observed.phase.is_terminal()
     }
 
     /// Returns whether the replica is desired to run and has not terminated.

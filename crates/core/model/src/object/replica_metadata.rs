@@ -2,69 +2,11 @@
 //!
 //! **Invariant:** only differences from the template are stored, so an untouched replica stores nothing.
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
+use super::MapDiff;
 use crate::resource::OwnerReference;
-use crate::{Bytes64, Timestamp, Uid};
-
-/// How a replica's labels or annotations differ from those of its template.
-///
-/// ```
-/// use std::collections::BTreeMap;
-/// use gantry_model::object::MapDiff;
-///
-/// let labels = |key: &str, value: &str| BTreeMap::from([(key.to_string(), value.to_string())]);
-/// let template = labels("app", "db");
-/// let diff = MapDiff::between(&template, &labels("role", "primary"));
-/// assert!(diff.removed.contains("app"));
-/// assert_eq!(*diff.apply(&template), labels("role", "primary"));
-/// assert!(MapDiff::between(&template, &template).is_empty());
-/// ```
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct MapDiff {
-    /// The entries that the template lacks, or has with another value.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub set: BTreeMap<String, String>,
-    /// The keys of the template that the replica lacks.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub removed: BTreeSet<String>,
-}
-
-impl MapDiff {
-    /// Returns the difference that turns `template` into `current`.
-    #[must_use]
-    pub fn between(template: &BTreeMap<String, String>, current: &BTreeMap<String, String>) -> Self {
-        let mut set = current.clone();
-        set.retain(|key, value| template.get(key) != Some(&*value));
-        let removed = template.keys().filter(|key| !current.contains_key(*key));
-        Self {
-            set,
-            removed: removed.cloned().collect(),
-        }
-    }
-
-    /// Returns whether nothing differs.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.set.is_empty() && self.removed.is_empty()
-    }
-
-    /// Returns the current entries, given those of the template.
-    #[must_use]
-    pub fn apply<'a>(&self, template: &'a BTreeMap<String, String>) -> Cow<'a, BTreeMap<String, String>> {
-        if self.is_empty() {
-            return Cow::Borrowed(template);
-        }
-        let mut current = template.clone();
-        current.retain(|key, _| !self.removed.contains(key));
-        current.extend(self.set.clone());
-        Cow::Owned(current)
-    }
-}
+use crate::{Bytes64, Timestamp};
 
 /// The part of a replica that clients write. Status reports and the scheduler never change it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,9 +27,9 @@ pub struct ReplicaMetadata {
     /// Conditions besides those that follow from its status.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<ReplicaCondition>,
-    /// The uid of the object that it stood for before a workload adopted it.
+    /// The object that it stood for until a workload adopted it. The replica keeps the name and uid of that object.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub uid: Option<Uid>,
+    pub origin: Option<OwnerReference>,
     /// See [`crate::resource::ObjectMeta::document`].
     #[serde(skip_serializing_if = "Bytes64::is_empty")]
     pub document: Bytes64,

@@ -70,6 +70,31 @@ pub struct Service {
 }
 
 impl Service {
+    /// Creates a service at its first revision, without networks or ports.
+    #[must_use]
+    pub fn new(id: ServiceId, namespace: Name, name: Name, spec: Arc<ServiceSpec>, now: Timestamp) -> Self {
+        Self {
+            id,
+            namespace,
+            name,
+            spec,
+            revision: 1,
+            networks: SmallMap::default(),
+            ports: Vec::new(),
+            rollout: None,
+            deleting: false,
+            suspension: None,
+            owner: None,
+            job: BoxedOrDefault::default(),
+            certificates: BoxedOrDefault::default(),
+            pull: BoxedOrDefault::default(),
+            quarantine: Text::default(),
+            metadata: BoxedOrDefault::default(),
+            created_at: now,
+            updated_at: now,
+        }
+    }
+
     /// The object part of a message: `service shop/web`.
     #[must_use]
     pub fn object(&self) -> String {

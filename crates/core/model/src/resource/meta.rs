@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{GenericType, Kind};
+use super::map_diff::SingleReplica;
+use super::{GenericType, Kind, LabelSelector};
 use crate::boxed_or_default::static_default;
 use crate::{Bytes64, Name, Timestamp, Uid};
 
@@ -71,6 +72,12 @@ pub struct RecordMeta {
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,
+    /// A service with a selector releases the replicas whose labels stop matching it, and adopts matching ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<LabelSelector>,
+    /// Set if the service stands for a single replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub single_replica: Option<SingleReplica>,
 }
 
 static_default!(RecordMeta);

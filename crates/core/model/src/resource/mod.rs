@@ -5,6 +5,7 @@
 mod data;
 mod frontend;
 mod generic;
+pub(crate) mod map_diff;
 mod meta;
 mod namespace;
 mod network;

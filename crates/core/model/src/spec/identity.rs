@@ -1,10 +1,15 @@
 //! The names under which a replica is known, if they differ from `SERVICE.SLOT`, and the account that it acts as.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::boxed_or_default::static_default;
 use crate::slot::Slot;
 use crate::{NAME_LENGTH_MAX, ReplicaId};
+
+/// The label with the index of a replica of an indexed job.
+pub const LABEL_COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 /// The names and the account of the replicas of a template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +32,12 @@ pub struct Identity {
 static_default!(Identity);
 
 impl Identity {
+    /// Returns whether the successor of a replica has the same name.
+    #[must_use]
+    pub const fn has_stable_names(&self) -> bool {
+        matches!(self.naming, Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)))
+    }
+
     /// Returns the name of a replica, if it has a naming.
     #[must_use]
     pub fn name(&self, replica: ReplicaId, slot: Slot) -> Option<String> {
@@ -73,6 +84,24 @@ impl PodNaming {
             (Self::Generated { prefix } | Self::Ordinal { prefix, .. }, _) => format!("{prefix}-{replica}"),
             (Self::Fixed(name), _) => name.clone(),
         }
+    }
+
+    /// Returns the labels that distinguish a replica with an ordinal from the others of its template; none for any other naming.
+    #[must_use]
+    pub fn ordinal_labels(&self, replica: ReplicaId, slot: Slot, is_job: bool) -> BTreeMap<String, String> {
+        let (Self::Ordinal { .. }, Some(ordinal)) = (self, self.index(slot)) else {
+            return BTreeMap::new();
+        };
+        if is_job {
+            return [(LABEL_COMPLETION_INDEX.to_string(), ordinal.to_string())].into();
+        }
+        BTreeMap::from([
+            (
+                "statefulset.kubernetes.io/pod-name".to_string(),
+                self.pod_name(replica, slot),
+            ),
+            ("apps.kubernetes.io/pod-index".to_string(), ordinal.to_string()),
+        ])
     }
 
     /// Returns the ordinal or completion index of a slot; `None` for that of a node.

@@ -47,7 +47,7 @@ pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use docker_socket::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, is_docker_socket};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use health::{HealthCheck, HealthTest};
-pub use identity::{Identity, PodNaming, pod_uid};
+pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, pod_uid};
 pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};

@@ -66,6 +66,9 @@ pub struct Placement {
 pub struct SharedBudget {
     /// Identifies the budget in its namespace.
     pub name: String,
+    /// The label selector of the replicas that it counts; empty for all replicas of the services that share it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub selector: String,
     /// The number of replicas that must serve; all if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_available: Option<Amount>,

@@ -3,6 +3,8 @@
 //! The node resolves a reference by name: in a variable at each start of a container, and in a file whenever the content changes.
 //! The config or secret need not exist, and a change of it creates no revision. A [`DataMount`](super::DataMount) pins a version instead.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::DataKind;
@@ -37,6 +39,18 @@ pub enum PodField {
     Label(String),
     /// All labels, one per line.
     Labels,
+    /// An annotation.
+    Annotation {
+        /// The key.
+        key: String,
+        /// The value in the template; empty if it has none.
+        initial: String,
+    },
+    /// All annotations, one per line.
+    Annotations {
+        /// Those of the template.
+        initial: BTreeMap<String, String>,
+    },
     /// The node's name.
     NodeName,
     /// The node's address.

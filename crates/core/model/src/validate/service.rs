@@ -151,6 +151,7 @@ fn placement(at: Field<'_>, placement: &Placement) {
     at.key("shared_budgets")
         .list(&placement.shared_budgets, RULES_MAX, |at, budget| {
             at.key("name").length(budget.name.len(), PATH_BYTES_MAX);
+            at.key("selector").length(budget.selector.len(), PATH_BYTES_MAX);
         });
 }
 

@@ -108,7 +108,7 @@ pub(super) fn extract(
     metadata.set_or_omit("annotations", from_string_map(&annotations));
     let mut untracked = Vec::new();
     for owner in metadata.items("ownerReferences") {
-        let tracked = track(write.state(), &native, owner);
+        let tracked = track_owner(write.state(), native.namespace.as_ref(), owner);
         match tracked.filter(|tracked| may_own(super::kind_of(resource), &tracked.kind)) {
             Some(tracked) => native.owners.push(tracked),
             None => {
@@ -155,12 +155,12 @@ fn may_own(dependent: Kind, owner: &OwnerKind) -> bool {
 }
 
 /// Returns the native form of an owner reference; `None` if the owner is a view, in another namespace or from another cluster.
-fn track(state: &State, dependent: &ObjectMeta, owner: &Value) -> Option<OwnerReference> {
+pub(crate) fn track_owner(state: &State, namespace: Option<&Name>, owner: &Value) -> Option<OwnerReference> {
     let uid = uid::parse(owner.text("uid"))?;
     let name = Name::long(owner.text("name")).ok()?;
     let reference = |kind, name| Some(OwnerReference { kind, name, uid });
     if let Some(service) = state.service(ServiceId(uid.0)) {
-        let is_visible = Some(&service.namespace) == dependent.namespace.as_ref();
+        let is_visible = Some(&service.namespace) == namespace;
         return is_visible.then(|| service.owner_reference());
     }
     if state.node(NodeId(uid.0)).is_some() {
@@ -170,7 +170,7 @@ fn track(state: &State, dependent: &ObjectMeta, owner: &Value) -> Option<OwnerRe
     if !state.has_uid(uid) {
         return reference(OwnerKind::Service, name);
     }
-    let namespaces = [dependent.namespace.as_ref().map_or("", Name::as_str), ""];
+    let namespaces = [namespace.map_or("", Name::as_str), ""];
     let kinds = [
         Kind::Generic,
         Kind::Config,

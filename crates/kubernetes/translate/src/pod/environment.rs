@@ -1,18 +1,14 @@
 //! Environment variables and the downward API.
 
-use std::collections::BTreeMap;
-
 use gantry_kube_objects::{FieldError, Json};
 use gantry_model::spec::{
-    ContainerSpec, DataKind, DataReference, EnvFrom, EnvValue, EnvVar, PodField, PodNaming, ValueSource,
+    ContainerSpec, DataKind, DataReference, EnvFrom, EnvValue, EnvVar, LABEL_COMPLETION_INDEX, PodField, PodNaming,
+    ValueSource,
 };
 use serde_json::Value;
 
 use super::container::{limit, request};
 use super::{Translation, amount};
-
-/// The label and annotation of a pod of an indexed Job.
-const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 impl Translation<'_> {
     pub(super) fn environment(&mut self, path: &str, container: &Value, spec: &mut ContainerSpec) {
@@ -63,9 +59,12 @@ impl Translation<'_> {
             true => self.resource_field(selector.at("resourceFieldRef"), container),
             false => self.object_field(selector.text("fieldRef.fieldPath")),
         };
-        if let Some(PodField::Constant(text)) = &field
-            && self.spend(path, text.len()).is_none()
-        {
+        let copied_bytes = match &field {
+            Some(PodField::Constant(text) | PodField::Annotation { initial: text, .. }) => text.len(),
+            Some(PodField::Annotations { initial }) => initial.iter().map(|(key, value)| key.len() + value.len()).sum(),
+            _ => 0,
+        };
+        if self.spend(path, copied_bytes).is_none() {
             return empty;
         }
         field.unwrap_or_else(|| {
@@ -81,14 +80,17 @@ impl Translation<'_> {
         let subscript = |map: &str| path.strip_prefix(map)?.strip_prefix("['")?.strip_suffix("']");
         if let Some(key) = subscript("metadata.labels") {
             return Some(match key {
-                COMPLETION_INDEX => PodField::Index,
+                LABEL_COMPLETION_INDEX => PodField::Index,
                 key => PodField::Label(key.to_string()),
             });
         }
         if let Some(key) = subscript("metadata.annotations") {
             return Some(match key {
-                COMPLETION_INDEX => PodField::Index,
-                key => constant(metadata.at("annotations")[key].as_str().unwrap_or_default()),
+                LABEL_COMPLETION_INDEX => PodField::Index,
+                key => PodField::Annotation {
+                    key: key.to_string(),
+                    initial: metadata.at("annotations")[key].as_str().unwrap_or_default().to_string(),
+                },
             });
         }
         let has_uid = matches!(self.input.naming, PodNaming::Fixed(_)) && metadata.has("uid");
@@ -98,7 +100,9 @@ impl Translation<'_> {
             "metadata.uid" if has_uid => constant(metadata.text("uid")),
             "metadata.uid" => PodField::Uid,
             "metadata.labels" => PodField::Labels,
-            "metadata.annotations" => PodField::Constant(lines(&metadata.string_map("annotations"))),
+            "metadata.annotations" => PodField::Annotations {
+                initial: metadata.string_map("annotations"),
+            },
             "spec.nodeName" | "spec.host" => PodField::NodeName,
             "spec.serviceAccountName" => constant(super::service_account(self.pod)),
             "status.hostIP" | "status.hostIPs" => PodField::HostIp,
@@ -139,10 +143,4 @@ pub(super) fn reference(kind: DataKind, selector: &Value) -> DataReference {
         name: selector.text("name").to_string(),
         optional: selector.is_true("optional"),
     }
-}
-
-/// Formats a map as `key="value"` lines.
-fn lines(entries: &BTreeMap<String, String>) -> String {
-    let line = |(key, value): (&String, &String)| format!("{key}={}", Value::from(value.as_str()));
-    entries.iter().map(line).collect::<Vec<_>>().join("\n")
 }

@@ -149,7 +149,10 @@ fn only_mounted_volumes_are_referenced_and_projections_are_read_only() {
     assert_eq!((mount.target.as_str(), mount.read_only), ("/tls", true));
     let files: Vec<_> = spec.template.projected_files().collect();
     assert_eq!(files[0].mode, 0o400);
-    let annotations = PodField::Constant("a=\"1\"\nb=\"x\\\"y\"".to_string());
+    let initial = [("a", "1"), ("b", "x\"y")].map(|(key, value)| (key.to_string(), value.to_string()));
+    let annotations = PodField::Annotations {
+        initial: initial.into(),
+    };
     assert_eq!(files[1].source, FileSource::Field(annotations));
 }
 

@@ -3,8 +3,9 @@
 
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::ServiceId;
 use gantry_model::object::{Replica, Service};
-use gantry_model::spec::{Amount, ServiceSpec, SharedBudget};
+use gantry_model::spec::{Amount, Mode, ServiceSpec, SharedBudget};
 use gantry_state::{Key, Op, State};
 use serde_json::{Value, json};
 
@@ -13,10 +14,10 @@ use crate::{ObjectKey, Write, document};
 
 const KIND: &str = "PodDisruptionBudget";
 
-/// Sets the shared budgets, which drains and preemption respect.
-pub(super) fn configure(state: &State, namespace: &str, spec: &mut ServiceSpec) {
+/// Sets the shared budgets, which drains and preemption respect: those that select the template, or a replica of `service`.
+pub(super) fn configure(state: &State, namespace: &str, service: Option<ServiceId>, spec: &mut ServiceSpec) {
     let mut budgets = active(state, KIND, namespace);
-    budgets.retain(|budget| selects(budget, spec));
+    budgets.retain(|budget| selects_any(state, &selector(budget), service, spec));
     spec.placement.shared_budgets = budgets.iter().map(to_native).collect();
 }
 
@@ -26,7 +27,12 @@ pub(super) fn limit_updates(spec: &mut ServiceSpec) {
         .autoscale
         .as_ref()
         .map_or_else(|| spec.mode.slots().unwrap_or(0), |autoscale| autoscale.min);
-    let budgets = spec.placement.shared_budgets.iter();
+    // A budget for single replicas does not apply to their successors.
+    let selects_template = |budget: &&SharedBudget| {
+        let selector = LabelSelector::parse(&budget.selector).unwrap_or_default();
+        selector.matches(&spec.template.labels)
+    };
+    let budgets = spec.placement.shared_budgets.iter().filter(selects_template);
     let allowed = budgets.map(|budget| replicas.saturating_sub(budget.required(replicas)));
     spec.placement.max_unavailable = allowed.min().map(Amount::Count);
 }
@@ -34,15 +40,22 @@ pub(super) fn limit_updates(spec: &mut ServiceSpec) {
 pub(super) fn status(state: &State, budget: &Value) -> Value {
     let mut expected = 0_u32;
     let mut healthy = 0_u32;
-    let is_selected =
-        |service: &&Service| !service.deleting && service.spec.cron.is_none() && selects(budget, &service.spec);
+    let selector = selector(budget);
+    let is_selected = |service: &&Service| {
+        !service.deleting
+            && service.spec.cron.is_none()
+            && selects_any(state, &selector, Some(service.id), &service.spec)
+    };
     for service in services(state, budget.text("metadata.namespace")).filter(is_selected) {
         let number = |is_counted: &dyn Fn(&Replica) -> bool| {
             let counted = state.replicas_of(service.id).filter(|replica| is_counted(replica));
+            let counted = counted.filter(|replica| selector.matches(&state.replica_labels(replica)));
             u32::try_from(counted.count()).unwrap_or(u32::MAX)
         };
-        let slots = service.spec.mode.slots().filter(|_| !service.spec.mode.is_job());
-        expected = expected.saturating_add(slots.unwrap_or_else(|| number(&Replica::is_active)));
+        expected = expected.saturating_add(match service.spec.mode {
+            Mode::Replicated { .. } => state.selected_slots(service, &selector),
+            Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => number(&Replica::is_active),
+        });
         healthy = healthy.saturating_add(number(&|replica| is_healthy(state, replica)));
     }
     let desired = to_native(budget).required(expected);
@@ -69,13 +82,14 @@ pub(crate) fn eviction_blocker(write: &mut Write<'_>, replica: &Replica) -> Resu
     let service = state
         .service(replica.service)
         .filter(|service| !service.spec.source.is_empty());
-    let Some(service) = service else {
+    if service.is_none() {
         return Ok(gantry_reconcile::eviction_blocker(&state, replica));
-    };
+    }
+    let labels = state.replica_labels(replica);
     let budgets = active(&state, KIND, replica.namespace.as_str());
     for budget in budgets
         .iter()
-        .filter(|budget| is_healthy(&state, replica) && selects(budget, &service.spec))
+        .filter(|budget| is_healthy(&state, replica) && selector(budget).matches(&labels))
     {
         let key = ObjectKey::of(budget);
         let status = status(&state, budget);
@@ -101,9 +115,15 @@ fn is_healthy(state: &State, replica: &Replica) -> bool {
         && replica.node.is_some_and(|node| state.is_ready(node))
 }
 
-fn selects(budget: &Value, spec: &ServiceSpec) -> bool {
-    let selector = LabelSelector::from_json(budget.at("spec.selector"));
-    !spec.source.is_empty() && selector.is_ok_and(|selector| selector.matches(&spec.template.labels))
+fn selector(budget: &Value) -> LabelSelector {
+    LabelSelector::from_json(budget.at("spec.selector")).unwrap_or(LabelSelector::NOTHING)
+}
+
+/// Whether a selector matches the pod template of `spec`, or an active replica of `service` whose labels differ from its template.
+fn selects_any(state: &State, selector: &LabelSelector, service: Option<ServiceId>, spec: &ServiceSpec) -> bool {
+    let mut relabeled = service.into_iter().flat_map(|id| state.relabeled_replicas_of(id));
+    let is_selected = |replica: &Replica| replica.is_active() && selector.matches(&state.replica_labels(replica));
+    !spec.source.is_empty() && (selector.matches(&spec.template.labels) || relabeled.any(is_selected))
 }
 
 fn to_native(budget: &Value) -> SharedBudget {
@@ -113,6 +133,7 @@ fn to_native(budget: &Value) -> SharedBudget {
     };
     SharedBudget {
         name: budget.text("metadata.name").to_string(),
+        selector: selector(budget).to_string(),
         min_available: amount("spec.minAvailable"),
         max_unavailable: amount("spec.maxUnavailable"),
     }

@@ -125,7 +125,12 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
     if !matches!(spec.mode, Mode::Replicated { .. }) {
         return;
     }
-    budget::configure(write.state(), namespace, spec);
+    let service = appearance::service_of(
+        write.state(),
+        ResourceType::named(kind),
+        &ObjectKey::new(namespace, name),
+    );
+    budget::configure(write.state(), namespace, service.map(|service| service.id), spec);
     if SCALED_KINDS.contains(&kind) {
         autoscaler::configure(write, namespace, (kind, name), spec);
         budget::limit_updates(spec);

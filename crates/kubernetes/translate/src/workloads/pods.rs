@@ -1,10 +1,11 @@
 //! Pods: views of replicas, and submitted pods, each of which owns a service with one replica.
 //!
 //! A generated name ends with the replica's id. The name of a submitted pod or of an ordinal is shared by successive replicas, and
-//! stands for the one that may still run.
+//! stands for the one that may still run. A submitted pod that a workload adopts becomes a view, and keeps its name and uid.
 
 mod encoding;
 pub(super) mod eviction;
+mod metadata;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,8 +15,8 @@ use gantry_kube_objects::{Json, ResourceType, Status, defaults};
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
-use gantry_model::spec::{PodNaming, ServiceSpec, pod_uid};
-use gantry_model::{ServiceId, Timestamp};
+use gantry_model::spec::{LABEL_COMPLETION_INDEX, PodNaming, ServiceSpec, pod_uid};
+use gantry_model::{Name, ServiceId, Timestamp};
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
@@ -47,6 +48,10 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
     {
         return Some(replica);
     }
+    let names = Name::new(namespace).ok().zip(Name::long(pod_name).ok());
+    let adopted = names
+        .into_iter()
+        .flat_map(|(namespace, name)| state.replicas_adopted_as(namespace, name));
     let ordinal = suffix.parse::<u64>().ok();
     let candidates =
         service::named_after(state, namespace, pod_name).chain(service::named_after(state, namespace, prefix));
@@ -59,15 +64,16 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         };
         state.replicas_of(service.id).filter(may_match)
     });
-    state.replica(current(state, replicas.filter(is_named))?.id)
+    state.replica(current(state, replicas.chain(adopted).filter(is_named))?.id)
 }
 
 /// Returns the name of a replica's pod.
 #[must_use]
 pub fn name_of(state: &State, replica: &Replica) -> String {
-    match naming_of(state, replica) {
-        Some(naming) => naming.pod_name(replica.id, replica.slot),
-        None => format!("{}-{}", replica.service_name, replica.id),
+    match (&replica.metadata().origin, naming_of(state, replica)) {
+        (Some(origin), _) => origin.name.to_string(),
+        (None, Some(naming)) => naming.pod_name(replica.id, replica.slot),
+        (None, None) => format!("{}-{}", replica.service_name, replica.id),
     }
 }
 
@@ -80,19 +86,21 @@ pub fn uid_of(replica: &Replica) -> String {
 /// Returns the uid of a replica's pod. A submitted pod has its own.
 #[must_use]
 pub fn uid_in(state: &State, replica: &Replica) -> String {
-    match state.service(replica.service).map(identity) {
-        Some(("Pod", _, own)) => uid::format(own),
+    match (&replica.metadata().origin, state.service(replica.service).map(identity)) {
+        (Some(origin), _) => uid::format(origin.uid),
+        (None, Some(("Pod", _, own))) => uid::format(own),
         _ => uid_of(replica),
     }
 }
 
-/// Returns whether a replica appears as a pod: until it has stopped on request, and after it has ended by itself.
+/// Returns whether a replica appears as a pod: until it has stopped on request and has no finalizers, and after it has ended by itself.
 #[must_use]
 pub fn is_visible(state: &State, replica: &Replica) -> bool {
     let Some(service) = state.service(replica.service) else {
         return false;
     };
     match replica.observed.phase {
+        _ if !replica.metadata().finalizers.is_empty() => true,
         _ if replica.desired > Desired::Run || service.deleting => replica.holds_resources(),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => true,
         Phase::Completed | Phase::Failed | Phase::Rejected => replica.revision == service.revision,
@@ -115,12 +123,13 @@ fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
     }
 }
 
-/// Selects among replicas of one name: the oldest that is alive, preferably on a reachable node, or else the latest.
+/// Selects among replicas of one name: one with finalizers, the oldest that is alive, preferably on a reachable node, or the latest.
 fn current<'a>(state: &State, replicas: impl Iterator<Item = &'a Replica>) -> Option<&'a Replica> {
     replicas.max_by_key(|replica| {
         let is_alive = !replica.observed.phase.is_terminal();
         let is_reachable = is_alive && replica.node.is_none_or(|node| state.is_ready(node));
         (
+            !replica.metadata().finalizers.is_empty(),
             is_reachable,
             is_alive,
             Reverse(is_alive.then_some(replica.created_at)),
@@ -133,6 +142,7 @@ fn entry_of(state: &State, resource: &ResourceType, replica: &Replica) -> Entry 
     let namespace = replica.namespace.as_str();
     let name = name_of(state, replica);
     match naming_of(state, replica) {
+        _ if replica.metadata().origin.is_some() => entry(resource, namespace, name),
         Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)) => entry(resource, namespace, name),
         Some(PodNaming::Generated { .. }) | None => Entry {
             key: ObjectKey::new(namespace, name),
@@ -187,7 +197,8 @@ impl Handler for Pods {
         match &entry.source {
             Key::Resource(key) => state.resource(key).map(|stored| &stored.metadata.labels),
             Key::Replica(id) => {
-                let spec = spec_of(state, state.replica(*id)?)?;
+                let replica = state.replica(*id).filter(|replica| !replica.is_relabeled())?;
+                let spec = spec_of(state, replica)?;
                 (!spec.source.is_empty()).then_some(&spec.template.labels)
             }
             _ => None,
@@ -229,23 +240,27 @@ impl Handler for Pods {
         new: &Value,
     ) -> Result<(), Status> {
         let key = ObjectKey::of(new);
-        if let Some(old) = old {
-            if document::stored(write.state(), resource, &key).is_none() {
-                let why =
-                    "a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
-                return Err(Status::forbidden(resource, &key.name, why));
+        let is_stored = old.is_none() || document::stored(write.state(), resource, &key).is_some();
+        let is_changed = |path| old.is_some_and(|old| old.at(path) != new.at(path));
+        if is_stored {
+            if is_changed("spec.tolerations") {
+                write.warn("spec.tolerations: the scheduler keeps using the values that the pod was created with");
             }
-            for path in ["metadata.labels", "spec.tolerations"]
-                .into_iter()
-                .filter(|path| old.at(path) != new.at(path))
-            {
-                write.warn(format!(
-                    "{path}: Services, NetworkPolicies and the scheduler keep using the values that the pod was created with"
-                ));
-            }
+            put_document(write, resource, "", new)?;
+            service::put(write, resource, new)?;
+        } else if is_changed("spec") {
+            let why = "the spec of a pod that was not submitted itself cannot be changed in Gantry: change its template instead";
+            return Err(Status::forbidden(resource, &key.name, why));
         }
-        put_document(write, resource, subresource, new)?;
-        service::put(write, resource, new)
+        let Some(old) = old else { return Ok(()) };
+        let update = metadata::Update {
+            resource,
+            old,
+            new,
+            is_stored,
+            is_status: subresource == "status",
+        };
+        update.apply(write)
     }
 
     fn delete(
@@ -306,6 +321,8 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     }
     let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
     object.value.set("status", status);
+    metadata::show_conditions(&mut object.value, replica);
+    object.written = object.written.max(replica.metadata().version);
     if let Some(why) = eviction::explain_unreachable(state, replica) {
         object.value.set("status.message", why);
     }
@@ -338,9 +355,8 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
         pod.set("metadata.deletionTimestamp", format_time(due.0));
         pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);
     }
-    if let Some(naming @ PodNaming::Ordinal { .. }) = naming_of(state, replica) {
-        add_ordinal(&mut pod, spec, name, naming.index(replica.slot).unwrap_or(0));
-    }
+    add_ordinal(&mut pod, state, replica, name);
+    metadata::show(&mut pod, replica);
     let object = Object {
         value: pod,
         version: 0,
@@ -388,27 +404,16 @@ fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, St
     }
 }
 
-/// Adds what distinguishes a pod of a StatefulSet or of an indexed Job.
-fn add_ordinal(pod: &mut Value, spec: &ServiceSpec, name: &str, ordinal: u64) {
-    pod.set_default("spec.hostname", name);
-    if spec.mode.is_job() {
-        for path in ["metadata.labels", "metadata.annotations"] {
-            set_entry(
-                pod,
-                path,
-                "batch.kubernetes.io/job-completion-index",
-                ordinal.to_string(),
-            );
-        }
+/// Adds what distinguishes a pod of a StatefulSet or of an indexed Job, besides the labels that its replica has.
+fn add_ordinal(pod: &mut Value, state: &State, replica: &Replica, name: &str) {
+    let Some(naming @ PodNaming::Ordinal { .. }) = naming_of(state, replica) else {
         return;
+    };
+    pod.set_default("spec.hostname", name);
+    if spec_of(state, replica).is_some_and(|spec| spec.mode.is_job()) {
+        let index = naming.index(replica.slot).unwrap_or(0);
+        return set_entry(pod, "metadata.annotations", LABEL_COMPLETION_INDEX, index.to_string());
     }
-    set_entry(pod, "metadata.labels", "statefulset.kubernetes.io/pod-name", name);
-    set_entry(
-        pod,
-        "metadata.labels",
-        "apps.kubernetes.io/pod-index",
-        ordinal.to_string(),
-    );
     // A mount without a volume is that of a claim template.
     let mut volumes = pod.items("spec.volumes").to_vec();
     let containers = pod

@@ -1,17 +1,17 @@
 //! Writes and deletes the service of a workload.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_leader::admission::{self, Decision, DeleteScope, suspend};
+use gantry_leader::admission::{self, Decision, DeleteScope, owners, suspend};
 use gantry_model::limits::truncate;
-use gantry_model::object::{Service, Suspension};
-use gantry_model::resource::Resource;
+use gantry_model::object::{MapDiff, Service, SingleReplica, Suspension};
+use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, Name};
 use gantry_state::State;
 use serde_json::Value;
 
 use super::spec::{self, Workload};
-use super::{is_orphan, service_of};
+use super::{is_orphan, service_of, template};
 use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
 
 /// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
@@ -55,7 +55,17 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     }
     let application = admission::application_of(write.state(), namespace, &name, &spec);
     let owner = document::as_owner(stored);
-    let decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);
+    let mut decision = admission::apply_workload(write.state(), write.env, &application, &owner, write.server_ports);
+    if let Ok(decision) = &mut decision {
+        owners::edit_metadata(
+            write.state(),
+            (namespace, &name),
+            &mut decision.transaction,
+            |service| {
+                set_selection(service, resource, object);
+            },
+        );
+    }
     add(write, resource, &key.name, decision)?;
     let is_stopped = existing.is_some_and(|service| service.suspension == Some(Suspension::Stopped));
     if resource.kind == "Job" && spec::is_suspended(object) != is_stopped {
@@ -64,6 +74,29 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
         add(write, resource, &key.name, decision)?;
     }
     Ok(())
+}
+
+/// Gives a service the selector of its workload, or the current labels and annotations of its pod.
+fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value) {
+    match resource.kind.as_str() {
+        "Pod" => {
+            let template = template::of_spec(&service.spec).unwrap_or_default();
+            let annotations = template.string_map("metadata.annotations");
+            let single = SingleReplica {
+                labels: MapDiff::between(&service.spec.template.labels, &object.string_map("metadata.labels")),
+                annotations: MapDiff::between(&annotations, &object.string_map("metadata.annotations")),
+                // An adoption deletes the document, which holds these.
+                is_adoptable: object.items("metadata.ownerReferences").is_empty()
+                    && object.items("metadata.finalizers").is_empty(),
+            };
+            service.metadata.single_replica = Some(single);
+        }
+        "CronJob" => {}
+        "ReplicationController" => {
+            service.metadata.selector = Some(LabelSelector::from_map(&object.string_map("spec.selector")));
+        }
+        _ => service.metadata.selector = LabelSelector::from_json(object.at("spec.selector")).ok(),
+    }
 }
 
 /// Sets the replica count of a service to that of `object`.

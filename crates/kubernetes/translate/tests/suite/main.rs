@@ -15,6 +15,7 @@ mod jobs;
 mod namespaces;
 mod node_failures;
 mod placement;
+mod pod_metadata;
 mod quotas;
 mod safety;
 mod slices;

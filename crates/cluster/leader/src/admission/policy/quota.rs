@@ -370,9 +370,13 @@ impl Quantity {
 /// Returns the size that the projected volumes of a replica can reach, since a config or secret can grow without a write of the service.
 /// The node enforces the maximum. Credentials and short fields are not counted.
 fn projected_bytes(template: &ReplicaTemplate) -> u64 {
-    let large = template
-        .projected_files()
-        .filter(|file| file.source.reference().is_some() || matches!(file.source, FileSource::Field(PodField::Labels)));
+    let large = template.projected_files().filter(|file| {
+        file.source.reference().is_some()
+            || matches!(
+                file.source,
+                FileSource::Field(PodField::Labels | PodField::Annotation { .. } | PodField::Annotations { .. })
+            )
+    });
     (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64
 }
 

@@ -27,6 +27,10 @@ pub(super) fn encoder(state: &State) -> Encoder<'_> {
     Box::new(move |entry| {
         let Key::Replica(id) = entry.source else { return None };
         let replica = state.replica(id).filter(|replica| is_visible(state, replica))?;
+        // Its own metadata would replace some of the shared fields.
+        if !replica.extra.is_default() {
+            return None;
+        }
         let shared = revisions.entry((replica.service, replica.revision));
         let shared = shared.or_insert_with(|| Shared::of(state, replica)).as_ref()?;
         let json = shared.merge(&view(state, replica, &entry.key.name, Value::Null)?.versioned())?;

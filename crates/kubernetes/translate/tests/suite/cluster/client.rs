@@ -16,6 +16,11 @@ use super::Cluster;
 impl Cluster {
     /// Applies YAML as a strategic merge patch to an object, or to a [`minimal`] one if it does not exist.
     pub fn try_apply(&mut self, object: &str, yaml: &str) -> Result<(), Status> {
+        self.try_patch(object, "", yaml)
+    }
+
+    /// Like [`Self::try_apply`], for a subresource.
+    pub fn try_patch(&mut self, object: &str, subresource: &str, yaml: &str) -> Result<(), Status> {
         let (resource, key) = locate(object);
         let schemas = Schemas::of(resource);
         let old = self.find(object);
@@ -25,13 +30,13 @@ impl Cluster {
         let mut new = patch::strategic(schemas.root(), &base, &decode::yaml(yaml.as_bytes())?.value)?;
         assert_eq!(normalize(schemas.root(), &mut new)?, [""; 0], "unknown fields");
         defaults::apply(resource, &mut new);
-        strategy::prepare(resource, "", old.as_ref(), &mut new);
-        let errors = validate::validate(resource, "", old.as_ref(), &new);
+        strategy::prepare(resource, subresource, old.as_ref(), &mut new);
+        let errors = validate::validate(resource, subresource, old.as_ref(), &new);
         if !errors.is_empty() {
             return Err(Status::invalid(resource, &key.name, &errors));
         }
         self.write(object, |write| {
-            operations::put(write, resource, "", old.as_ref(), &new).map(drop)
+            operations::put(write, resource, subresource, old.as_ref(), &new).map(drop)
         })
     }
 

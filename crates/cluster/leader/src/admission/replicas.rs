@@ -1,0 +1,143 @@
+//! Writes of a replica's metadata, for both APIs.
+//!
+//! **Invariant:** a write conflicts only with other writes of that metadata, never with a status report or the scheduler.
+//! Out of scope: who may write (`gantry-auth`), and adoption (`gantry-reconcile`).
+
+use std::collections::BTreeSet;
+
+use gantry_env::{Env, FreshIds};
+use gantry_model::limits::REPLICA_METADATA_BYTES_MAX;
+use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica};
+use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, ErrorCode};
+use gantry_reconcile::{release, release_obstacle};
+use gantry_state::{Key, Op, Precondition, State, Transaction};
+
+use super::{Decision, owners, unchanged};
+
+/// Replaces the metadata of a replica. `requested.version` is the version that the caller has read. `has_controller` is whether
+/// the caller has given the replica a controller of its own, so that no workload adopts it.
+///
+/// A service with a selector releases the replica in the same transaction if its labels stop matching.
+///
+/// # Errors
+/// Fails if the metadata is invalid, too large or outdated, or the cluster has no room for the successor of a released replica.
+pub fn set_metadata(
+    state: &State,
+    env: &dyn Env,
+    replica: &Replica,
+    mut requested: ReplicaMetadata,
+    has_controller: bool,
+) -> Result<Decision, ApiError> {
+    let service = state.service(replica.service);
+    let Some((service, revision)) = service.zip(state.revision_of(replica.service, replica.revision)) else {
+        return Err(ApiError::new(ErrorCode::NotFound, replica.object(), "not found"));
+    };
+    let stored = replica.metadata();
+    requested.origin.clone_from(&stored.origin);
+    check(state, replica, &revision.spec, &requested)?;
+    let mut decision = Decision::from(Transaction::new(env.now(), Vec::new()));
+    let single = SingleReplica {
+        labels: requested.labels.clone(),
+        annotations: requested.annotations.clone(),
+        is_adoptable: !has_controller,
+    };
+    if requested != *stored {
+        decision.transaction.require.push(Precondition::MetadataUnchanged {
+            replica: replica.id,
+            version: stored.version,
+        });
+        decision.transaction.ops.push(Op::SetMetadata {
+            replica: replica.id,
+            metadata: Box::new(requested),
+        });
+    }
+    if is_released(service) && replica.is_active() && replica.revision == service.revision {
+        let name = (&service.namespace, &service.name);
+        owners::edit_metadata(state, name, &mut decision.transaction, |service| {
+            service.metadata.single_replica = Some(single);
+        });
+    } else if single.labels != stored.labels && replica.is_active() && !service.deleting {
+        release_unless_selected(state, env, replica, (service, &revision.spec), single, &mut decision)?;
+    }
+    Ok(decision)
+}
+
+/// Whether the service is that of a released replica. The labels of any other single replica are those of its stored object.
+#[must_use]
+pub fn is_released(service: &Service) -> bool {
+    service.metadata.single_replica.is_some() && service.kubernetes_owner().is_none()
+}
+
+fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &ReplicaMetadata) -> Result<(), ApiError> {
+    let object = replica.object();
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::Invalid, object.as_str(), reason));
+    if requested.version != replica.metadata().version {
+        let error = ApiError::new(ErrorCode::Conflict, object.as_str(), "was modified since it was read");
+        return Err(error.hint("read it again and retry"));
+    }
+    let bytes = rmp_serde::to_vec_named(requested).map_or(usize::MAX, |encoded| encoded.len());
+    if bytes > REPLICA_METADATA_BYTES_MAX {
+        return invalid(format!(
+            "metadata: has {bytes} bytes besides its template; the limit is {REPLICA_METADATA_BYTES_MAX}"
+        ));
+    }
+    if requested.labels.set.contains_key(LABEL_SERVICE) || requested.labels.removed.contains(LABEL_SERVICE) {
+        return invalid(format!(
+            "metadata.labels: {LABEL_SERVICE} is the name of its service, and cannot be changed"
+        ));
+    }
+    let mut kinds = BTreeSet::new();
+    let mut conditions = requested.conditions.iter();
+    if let Some(condition) = conditions.find(|condition| condition.kind.is_empty() || !kinds.insert(&condition.kind)) {
+        return invalid(format!(
+            "conditions: the type {:?} is empty or not unique",
+            condition.kind
+        ));
+    }
+    let mut updated = replica.clone();
+    updated.extra.metadata.clone_from(requested);
+    // Annotations have only the limit above, since those of Kubernetes may be larger than native ones.
+    let [before, after] = [replica, &updated].map(|version| ObjectMeta {
+        annotations: Default::default(),
+        ..version.object_meta(&spec.template.labels)
+    });
+    after
+        .validate()
+        .map_err(|violations| violations.into_error(object.as_str()))?;
+    owners::check(state, &object, Some(&before), &after)
+}
+
+/// Adds the release of a replica whose new labels do not match the selector of its service, or a warning if it has to stay.
+fn release_unless_selected(
+    state: &State,
+    env: &dyn Env,
+    replica: &Replica,
+    (service, spec): (&Service, &ServiceSpec),
+    single: SingleReplica,
+    decision: &mut Decision,
+) -> Result<(), ApiError> {
+    let labels = single.labels.apply(&spec.template.labels);
+    let mut selector = service.metadata.selector.iter();
+    if selector.all(|selector| selector.matches(&labels)) {
+        return Ok(());
+    }
+    if let Some(obstacle) = release_obstacle(service, spec) {
+        let warning = format!("the labels no longer match the selector, but the replica is not released: {obstacle}");
+        decision.warn(&service.name, warning);
+        return Ok(());
+    }
+    if state.counts().replicas_available() == 0 {
+        let reason = "cannot be released, because the cluster has no room for its successor";
+        let error = ApiError::new(ErrorCode::Exhausted, replica.object(), reason);
+        return Err(error.hint("scale in or delete a service first"));
+    }
+    let transaction = &mut decision.transaction;
+    // A replica that starts to drain meanwhile must not be replaced by a service of its own.
+    let read = [Key::Service(service.id), Key::Replica(replica.id)];
+    transaction.require.extend(read.map(|key| unchanged(state, key)));
+    let ops = release(replica, (service, spec), single, env.service_id(), env.now());
+    transaction.ops.extend(ops);
+    Ok(())
+}

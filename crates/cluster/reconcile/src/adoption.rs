@@ -1,0 +1,287 @@
+//! Moves replicas between a service with a selector and services of their own.
+//!
+//! Admission releases a replica in the write that relabels it, so that quotas apply to its successor. The reconciler adopts replicas.
+//!
+//! **Invariant:** a replica keeps its template, so its containers and connections are not touched.
+//! **Invariant:** a replica stays in its slot if that is what keeps it from running twice, or what locates its data.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use gantry_model::event::EventKind;
+use gantry_model::limits::truncate;
+use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, SingleReplica, Slot};
+use gantry_model::phase::Phase;
+use gantry_model::resource::RecordMeta;
+use gantry_model::spec::{
+    Constraint, ConstraintKey, ConstraintOp, EndpointMode, LocalKind, Mode, PortMode, Replacement, ServiceSpec,
+    VOLUME_SLOT,
+};
+use gantry_model::{Name, ServiceId, Timestamp};
+use gantry_state::{Key, NewEvent, Object, Op, Precondition, State};
+
+use crate::builder::PlanBuilder;
+
+/// Length of the part of a service's name that the service of a released replica keeps, before a hyphen and an id of 13 characters.
+const STEM_LENGTH_MAX: usize = 48;
+
+/// Returns why a replica of the workload with this spec must stay in its slot, if it must.
+#[must_use]
+pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'static str> {
+    if workload.spec.template.identity.has_stable_names() {
+        Some("its successor would have the same name")
+    } else if workload.spec.is_single_writer() {
+        Some("its successor would write to the same volume")
+    } else {
+        let namespace = &workload.namespace;
+        transfer_obstacle(namespace, &workload.spec).or_else(|| transfer_obstacle(namespace, spec))
+    }
+}
+
+/// Returns why a replica can be neither released nor adopted.
+fn transfer_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static str> {
+    let belongs_to_slot = |(kind, name): (LocalKind, String)| match kind {
+        LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes,
+        LocalKind::Bind => spec.is_pinned(),
+        LocalKind::Named | LocalKind::Memory => name.contains(VOLUME_SLOT),
+    };
+    if spec.stateful.is_some() {
+        Some("its slot must not run twice")
+    } else if spec.has_writable_copies() || spec.local_data(namespace).any(belongs_to_slot) {
+        Some("its data belongs to its slot")
+    } else if spec.ports.iter().any(|port| port.mode == PortMode::Host) {
+        Some("its successor would need its host ports")
+    } else {
+        None
+    }
+}
+
+/// Returns the operations that move a replica of `source` to a new service with the given id. `spec` is that of its revision.
+#[must_use]
+pub fn release(
+    replica: &Replica,
+    (source, spec): (&Service, &ServiceSpec),
+    single: SingleReplica,
+    id: ServiceId,
+    now: Timestamp,
+) -> Vec<Op> {
+    let name = format!("{}-{id}", truncate(source.name.as_str(), STEM_LENGTH_MAX));
+    let name = Name::new(name).expect("a prefix of a name and an id are a name");
+    let spec = Arc::new(released_spec(spec, replica.slot));
+    let without_frontend = |network: &ServiceNetwork| ServiceNetwork {
+        vip: None,
+        vip_ipv6: None,
+        names: Vec::new(),
+        ..network.clone()
+    };
+    let networks = source.networks.iter();
+    let networks = networks.map(|(name, network)| (name.clone(), without_frontend(network)));
+    let metadata = RecordMeta {
+        single_replica: Some(single),
+        ..RecordMeta::default()
+    };
+    let revision = RevisionRecord {
+        service: id,
+        number: 1,
+        spec: spec.clone(),
+        created_at: now,
+        cause: format!("released by {}", source.name),
+    };
+    let message = format!(
+        "replica {} no longer matches the selector, and is now service {name}",
+        replica.id
+    );
+    let service = Service {
+        networks: networks.collect(),
+        metadata: metadata.into(),
+        ..Service::new(id, source.namespace.clone(), name, spec, now)
+    };
+    let slot = match replica.slot {
+        Slot::Index(_) => Slot::Index(1),
+        Slot::Node(_) => replica.slot,
+    };
+    vec![
+        Op::put(Object::Revision(revision)),
+        Op::put(service),
+        Op::Transfer {
+            replica: replica.id,
+            service: id,
+            slot,
+            revision: 1,
+        },
+        Op::Record(NewEvent::new(source.reference(), EventKind::Released, message)),
+    ]
+}
+
+/// Returns a spec with the same template, one slot, and none of the settings that concern a whole workload.
+fn released_spec(spec: &ServiceSpec, slot: Slot) -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        endpoint_mode: EndpointMode::None,
+        ports: Vec::new(),
+        ingress: Vec::new(),
+        depends_on: Default::default(),
+        autoscale: None,
+        ..spec.clone()
+    };
+    spec.job.ttl = None;
+    spec.placement.max_unavailable = None;
+    spec.placement.shared_budgets.clear();
+    match slot {
+        Slot::Node(node) => spec.placement.constraints.push(Constraint {
+            key: ConstraintKey::NodeId,
+            op: ConstraintOp::Equal,
+            value: node.to_string(),
+        }),
+        Slot::Index(_) if spec.mode.is_job() => {
+            spec.mode = Mode::ReplicatedJob {
+                completions: 1,
+                parallelism: 1,
+            };
+        }
+        Slot::Index(_) => spec.mode = Mode::Replicated { replicas: 1 },
+    }
+    spec
+}
+
+/// Returns the service that is about to adopt the single replica of `source`. Both of their plans ask this, so they agree.
+#[must_use]
+pub fn adopter<'a>(state: &'a State, source: &Service) -> Option<&'a Service> {
+    let replica = adoptable_replica(state, source)?;
+    let mut workloads = state.selecting_services(&source.namespace);
+    workloads.find(|workload| accepts(state, workload, source, replica))
+}
+
+/// Returns the replica of a service that stands for one, unless it is being replaced.
+fn adoptable_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Replica> {
+    let single = source.metadata.single_replica.as_ref()?;
+    if !single.is_adoptable || source.deleting || source.suspension.is_some() {
+        return None;
+    }
+    let replicas = state.replicas_of(source.id);
+    let mut live = replicas.filter(|replica| replica.is_active() || replica.holds_resources());
+    let replica = live.next().filter(|_| live.next().is_none())?;
+    let is_settled = replica.revision == source.revision && replica.metadata().labels == single.labels;
+    (replica.is_active() && is_settled).then_some(replica)
+}
+
+fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replica) -> bool {
+    let mut selector = workload.metadata.selector.iter();
+    let is_running = workload.suspension.is_none() && workload.job.ended.is_none() && workload.quarantine.is_empty();
+    is_running
+        && selector.any(|selector| selector.matches(&state.replica_labels(replica)))
+        && release_obstacle(workload, &source.spec).is_none()
+        && (same_revision(state, workload, source).is_some() || accepts_any_template(&workload.spec, &source.spec))
+}
+
+/// Returns the revision of the workload that has the template of `source`, preferably the current one.
+fn same_revision(state: &State, workload: &Service, source: &Service) -> Option<u32> {
+    let revisions = state.revisions_of(workload.id);
+    let same = revisions.filter(|revision| !revision.spec.replaces_replicas(&source.spec));
+    let numbers = same.map(|revision| revision.number);
+    numbers.max_by_key(|number| *number == workload.revision)
+}
+
+/// Whether a workload only counts its replicas, as a ReplicaSet does. Any other would replace a replica of another template at once.
+fn accepts_any_template(workload: &ServiceSpec, source: &ServiceSpec) -> bool {
+    let is_replicated = |spec: &ServiceSpec| matches!(spec.mode, Mode::Replicated { .. });
+    let replacement = workload.update.limits.map(|limits| limits.replacement);
+    is_replicated(workload) && is_replicated(source) && replacement == Some(Replacement::OnDelete)
+}
+
+/// Plans the adoptions that involve the service. Returns whether there are any; the next plan then fills its slots.
+pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
+    let state = builder.view.state;
+    let workload = builder.service;
+    if workload.metadata.selector.is_none() {
+        return adopter(state, workload).is_some();
+    }
+    let adopted = state.adoptable_services(&workload.namespace).filter_map(|source| {
+        let replica = adoptable_replica(state, source).filter(|replica| accepts(state, workload, source, replica))?;
+        (adopter(state, source)?.id == workload.id).then_some((source, replica))
+    });
+    let adopted: Vec<(&Service, &Replica)> = adopted.collect();
+    if adopted.is_empty() {
+        return false;
+    }
+    builder.require_unchanged_service();
+    let is_filled = |replica: &&Replica| {
+        replica.is_active() || replica.holds_resources() || replica.observed.phase == Phase::Completed
+    };
+    let mut filled: BTreeSet<Slot> = builder
+        .replicas()
+        .filter(is_filled)
+        .map(|replica| replica.slot)
+        .collect();
+    let mut last_revision = state
+        .revisions_of(workload.id)
+        .last()
+        .map_or(0, |revision| revision.number);
+    for (source, replica) in adopted {
+        // A replica beyond the desired count is then scaled in.
+        let free = (1..=u32::MAX).map(Slot::Index).find(|slot| !filled.contains(slot));
+        let slot = free.filter(|_| replica.slot.index().is_some()).unwrap_or(replica.slot);
+        filled.insert(slot);
+        let revision = same_revision(state, workload, source).unwrap_or_else(|| {
+            last_revision += 1;
+            builder.push(Op::put(Object::Revision(RevisionRecord {
+                service: workload.id,
+                number: last_revision,
+                spec: source.spec.clone(),
+                created_at: builder.view.now,
+                cause: format!("adoption of {}", source.name),
+            })));
+            last_revision
+        });
+        dissolve(builder, source, replica);
+        builder.push(Op::Transfer {
+            replica: replica.id,
+            service: workload.id,
+            slot,
+            revision,
+        });
+        let message = format!("replica {} of {} matches the selector", replica.id, source.name);
+        builder.record(EventKind::Adopted, message);
+    }
+    true
+}
+
+/// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name and uid of that.
+fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) {
+    let state = builder.view.state;
+    for key in [Key::Service(source.id), Key::Replica(replica.id)] {
+        let modified = state.modified(&key);
+        builder.require(Precondition::Unchanged { key, modified });
+    }
+    if let Some(key) = source.kubernetes_owner_key() {
+        builder.push(Op::Delete(Key::Resource(key)));
+        let mut metadata = Box::new(replica.metadata().clone());
+        metadata.origin = source.kubernetes_owner().cloned();
+        let replica = replica.id;
+        builder.push(Op::SetMetadata { replica, metadata });
+    }
+    let mut source = source.clone();
+    source.deleting = true;
+    source.metadata.owners.clear();
+    builder.push(Op::put(source));
+}
+
+/// Gives the current replicas of a service that stands for one the labels and annotations that were written before they existed.
+pub(crate) fn sync_metadata(builder: &mut PlanBuilder<'_>) {
+    let service = builder.service;
+    let Some(single) = &service.metadata.single_replica else {
+        return;
+    };
+    for replica in builder.replicas().filter(|replica| replica.is_active()) {
+        let own = replica.metadata();
+        if replica.revision == service.revision
+            && (own.labels != single.labels || own.annotations != single.annotations)
+        {
+            let mut metadata = Box::new(own.clone());
+            metadata.labels.clone_from(&single.labels);
+            metadata.annotations.clone_from(&single.annotations);
+            builder.require_unchanged_metadata(replica);
+            let replica = replica.id;
+            builder.push(Op::SetMetadata { replica, metadata });
+        }
+    }
+}

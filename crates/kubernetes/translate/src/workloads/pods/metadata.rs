@@ -1,0 +1,186 @@
+//! Shows and writes the metadata and conditions that the replica of a pod has of its own.
+
+use std::collections::BTreeSet;
+
+use gantry_kube_objects::json::{format_time, from_string_map, parse_time};
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_leader::admission::replicas;
+use gantry_model::object::{MapDiff, Replica, ReplicaCondition, ReplicaMetadata};
+use gantry_model::{Bytes64, Timestamp};
+use gantry_state::State;
+use serde_json::{Value, json};
+
+use super::{add_ordinal, prototype_of, replica_named, spec_of};
+use crate::{ObjectKey, Write, document, status_of};
+
+/// The conditions that follow from the status of a replica.
+const COMPUTED_CONDITIONS: [&str; 5] = [
+    "PodScheduled",
+    "PodReadyToStartContainers",
+    "Initialized",
+    "ContainersReady",
+    "Ready",
+];
+
+/// Adds the metadata of a replica to a pod that has that of its template.
+pub(super) fn show(pod: &mut Value, replica: &Replica) {
+    if replica.extra.is_default() {
+        return;
+    }
+    let own = replica.metadata();
+    let metadata = pod.at_mut("metadata");
+    for (field, diff) in [("labels", &own.labels), ("annotations", &own.annotations)] {
+        let template = metadata.string_map(field);
+        metadata.set_or_omit(field, from_string_map(&diff.apply(&template)));
+    }
+    metadata.set_or_omit("finalizers", own.finalizers.clone());
+    let document: Value = serde_json::from_slice(&own.document.0).unwrap_or_default();
+    metadata.set_or_omit("managedFields", document.at("managedFields").clone());
+    let owners = [metadata.items("ownerReferences"), document.items("ownerReferences")].concat();
+    metadata.set_or_omit("ownerReferences", owners);
+}
+
+/// Adds the conditions that clients have written to a pod that has its computed status.
+pub(super) fn show_conditions(pod: &mut Value, replica: &Replica) {
+    let own = &replica.metadata().conditions;
+    if own.is_empty() {
+        return;
+    }
+    let mut conditions = pod.items("status.conditions").to_vec();
+    for condition in own
+        .iter()
+        .filter(|condition| !COMPUTED_CONDITIONS.contains(&condition.kind.as_str()))
+    {
+        let status = match condition.status {
+            Some(true) => "True",
+            Some(false) => "False",
+            None => "Unknown",
+        };
+        let since = condition.since.map(|since| format_time(since.0));
+        let mut shown =
+            json!({"type": condition.kind, "status": status, "lastProbeTime": null, "lastTransitionTime": since});
+        shown.set_or_omit("reason", condition.reason.as_str());
+        shown.set_or_omit("message", condition.message.as_str());
+        conditions.push(shown);
+    }
+    pod.set("status.conditions", conditions);
+}
+
+/// A valid update of a pod.
+pub(super) struct Update<'a> {
+    pub(super) resource: &'a ResourceType,
+    pub(super) old: &'a Value,
+    pub(super) new: &'a Value,
+    /// The pod was submitted, so its document and its service have been written already.
+    pub(super) is_stored: bool,
+    /// It is an update of the `status` subresource.
+    pub(super) is_status: bool,
+}
+
+impl Update<'_> {
+    /// Writes the metadata of the pod's replica.
+    pub(super) fn apply(&self, write: &mut Write<'_>) -> Result<(), Status> {
+        let state = write.state().clone();
+        let key = ObjectKey::of(self.new);
+        let Some(replica) = replica_named(&state, &key.namespace, &key.name) else {
+            if self.is_status && !self.new.has("metadata.deletionTimestamp") {
+                return Err(Status::new(503, "ServiceUnavailable", "the pod has no status yet"));
+            }
+            return Ok(());
+        };
+        let mut requested = replica.metadata().clone();
+        let mut has_controller = false;
+        if self.is_stored {
+            let service = state.service(replica.service);
+            let current = service.filter(|service| service.revision == replica.revision);
+            if let Some(single) = current.and_then(|service| service.metadata.single_replica.as_ref()) {
+                requested.labels.clone_from(&single.labels);
+                requested.annotations.clone_from(&single.annotations);
+            }
+        } else {
+            has_controller = self.read_metadata(&state, replica, &mut requested)?;
+        }
+        if self.is_status {
+            requested.conditions = self.read_conditions(write);
+        }
+        let decision = replicas::set_metadata(&state, write.env, replica, requested, has_controller);
+        write.add_decision(decision.map_err(|error| status_of(self.resource, &key.name, &error))?)?;
+        if self.old.at("metadata.labels") != self.new.at("metadata.labels") {
+            crate::policy::reconfigure(write, replica.service)?;
+        }
+        Ok(())
+    }
+
+    /// Sets how a pod that is not stored differs from its template. Returns whether it has a controller of its own.
+    fn read_metadata(&self, state: &State, replica: &Replica, own: &mut ReplicaMetadata) -> Result<bool, Status> {
+        let name = self.new.text("metadata.name");
+        let source = state.service(replica.service).zip(spec_of(state, replica));
+        let (service, spec) = source.ok_or_else(|| Status::not_found(self.resource, name))?;
+        let mut template = prototype_of(service, spec);
+        add_ordinal(&mut template, state, replica, name);
+        let diff = |path| MapDiff::between(&template.string_map(path), &self.new.string_map(path));
+        own.labels = diff("metadata.labels");
+        own.annotations = diff("metadata.annotations");
+        own.finalizers = self.new.strings("metadata.finalizers");
+
+        // The selector decides whether the workload controls the pod, so the reference to it is not stored.
+        let workload = template.items("metadata.ownerReferences").first();
+        let mut owners = self.new.items("metadata.ownerReferences").to_vec();
+        owners.retain(|owner| workload.is_none_or(|workload| workload.at("uid") != owner.at("uid")));
+        let has_controller = owners.iter().any(|owner| owner.is_true("controller"));
+        if has_controller && workload.is_some() {
+            let why = "its workload still controls it: first change its labels so that the selector does not match";
+            return Err(Status::forbidden(self.resource, name, why));
+        }
+        let track = |owner| document::track_owner(state, Some(&replica.namespace), owner);
+        own.owners = owners.iter().filter_map(track).collect();
+        let mut document = Value::Null;
+        for (field, value) in [
+            ("ownerReferences", owners),
+            ("managedFields", self.new.items("metadata.managedFields").to_vec()),
+        ] {
+            if !value.is_empty() {
+                document[field] = value.into();
+            }
+        }
+        own.document = match document {
+            Value::Null => Bytes64::default(),
+            document => Bytes64(document.to_string().into_bytes()),
+        };
+        Ok(has_controller)
+    }
+
+    /// Returns the conditions that are not computed, and warns of other changes of the status.
+    fn read_conditions(&self, write: &mut Write<'_>) -> Vec<ReplicaCondition> {
+        let is_computed = |condition: &Value| COMPUTED_CONDITIONS.contains(&condition.text("type"));
+        let [old, new] = [self.old, self.new].map(|pod| {
+            let conditions = pod
+                .items("status.conditions")
+                .iter()
+                .filter(|condition| is_computed(condition));
+            let statuses = conditions.map(|condition| (condition.text("type"), condition.text("status")));
+            (pod.text("status.phase"), statuses.collect::<BTreeSet<_>>())
+        });
+        if old != new {
+            write.warn(
+                "status: Gantry computes the phase and the standard conditions, so only other conditions are stored",
+            );
+        }
+        let conditions = self.new.items("status.conditions").iter();
+        let read = |condition: &Value| ReplicaCondition {
+            kind: condition.text("type").to_string(),
+            status: match condition.text("status") {
+                "True" => Some(true),
+                "False" => Some(false),
+                _ => None,
+            },
+            reason: condition.text("reason").to_string(),
+            message: condition.text("message").to_string(),
+            since: parse_time(condition.text("lastTransitionTime")).map(Timestamp),
+        };
+        conditions
+            .filter(|condition| !is_computed(condition))
+            .map(read)
+            .collect()
+    }
+}

@@ -20,6 +20,8 @@ pub struct RunResult {
     pub entries: usize,
     /// Number of rebalancing moves.
     pub moves: usize,
+    /// Numbers of released and of adopted replicas.
+    pub transfers: (usize, usize),
     /// Simulated duration in milliseconds.
     pub ended_at: u64,
 }
@@ -41,6 +43,7 @@ pub fn run(script: &Script, bug: Option<InjectedBug>, verbose: bool) -> RunResul
         hash: world.trace.hash(),
         entries: world.check.committed(),
         moves: world.check.moves.len(),
+        transfers: world.check.transfers,
         ended_at: world.now,
     }
 }

@@ -95,6 +95,22 @@ pub enum ScriptAction {
         /// The labels of its replicas.
         selector: BTreeMap<String, String>,
     },
+    /// Gives a service a selector, so that it releases and adopts replicas.
+    SetSelector {
+        /// The service name.
+        service: String,
+        /// The labels of its replicas.
+        selector: BTreeMap<String, String>,
+    },
+    /// Sets a label of one active replica.
+    Relabel {
+        /// The candidates are the replicas that have another value for this key.
+        key: String,
+        /// Selects among them, modulo their number.
+        choice: usize,
+        /// The new value.
+        value: String,
+    },
     /// Sets a node's availability.
     Availability {
         /// The node index.
@@ -207,6 +223,7 @@ impl Script {
         add_volumes_and_cron(&mut steps, seed);
         add_affinities(&mut steps, seed);
         add_frontends(&mut steps, seed);
+        add_relabeling(&mut steps, seed);
         steps.sort_by_key(|step| step.at);
         Self { seed, steps }
     }
@@ -347,6 +364,72 @@ fn add_frontends(steps: &mut Vec<Step>, seed: u64) {
         let selector = label(LABEL_SERVICE, &name(&mut rng));
         select(rng.between(3_000, FAULT_PHASE_MS), "live", selector);
     }
+}
+
+/// In an eighth of the runs, adds the service `pool`, whose replicas are relabeled while it is updated and its nodes are drained. The
+/// label `role` decides which frontend they are behind, and `app` whether `pool` releases or adopts them. Uses a separate RNG.
+fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
+    if seed % 8 != 3 {
+        return;
+    }
+    let mut rng = Rng::new(seed ^ 0x1ABE);
+    let label = |key: &str, value: &str| BTreeMap::from([(key.to_string(), value.to_string())]);
+    let mut add = |at: u64, action| steps.push(Step { at, action });
+    let service = || "pool".to_string();
+    for version in 0..3 {
+        let mut spec = specs::plain(Mode::Replicated { replicas: 3 });
+        spec.template.labels = label("app", "pool");
+        spec.template.labels.extend(label("role", "standby"));
+        spec.template.labels.extend(label("version", &version.to_string()));
+        let at = if version == 0 {
+            1_500
+        } else {
+            rng.between(8_000, FAULT_PHASE_MS)
+        };
+        let spec = Box::new(spec);
+        add(
+            at,
+            ScriptAction::Apply {
+                service: service(),
+                spec,
+            },
+        );
+    }
+    let selector = label("app", "pool");
+    add(
+        4_000,
+        ScriptAction::SetSelector {
+            service: service(),
+            selector,
+        },
+    );
+    for role in ["primary", "standby"] {
+        let frontend = role.to_string();
+        let selector = label("role", role);
+        add(2_500, ScriptAction::Select { frontend, selector });
+    }
+    let labels = [
+        ("role", "primary"),
+        ("role", "standby"),
+        ("app", "debug"),
+        ("app", "pool"),
+        ("app", "pool"),
+    ];
+    for _ in 0..rng.between(15, 30) {
+        let (key, value) = rng.pick(&labels).unwrap_or(labels[0]);
+        let action = ScriptAction::Relabel {
+            key: key.to_string(),
+            choice: rng.below(64) as usize,
+            value: value.to_string(),
+        };
+        add(rng.between(5_000, FAULT_PHASE_MS), action);
+    }
+    let node = rng.below(NODES as u64) as usize;
+    let to = "drain".to_string();
+    add(
+        rng.between(8_000, FAULT_PHASE_MS),
+        ScriptAction::Availability { node, to },
+    );
 }
 
 /// In a third of the runs, adds taints, devices, service affinities, and networks that change between revisions. Uses a

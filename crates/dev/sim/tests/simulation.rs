@@ -160,3 +160,16 @@ fn drain_covers_two_frontends_of_one_service() {
     }
     assert!(scripts().any(|script| violated_invariant(&script, Some(InjectedBug::SkipDrain)) == Some("drain")));
 }
+
+#[test]
+fn traffic_follows_replicas_that_are_relabeled_released_and_adopted() {
+    let mut released = 0;
+    let mut adopted = 0;
+    for seed in (2..8).map(|run| run * 8 + 3) {
+        let result = run(&Script::from_seed(seed), None, false);
+        assert_eq!(result.violation, None, "replay with gantry-sim --seed {seed} --trace");
+        released += result.transfers.0;
+        adopted += result.transfers.1;
+    }
+    assert!(released > 0 && adopted > 0, "{released} released, {adopted} adopted");
+}

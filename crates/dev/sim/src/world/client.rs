@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use gantry_env::Seeded;
+use gantry_env::{Env, Seeded};
 use gantry_leader::admission::{self, DeleteScope, RolloutAction, ServiceEdit};
 use gantry_leader::{NodeInfo, register};
 use gantry_linearizable::Call;
-use gantry_model::object::{Availability, Node as NodeRecord, NodeFacts, Service};
-use gantry_model::resource::Resource;
+use gantry_model::object::{Availability, MapDiff, Node as NodeRecord, NodeFacts, Replica, Service};
+use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::{Application, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
@@ -342,10 +342,42 @@ fn select(
     admitted.map(|admitted| admitted.transaction)
 }
 
+/// Sets a label of one of the active replicas that have another value for its key.
+fn relabel(view: &State, env: &Seeded, choice: usize, (key, value): (&str, &str)) -> Result<Transaction, ApiError> {
+    let differs = |replica: &&Replica| view.replica_labels(replica).get(key).is_some_and(|old| old != value);
+    let candidates: Vec<&Replica> = view
+        .replicas()
+        .filter(|replica| replica.is_active())
+        .filter(differs)
+        .collect();
+    let chosen = candidates.get(choice % candidates.len().max(1));
+    let chosen = chosen.and_then(|replica| Some((*replica, view.revision_of(replica.service, replica.revision)?)));
+    let Some((replica, revision)) = chosen else {
+        return Ok(Transaction::default());
+    };
+    let mut labels = view.replica_labels(replica).into_owned();
+    labels.insert(key.to_string(), value.to_string());
+    let mut metadata = replica.metadata().clone();
+    metadata.labels = MapDiff::between(&revision.spec.template.labels, &labels);
+    admission::replicas::set_metadata(view, env, replica, metadata, false).map(|decision| decision.transaction)
+}
+
 fn client_transaction(action: &ScriptAction, view: &State, env: &Seeded) -> Result<Transaction, ApiError> {
     let decision = match action {
         ScriptAction::Apply { service, spec } => return apply(view, env, service, (**spec).clone()),
         ScriptAction::Select { frontend, selector } => return select(view, env, frontend, selector),
+        ScriptAction::SetSelector {
+            service: name,
+            selector,
+        } => {
+            let name = &service(view, name)?.name;
+            let mut transaction = Transaction::new(env.now(), Vec::new());
+            admission::owners::edit_metadata(view, (&namespace(), name), &mut transaction, |service| {
+                service.metadata.selector = Some(LabelSelector::from_map(selector));
+            });
+            return Ok(transaction);
+        }
+        ScriptAction::Relabel { key, choice, value } => return relabel(view, env, *choice, (key, value)),
         ScriptAction::Scale {
             service: name,
             replicas,

@@ -4,6 +4,7 @@
 //! Invariants of the stored state are checked by `gantry_state`, and those of a single decision by `gantry_reconcile`.
 
 mod acknowledged;
+mod adoption;
 mod agreement;
 mod availability;
 mod claims;
@@ -84,6 +85,8 @@ pub struct Checker {
     runs: BTreeSet<(ServiceId, Name)>,
     /// Times at which rebalancing moves started.
     pub(crate) moves: Vec<u64>,
+    /// Numbers of released and of adopted replicas.
+    pub(crate) transfers: (usize, usize),
 }
 
 impl Checker {
@@ -170,6 +173,9 @@ impl Checker {
             self.placed_by.insert(after.id, index);
             self.check_placement(now, after, node);
             self.data_placed(index, after, node);
+        }
+        if before.service != after.service {
+            self.check_transfer(now, before, after);
         }
         if before.desired < Desired::Drain && bugs::drains(after) {
             self.drained_at.insert(after.id, index);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
 
 use gantry_dockerfile::Sharing;
 use gantry_sys::tree::size_bytes;
@@ -12,9 +11,6 @@ use sha2::{Digest as _, Sha256};
 
 use crate::cancel::Cancel;
 use crate::error::{BuildError, Result};
-
-/// How often to check for cancellation while waiting for a cache mount.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The directories of `type=cache` mounts and their locks.
 #[derive(Debug)]
@@ -61,35 +57,19 @@ impl CacheMounts {
     }
 
     pub(crate) fn acquire(&self, id: &str, sharing: Sharing, cancel: &Cancel) -> Result<CacheMountGuard<'_>> {
-        let held = |path, is_exclusive| CacheMountGuard {
+        let path = cancel.wait_for(&self.in_use, &self.freed, |in_use| {
+            let mut paths = (0..).map(|number| self.path(id, number));
+            match sharing {
+                Sharing::Shared => paths.next(),
+                Sharing::Private => paths.find(|path| in_use.insert(path.clone())),
+                Sharing::Locked => paths.next().filter(|path| in_use.insert(path.clone())),
+            }
+        })?;
+        Ok(CacheMountGuard {
             dirs: self,
             path,
-            is_exclusive,
-        };
-        let mut in_use = self.in_use.lock().unwrap_or_else(PoisonError::into_inner);
-        match sharing {
-            Sharing::Shared => Ok(held(self.path(id, 0), false)),
-            Sharing::Private => {
-                let free = (0..)
-                    .map(|number| self.path(id, number))
-                    .find(|path| !in_use.contains(path));
-                let path = free.expect("the range is unbounded");
-                in_use.insert(path.clone());
-                Ok(held(path, true))
-            }
-            Sharing::Locked => loop {
-                let path = self.path(id, 0);
-                if in_use.insert(path.clone()) {
-                    return Ok(held(path, true));
-                }
-                cancel.check()?;
-                in_use = self
-                    .freed
-                    .wait_timeout(in_use, CANCEL_POLL_INTERVAL)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0;
-            },
-        }
+            is_exclusive: !matches!(sharing, Sharing::Shared),
+        })
     }
 
     /// Returns the total size in bytes.

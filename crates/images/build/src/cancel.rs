@@ -1,8 +1,9 @@
 //! Build cancellation.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
@@ -52,6 +53,29 @@ impl Cancel {
             Err(BuildError::Cancelled)
         } else {
             Ok(())
+        }
+    }
+
+    /// Waits until `poll` returns a value. It is called again whenever `changed` is notified.
+    pub(crate) fn wait_for<S, T>(
+        &self,
+        state: &Mutex<S>,
+        changed: &Condvar,
+        mut poll: impl FnMut(&mut S) -> Option<T>,
+    ) -> Result<T> {
+        /// How often a waiter checks for cancellation.
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
+        // Every update is a single operation, so poisoned state is still consistent.
+        let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+        loop {
+            if let Some(value) = poll(&mut *state) {
+                return Ok(value);
+            }
+            self.check()?;
+            state = changed
+                .wait_timeout(state, POLL_INTERVAL)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
         }
     }
 

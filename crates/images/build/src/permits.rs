@@ -2,15 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Duration;
 
 use gantry_dockerfile::Key;
 
 use crate::cancel::Cancel;
 use crate::error::Result;
-
-/// How often waiters check for cancellation.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A semaphore for steps, combined with per-key locks.
 #[derive(Debug)]
@@ -47,20 +43,6 @@ impl Permits {
         }
     }
 
-    fn wait(&self, cancel: &Cancel, mut try_now: impl FnMut(&mut State) -> bool) -> Result<()> {
-        // Every update is a single operation, so poisoned state is still consistent.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        while !try_now(&mut state) {
-            cancel.check()?;
-            state = self
-                .changed
-                .wait_timeout(state, CANCEL_POLL_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
-        }
-        Ok(())
-    }
-
     fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_all();
@@ -68,16 +50,17 @@ impl Permits {
 
     /// Locks a key, waiting until no other step is building its layer.
     pub(crate) fn lock_key(&self, key: Key, cancel: &Cancel) -> Result<KeyGuard<'_>> {
-        self.wait(cancel, |state| state.locked.insert(key))?;
+        cancel.wait_for(&self.state, &self.changed, |state| {
+            state.locked.insert(key).then_some(())
+        })?;
         Ok(KeyGuard { permits: self, key })
     }
 
     /// Waits for a permit.
     pub(crate) fn permit(&self, cancel: &Cancel) -> Result<Permit<'_>> {
-        self.wait(cancel, |state| {
-            let is_free = state.free > 0;
-            state.free -= usize::from(is_free);
-            is_free
+        cancel.wait_for(&self.state, &self.changed, |state| {
+            state.free = state.free.checked_sub(1)?;
+            Some(())
         })?;
         Ok(Permit(self))
     }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use gantry_dockerfile::{Graph, Key, Platform, Source, StageId};
 use gantry_image_store::{ConfigDocument, GcNode, Lease, Workspace};
@@ -24,9 +23,6 @@ use crate::error::{BuildError, Result};
 use crate::layout::{self, Layout};
 use crate::overlay::{Layers, View};
 use crate::tree::{ContextTree, RootTree, SourceMatch, Tree, resolve};
-
-/// How often to check for cancellation while waiting for another stage.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The chain ID of a stage's or image's top layer; `None` for an empty tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,19 +197,9 @@ impl<'a> BuildJob<'a> {
 
     /// Waits for a stage to complete and returns its tree.
     pub(crate) fn wait_for(&self, stage: StageId) -> Result<TopLayer> {
-        let mut finished = self.finished();
-        loop {
-            if let Some(top) = finished.get(&stage) {
-                return Ok(*top);
-            }
-            // A stage that fails cancels the build.
-            self.cancel.check()?;
-            finished = self
-                .changed
-                .wait_timeout(finished, CANCEL_POLL_INTERVAL)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
-        }
+        // A stage that fails cancels the build.
+        self.cancel
+            .wait_for(&self.finished, &self.changed, |finished| finished.get(&stage).copied())
     }
 
     // Imported caches

@@ -69,3 +69,11 @@ fn decoder<'a>(compression: Compression, source: impl BufRead + 'a) -> io::Resul
         Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(source)?),
     })
 }
+
+/// Returns the content of a stream that may be compressed with gzip, bzip2, xz or zstd.
+///
+/// # Errors
+/// Fails if the start of the stream cannot be read.
+pub fn decompress_any<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    decompress(to_storable(source)?).map(|(_, plain)| plain)
+}

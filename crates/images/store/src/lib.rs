@@ -49,6 +49,7 @@ mod verify;
 mod write;
 
 pub use commit::{CommittedLayer, LayerCompression, UpperLayer, Workspace};
+pub use compress::decompress_any;
 pub use config::{ImageConfig, ImportOptions, rfc3339};
 pub use document::parse_config;
 pub use error::{ImageError, Result};

@@ -24,31 +24,16 @@ pub(crate) fn channel() -> (SyncSender<Chunk>, ChunkReader) {
 /// Sends all data from `source`. Stops early if the receiver is dropped.
 pub(crate) fn pump(mut source: impl Read, sender: &SyncSender<Chunk>) {
     loop {
-        let mut chunk = vec![0; CHUNK_BYTES];
-        let mut filled = 0;
-        let outcome = loop {
-            match source.read(&mut chunk[filled..]) {
-                Ok(0) => break None,
-                Ok(count) => filled += count,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => break Some(error),
-            }
-            if filled == chunk.len() {
-                break None;
-            }
-        };
-        let is_end = filled < chunk.len();
-        chunk.truncate(filled);
-        if filled > 0 && sender.send(Ok(chunk)).is_err() {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = source.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        if !chunk.is_empty() && sender.send(Ok(chunk)).is_err() {
             return;
         }
-        if let Some(error) = outcome {
+        match read {
+            Ok(CHUNK_BYTES) => {}
+            Ok(_) => return,
             // The receiver may already have been dropped.
-            let _ = sender.send(Err(error));
-            return;
-        }
-        if is_end {
-            return;
+            Err(error) => return drop(sender.send(Err(error))),
         }
     }
 }

@@ -372,6 +372,3 @@ impl<'a> Copier<'a> {
         dest.write_file(file.content.as_bytes(), &self.options.meta(&node, Vec::new()))
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Scope, resource, verb};
+use gantry_auth::{Scope, resource, verb};
 use gantry_doctor::{ServerView, Status, Survey};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
@@ -45,10 +45,8 @@ pub(super) async fn get(
     service: &DiagnosticsService,
     request: GetFindingsRequest,
 ) -> Result<GetFindingsReply, ApiError> {
-    let principal = Call::required()?.principal.clone();
     let state = service.context.raft.state();
-    let list_keys = Attributes::new(verb::LIST, resource::KEYS, Scope::Cluster);
-    let may_see_ca = principal.is_in(GROUP_MASTERS) || Authorizer::new(state.rbac()).allows(&principal, &list_keys);
+    let may_see_ca = Call::required()?.may(&state, verb::LIST, resource::KEYS, Scope::Cluster);
     let rotation = state.cluster().and_then(|cluster| cluster.keys.ca_rotation.as_ref());
     let rotation_started_at = rotation.filter(|_| may_see_ca).map(|rotation| rotation.started_at);
     drop(state);

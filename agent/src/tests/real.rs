@@ -25,7 +25,7 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
-use gantry_rpc::{Channels, Credentials, Remote, WithLimits};
+use gantry_rpc::{Channels, Credentials, Remote};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
@@ -401,13 +401,12 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         ports: Vec::new(),
         endpoints: Vec::new(),
         members: BTreeMap::new(),
-        policy: None,
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
         target_overrides: Vec::new(),
         external_name: None,
-        pod_policies: Vec::new(),
+        policies: Vec::new(),
         node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),

@@ -181,7 +181,7 @@ fn published_ports(view: &ClusterView, node: NodeId, address: Ipv4Addr) -> Vec<P
 fn restricted_replicas(view: &ClusterView) -> BTreeSet<Ipv4Addr> {
     let mut restricted = BTreeSet::new();
     for service in view.services.values() {
-        if service.policy.is_some() || !service.pod_policies.is_empty() {
+        if !service.policies.is_empty() {
             restricted.extend(service.endpoints.iter().map(|endpoint| endpoint.address));
             restricted.extend(service.members.values().flatten());
         }

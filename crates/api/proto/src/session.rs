@@ -256,7 +256,7 @@ mod tests {
             json!({ "item": "peer", "id": 3, "name": "c", "subnet": "10.1.3.0/24", "address": "2001:db8::3", "port": 1 }),
             json!({
                 "item": "frontend", "id": 9, "namespace": "shop", "name": "web", "endpoint_mode": "vip",
-                "members": { "front": ["10.1.2.3"] }, "policy": [],
+                "members": { "front": ["10.1.2.3"] }, "policies": [{ "addresses": [], "ingress": [[]], "egress": [] }],
                 "endpoints": [
                     { "replica": 1, "node": 2, "address": "10.1.2.3", "slot": { "index": 4 }, "earlier_ports": [] },
                     { "replica": u64::MAX, "node": 6, "address": "10.1.3.7", "slot": { "node": 8 }, "earlier_ports": moved },

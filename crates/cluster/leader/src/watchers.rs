@@ -13,7 +13,7 @@ use gantry_model::{DurationMs, ServerId};
 use gantry_reconcile::WatchStatus;
 use gantry_state::{Key, State};
 
-use crate::dispatch::selected_replicas;
+use crate::dispatch::targets;
 
 /// How long a client is remembered after its watch has ended. client-go opens the next at once, or within 2 s after an error.
 const ENDED_RETENTION: DurationMs = DurationMs::secs(5);
@@ -110,13 +110,13 @@ impl Watchers {
 /// Returns whether a frontend of the replica has an endpoint left. If not, a proxy fails its requests once it knows, and waiting for
 /// that would only prolong the outage.
 fn has_successor(state: &State, replica: &Replica) -> bool {
-    let frontends = state.frontends_selecting(replica.service);
+    let frontends = state.frontends_of(replica);
     let revision = state.revision_of(replica.service, replica.revision);
     let has_no_frontend = revision.is_some_and(|revision| revision.spec.endpoint_mode == EndpointMode::None);
     if has_no_frontend && frontends.is_empty() {
         return false;
     }
-    let has_endpoint = |frontend| !selected_replicas(state, frontend, Replica::is_endpoint).is_empty();
+    let has_endpoint = |frontend| targets(state, frontend).iter().any(|target| target.is_served);
     state.replicas_of(replica.service).any(Replica::is_endpoint) || frontends.into_iter().any(has_endpoint)
 }
 

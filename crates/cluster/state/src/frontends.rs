@@ -2,13 +2,16 @@
 //!
 //! **Invariant:** services, stored frontends and stored routes share one id space. A resource's id is its uid.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-use gantry_model::object::{CertificateStatus, RevisionRecord, Service, ServiceNetwork};
-use gantry_model::resource::{FrontendSpec, Kind, LABEL_SERVICE, Resource, ResourceKey, RouteSpec, Spec, selects};
+use gantry_model::object::{CertificateStatus, Replica, Service, ServiceNetwork};
+use gantry_model::resource::{
+    FrontendSpec, Kind, LABEL_SERVICE, LabelSelector, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec,
+};
 use gantry_model::spec::{Balance, EndpointMode, IngressRule, PortMapping, PortSpec};
-use gantry_model::{Name, ObjectRef, ServiceId, SmallMap};
+use gantry_model::{Name, ObjectRef, ReplicaId, ServiceId, SmallMap};
 use imbl::OrdSet;
 
 use crate::{Key, Object, State};
@@ -76,6 +79,8 @@ pub enum Backend<'a> {
     Service(&'a Service),
     /// Those of the same namespace that have these labels.
     Selector(&'a BTreeMap<String, String>),
+    /// Those that a client has listed, and addresses outside the cluster.
+    Endpoints(&'a [ListedEndpoint]),
 }
 
 impl<'a> From<&'a Service> for Claimant<'a> {
@@ -177,7 +182,10 @@ impl<'a> Claimant<'a> {
                 id,
                 namespace,
                 name,
-                backend: Backend::Selector(&spec.selector),
+                backend: match spec.selector.is_empty() {
+                    true => Backend::Endpoints(&spec.endpoints),
+                    false => Backend::Selector(&spec.selector),
+                },
                 endpoint_mode: spec.endpoint_mode,
                 balance: spec.balance,
                 networks: &spec.status.networks,
@@ -225,7 +233,7 @@ impl<'a> Frontend<'a> {
     pub const fn owner(self) -> Option<&'a Service> {
         match self.backend {
             Backend::Service(service) => Some(service),
-            Backend::Selector(_) => None,
+            Backend::Selector(_) | Backend::Endpoints(_) => None,
         }
     }
 
@@ -253,6 +261,8 @@ pub(crate) struct FrontendIndex {
     keys: OrdSet<(ServiceId, ResourceKey)>,
     /// Stored frontends by namespace and one label of their selector.
     selectors: OrdSet<(u64, ServiceId)>,
+    /// Stored frontends by the replicas that they list.
+    listed: OrdSet<(u64, ServiceId)>,
     /// Stored routes by namespace and the names of their frontends.
     routes: OrdSet<(u64, ServiceId)>,
     /// Revisions by the labels of their template.
@@ -273,10 +283,13 @@ impl FrontendIndex {
             let id = claimant.id;
             let namespace = claimant.namespace.as_str();
             set(&mut self.keys, (id, resource.key()), is_present);
-            if let Source::Frontend(spec) = claimant.source
-                && let Some((key, value)) = anchor(&spec.selector)
-            {
-                set(&mut self.selectors, (hash(&[namespace, key, value]), id), is_present);
+            if let Source::Frontend(spec) = claimant.source {
+                if let Some((key, value)) = anchor(&LabelSelector::from_map(&spec.selector)) {
+                    set(&mut self.selectors, (hash(&[namespace, key, value]), id), is_present);
+                }
+                for replica in spec.endpoints.iter().filter_map(|endpoint| endpoint.replica) {
+                    set(&mut self.listed, (replica.0, id), is_present);
+                }
             }
             for (frontend, _) in claimant.routed() {
                 set(
@@ -302,8 +315,8 @@ fn hash(parts: &[&str]) -> u64 {
 }
 
 /// Returns the label by which a selector is indexed and its candidates are found.
-fn anchor(selector: &BTreeMap<String, String>) -> Option<(&String, &String)> {
-    selector.get_key_value(LABEL_SERVICE).or(selector.first_key_value())
+fn anchor(selector: &LabelSelector) -> Option<(&str, &str)> {
+    selector.required_labels().min_by_key(|(key, _)| *key != LABEL_SERVICE)
 }
 
 fn ids(index: &OrdSet<(u64, ServiceId)>, hash: u64) -> impl Iterator<Item = ServiceId> + '_ {
@@ -379,35 +392,64 @@ impl State {
             .collect()
     }
 
-    /// The retained revisions whose replicas have the selector's labels, in order of service id and number.
+    /// The services of these sorted namespaces that have a retained revision or a replica that the selector matches, in order of id.
     #[must_use]
-    pub fn selected_revisions(&self, namespace: &Name, selector: &BTreeMap<String, String>) -> Vec<&RevisionRecord> {
-        let mut candidates: Vec<&RevisionRecord> = match anchor(selector) {
-            None => Vec::new(),
-            Some((key, value)) if key == LABEL_SERVICE => {
-                let service = Name::new(value)
-                    .ok()
-                    .and_then(|name| self.service_named(namespace, &name));
-                service
-                    .into_iter()
-                    .flat_map(|service| self.revisions_of(service.id))
-                    .collect()
+    pub fn services_matching(&self, namespaces: &[&Name], selector: &LabelSelector) -> Vec<&Service> {
+        let mut candidates: BTreeSet<ServiceId> = BTreeSet::new();
+        match anchor(selector) {
+            None => {
+                let services = namespaces.iter().flat_map(|namespace| self.services_in(namespace));
+                candidates.extend(services.map(|service| service.id));
+            }
+            Some((LABEL_SERVICE, name)) => {
+                let name = Name::new(name).ok();
+                let named = namespaces
+                    .iter()
+                    .filter_map(|namespace| self.service_named(namespace, name.as_ref()?));
+                candidates.extend(named.map(|service| service.id));
             }
             Some((key, value)) => {
                 let hash = hash(&[key, value]);
                 let range = (hash, ServiceId(0), 0)..=(hash, ServiceId(u64::MAX), u32::MAX);
-                let entries = self.indexes.frontends.labels.range(range);
-                entries
-                    .filter_map(|(_, id, number)| self.revision_of(*id, *number))
-                    .collect()
+                candidates.extend(self.indexes.frontends.labels.range(range).map(|(_, id, _)| *id));
+                for namespace in namespaces {
+                    let relabeled = self.replicas_with_own_label(namespace, key, value);
+                    candidates.extend(relabeled.iter().map(|replica| replica.service));
+                }
             }
+        }
+        let is_match = |service: &&Service| {
+            namespaces.binary_search(&&service.namespace).is_ok()
+                && self
+                    .label_sets(service.id)
+                    .any(|labels| selector.selects(&service.name, &labels))
         };
-        candidates.retain(|revision| {
-            self.service(revision.service).is_some_and(|service| {
-                service.namespace == *namespace && selects(selector, &service.name, &revision.spec.template.labels)
-            })
-        });
         candidates
+            .into_iter()
+            .filter_map(|id| self.service(id))
+            .filter(is_match)
+            .collect()
+    }
+
+    /// The replicas of a namespace whose current labels the selector matches, grouped by service.
+    #[must_use]
+    pub fn replicas_matching(&self, namespace: &Name, selector: &LabelSelector) -> Vec<&Replica> {
+        let services = self.services_matching(&[namespace], selector).into_iter();
+        let replicas = services.flat_map(|service| self.replicas_of(service.id));
+        replicas
+            .filter(|replica| selector.selects(&replica.service_name, &self.replica_labels(replica)))
+            .collect()
+    }
+
+    /// Iterates over the labels of a service's retained revisions and of its relabeled replicas.
+    fn label_sets(&self, service: ServiceId) -> impl Iterator<Item = Cow<'_, BTreeMap<String, String>>> {
+        let templates = self
+            .revisions_of(service)
+            .map(|revision| Cow::Borrowed(&revision.spec.template.labels));
+        templates.chain(
+            self.relabeled_replicas_of(service)
+                .map(|replica| self.replica_labels(replica)),
+        )
     }
 
     /// The services that may have replicas behind the frontend, in order of id.
@@ -415,38 +457,75 @@ impl State {
     pub fn services_behind(&self, frontend: Frontend<'_>) -> Vec<&Service> {
         let behind: BTreeSet<ServiceId> = match frontend.backend {
             Backend::Service(service) => [service.id].into(),
-            Backend::Selector(selector) => {
-                let revisions = self.selected_revisions(frontend.namespace, selector);
-                revisions.iter().map(|revision| revision.service).collect()
+            Backend::Selector(labels) => {
+                return self.services_matching(&[frontend.namespace], &LabelSelector::from_map(labels));
+            }
+            Backend::Endpoints(listed) => {
+                let replicas = listed.iter().filter_map(|endpoint| self.replica(endpoint.replica?));
+                replicas.map(|replica| replica.service).collect()
             }
         };
         behind.into_iter().filter_map(|id| self.service(id)).collect()
     }
 
-    /// The stored frontends that select a retained revision of the service, in order of id.
+    /// The stored frontends that select a retained revision or a replica of the service, or list a replica, in order of id.
     #[must_use]
     pub fn frontends_selecting(&self, service: ServiceId) -> Vec<Frontend<'_>> {
-        let index = &self.indexes.frontends.selectors;
-        let service = if index.is_empty() { None } else { self.service(service) };
-        let Some(service) = service else {
-            return Vec::new();
-        };
-        let namespace = service.namespace.as_str();
-        let templates = || {
-            self.revisions_of(service.id)
-                .map(|revision| &revision.spec.template.labels)
-        };
-        let labels = templates().flatten().map(|(key, value)| hash(&[namespace, key, value]));
-        let hashes: BTreeSet<u64> = labels
-            .chain([hash(&[namespace, LABEL_SERVICE, service.name.as_str()])])
-            .collect();
-        let candidates: BTreeSet<ServiceId> = hashes.into_iter().flat_map(|hash| ids(index, hash)).collect();
-        let is_selecting = |frontend: &Frontend<'_>| {
-            *frontend.namespace == service.namespace
-                && matches!(frontend.backend, Backend::Selector(selector)
-                    if templates().any(|labels| selects(selector, &service.name, labels)))
-        };
-        let frontends = candidates.into_iter().filter_map(|id| self.frontend(id));
-        frontends.filter(is_selecting).collect()
+        let index = &self.indexes.frontends;
+        let mut found = BTreeMap::new();
+        if !index.selectors.is_empty()
+            && let Some(service) = self.service(service)
+        {
+            for labels in self.label_sets(service.id) {
+                self.find_selecting(&service.namespace, &service.name, &labels, &mut found);
+            }
+        }
+        if !index.listed.is_empty() {
+            found.extend(
+                self.replicas_of(service)
+                    .flat_map(|replica| self.frontends_listing(replica.id)),
+            );
+        }
+        found.into_values().collect()
+    }
+
+    /// The stored frontends that select or list a replica, which need not be the stored version, in order of id.
+    #[must_use]
+    pub fn frontends_of(&self, replica: &Replica) -> Vec<Frontend<'_>> {
+        let mut found: BTreeMap<ServiceId, Frontend<'_>> = self.frontends_listing(replica.id).collect();
+        if !self.indexes.frontends.selectors.is_empty() {
+            let labels = self.replica_labels(replica);
+            self.find_selecting(&replica.namespace, &replica.service_name, &labels, &mut found);
+        }
+        found.into_values().collect()
+    }
+
+    fn frontends_listing(&self, replica: ReplicaId) -> impl Iterator<Item = (ServiceId, Frontend<'_>)> {
+        ids(&self.indexes.frontends.listed, replica.0).filter_map(|id| Some((id, self.frontend(id)?)))
+    }
+
+    /// Adds the frontends that select a replica of the named service with these labels.
+    fn find_selecting<'a>(
+        &'a self,
+        namespace: &Name,
+        service: &Name,
+        labels: &BTreeMap<String, String>,
+        found: &mut BTreeMap<ServiceId, Frontend<'a>>,
+    ) {
+        let pairs = labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        for (key, value) in pairs.chain([(LABEL_SERVICE, service.as_str())]) {
+            for id in ids(
+                &self.indexes.frontends.selectors,
+                hash(&[namespace.as_str(), key, value]),
+            ) {
+                if !found.contains_key(&id)
+                    && let Some(frontend) = self.frontend(id).filter(|frontend| frontend.namespace == namespace)
+                    && let Backend::Selector(selector) = frontend.backend
+                    && LabelSelector::from_map(selector).selects(service, labels)
+                {
+                    found.insert(id, frontend);
+                }
+            }
+        }
     }
 }

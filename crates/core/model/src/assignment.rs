@@ -225,16 +225,13 @@ pub struct FrontendAssignment {
     /// The replicas whose DNS names do not follow from `endpoints`: those that are not ready or have a hostname. Sorted by id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<ReplicaHost>,
-    /// The peers that may connect to the service. If absent, any peer on a shared network may.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<Vec<PolicyRule>>,
     /// The service's HTTP ingress configuration, served by every node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress: Option<FrontendIngress>,
     /// The ports of the virtual IPs. If there are none, every port is forwarded unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vip_ports: Vec<PortMapping>,
-    /// Whether the endpoints are selected by label. Their network membership and policies then come from the assignments of their
+    /// Whether the endpoints are selected or listed. Their network membership and policies then come from the assignments of their
     /// services, and `members` only specifies which endpoints are on which network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_selector: bool,
@@ -247,9 +244,10 @@ pub struct FrontendAssignment {
     /// The name that the frontend's name on the pod network is an alias of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub external_name: Option<String>,
-    /// What the network policies allow the service's pods. The first entry is for all pods that no other lists.
+    /// What the network policies allow the service's replicas. The first entry is for all that no other lists. If there is none,
+    /// any peer on a shared network may connect.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub pod_policies: Vec<PodPolicy>,
+    pub policies: Vec<ReplicaPolicy>,
     /// The exceptions to the isolation between its replicas and the nodes.
     #[serde(default, skip_serializing_if = "NodeAccess::is_default")]
     pub node_access: NodeAccess,
@@ -304,13 +302,13 @@ impl PortMapping {
     }
 }
 
-/// The result of the network policies that select some pods.
+/// The result of the network policies that select some replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PodPolicy {
-    /// The addresses of the pods.
+pub struct ReplicaPolicy {
+    /// The addresses of the replicas.
     pub addresses: Vec<Ipv4Addr>,
-    /// The connections that they accept, as lists of rules that other pods may have too; all if there is no list.
+    /// The connections that they accept, as lists of rules that other replicas may have too; all if there is no list.
     pub ingress: Vec<Vec<PolicyRule>>,
     /// Likewise the connections that they may open, with the destinations as peers.
     pub egress: Vec<Vec<PolicyRule>>,
@@ -431,22 +429,21 @@ impl FrontendAssignment {
             endpoints: _,
             members: _,
             hosts: _,
-            policy,
             ingress,
             vip_ports,
             has_selector,
             one_off_of,
             target_overrides,
             external_name,
-            pod_policies,
+            policies,
             node_access,
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
-            && (&self.ports, &self.policy, &self.ingress) == (ports, policy, ingress)
+            && (&self.ports, &self.ingress) == (ports, ingress)
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
-            && (&self.pod_policies, &self.node_access) == (pod_policies, node_access)
+            && (&self.policies, &self.node_access) == (policies, node_access)
     }
 
     /// Applies a delta.
@@ -475,7 +472,7 @@ pub struct ReplicaHost {
     pub hostname: Option<String>,
 }
 
-/// A replica that may receive traffic.
+/// A replica that may receive traffic, or an address outside the cluster; see [`Endpoint::external`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
@@ -490,6 +487,26 @@ pub struct Endpoint {
     /// The published ports of its revision, if they differ from those of the service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_ports: Option<Box<[PortSpec]>>,
+}
+
+impl Endpoint {
+    /// Returns the endpoint for an address that belongs to no replica. The address serves as its id, and it has no node.
+    #[must_use]
+    pub fn external(address: Ipv4Addr) -> Self {
+        Self {
+            replica: ReplicaId(address.to_bits().into()),
+            node: NodeId(0),
+            address,
+            slot: Slot::Index(0),
+            earlier_ports: None,
+        }
+    }
+
+    /// Returns whether it was created by [`Self::external`].
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        *self == Self::external(self.address)
+    }
 }
 
 impl FrontendAssignment {

@@ -15,7 +15,7 @@ const STORED: &[&str] = &[
 const FOREIGN: &[&str] = &["DockerConfig", "Login"];
 
 /// Files that only read such formats. A NetworkPolicy is stored as the JSON document that was submitted.
-const FOREIGN_FILES: &[&str] = &["crates/core/model/src/resource/network_policy.rs"];
+const FOREIGN_FILES: &[&str] = &["crates/core/model/src/resource/network_policy/document.rs"];
 
 /// Returns findings as `path:line: message`.
 pub fn check(Source { path, text }: &Source) -> Vec<String> {

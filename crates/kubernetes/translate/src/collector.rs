@@ -84,7 +84,7 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
     batch.write.finish().0
 }
 
-/// Iterates over the autoscalers, budgets and quotas whose owners are all gone.
+/// Iterates over the autoscalers, budgets, quotas and endpoints whose owners are all gone.
 fn ownerless_settings(state: &State) -> impl Iterator<Item = &Key> {
     let is_ownerless = |found: &Resource| !found.metadata.owners.iter().any(|owner| state.has_uid(owner.uid));
     let dependents = state.dependents_of_missing((Uid(0), Key::Cluster)).map(|(_, key)| key);

@@ -189,7 +189,13 @@ fn updated_services<'a>(
         let is_for_all = new.ports.iter().all(|port| port.mode == PortMode::Ingress);
         // A port of an outgoing revision belongs to it only if no other service has it.
         let retains = [old, new].iter().any(|side| !side.retained_ports().is_empty());
-        (is_for_all && !retains && expected == **new).then_some((old, new))
+        // Several frontends may share the element for an address outside the cluster.
+        let has_external = old
+            .endpoints
+            .iter()
+            .chain(&new.endpoints)
+            .any(|endpoint| endpoint.is_external());
+        (is_for_all && !retains && !has_external && expected == **new).then_some((old, new))
     });
     let updated_services: Vec<ServiceUpdate<'_>> = differing.collect::<Option<_>>()?;
     (updated_services.len() <= SERVICES_MAX).then_some(updated_services)
@@ -352,13 +358,12 @@ mod tests {
             ports: Vec::new(),
             endpoints: hosts.iter().map(endpoint).collect(),
             members: BTreeMap::from([("shop_default".to_string(), hosts.iter().map(address).collect())]),
-            policy: None,
             ingress: None,
             vip_ports: Vec::new(),
             has_selector: false,
             target_overrides: Vec::new(),
             external_name: None,
-            pod_policies: Vec::new(),
+            policies: Vec::new(),
             node_access: Default::default(),
             one_off_of: None,
             hosts: Vec::new(),
@@ -436,7 +441,10 @@ mod tests {
         let before = network(&[service(1, &[2, 3]), service(2, &[4])]);
         let plan = before.plan();
         let mut closed = service(2, &[4]);
-        closed.policy = Some(Vec::new());
+        closed.policies = vec![gantry_model::assignment::ReplicaPolicy {
+            ingress: vec![Vec::new()],
+            ..Default::default()
+        }];
         let mut starting = service(2, &[4, 5]);
         let unready = starting.endpoints.remove(1);
         starting.hosts.push(gantry_model::assignment::ReplicaHost {

@@ -92,8 +92,7 @@ fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
     for policy in part.networks.values_mut().filter_map(|network| network.policy.as_mut()) {
         *policy = without_nets(policy);
     }
-    part.policy = part.policy.as_deref().map(without_nets);
-    for policy in &mut part.pod_policies {
+    for policy in &mut part.policies {
         for list in policy.ingress.iter_mut().chain(&mut policy.egress) {
             *list = without_nets(list);
         }

@@ -1,4 +1,4 @@
-//! Packet rules for the policies of services and pods.
+//! Packet rules for the network policies of replicas.
 //!
 //! A list of policy rules is one chain, with at most four packet rules for each, and is shared by all replicas that have the list. A
 //! service adds only a short chain that leads to its lists. Shared chains are named after their content, and so never change.
@@ -82,18 +82,14 @@ impl<'a> Policies<'a> {
 
     /// Adds the policies of a service's replicas, as far as this node enforces them.
     pub(crate) fn add(&mut self, table: &mut impl Table, service: &'a FrontendAssignment) {
-        if service.policy.is_none() && service.pod_policies.is_empty() {
+        if service.policies.is_empty() {
             return;
         }
         let access = &service.node_access;
         let endpoints = service.endpoints.iter().map(|endpoint| endpoint.address);
         let mut others: BTreeSet<Ipv4Addr> = all_members(service).into_iter().chain(endpoints).collect();
-        if let Some(policy) = &service.policy {
-            let chain = format!("{POLICY_CHAIN}to_{}", service.id);
-            self.restrict_ingress(table, chain, (std::slice::from_ref(policy), access), &others);
-        }
         // The first entry gets the addresses that remain.
-        for (index, policy) in service.pod_policies.iter().enumerate().rev() {
+        for (index, policy) in service.policies.iter().enumerate().rev() {
             let addresses: BTreeSet<Ipv4Addr> = match index {
                 0 => std::mem::take(&mut others),
                 _ => policy
@@ -102,7 +98,7 @@ impl<'a> Policies<'a> {
                     .filter_map(|address| others.take(address))
                     .collect(),
             };
-            if !policy.ingress.is_empty() && service.policy.is_none() {
+            if !policy.ingress.is_empty() {
                 let chain = format!("{POLICY_CHAIN}to_{}_{index}", service.id);
                 self.restrict_ingress(table, chain, (policy.ingress.as_slice(), access), &addresses);
             }

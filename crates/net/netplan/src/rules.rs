@@ -35,6 +35,8 @@ const CLOSED_AT: &str = "closed_at";
 const CLOSED_BY: &str = "closed_by";
 /// Ports that are published on every address, including loopback addresses.
 const LOOPBACK: &str = "loopback";
+/// Endpoints outside the cluster.
+const EXTERNAL: &str = "external";
 /// Local replicas, each paired with itself.
 const HAIRPIN: &str = "hairpin";
 
@@ -89,6 +91,9 @@ impl Rules {
         }
         for service in network.services.values() {
             rules.add_virtual_addresses(service);
+            for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_external()) {
+                rules.add_element(EXTERNAL, Key::Address(endpoint.address), None);
+            }
             for port in &service.ports {
                 rules.add_port(network, service, port);
             }
@@ -355,6 +360,7 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
         (CLOSED_AT, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
         (CLOSED_BY, SetKind::Keys("ifname . inet_proto . inet_service")),
         (LOOPBACK, SetKind::Keys("inet_proto . inet_service")),
+        (EXTERNAL, SetKind::Keys("ipv4_addr")),
         (HAIRPIN, SetKind::Keys("ipv4_addr . ipv4_addr")),
     ];
     let targets = MatchKey::ALL.map(|by| (by.targets(), SetKind::Targets(by)));
@@ -431,6 +437,8 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 format!("{published} ip saddr {inside} ip daddr {inside} ip daddr != {subnet} masquerade"),
                 // The same for an endpoint on the host network of another node.
                 format!("ct status dnat ip daddr {outside} ip daddr @{NODES} masquerade"),
+                // And for one outside the cluster, which would reply to an external client directly.
+                format!("ct status dnat ip daddr @{EXTERNAL} masquerade"),
                 format!("ip saddr {subnet} ip daddr {outside} ip daddr != {vips} masquerade"),
             ],
         ),

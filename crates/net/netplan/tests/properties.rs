@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::assignment::{
-    Assignment, Endpoint, FrontendAssignment, NodeAccess, NodeAssignment, PeerAssignment, PodPolicy,
+    Assignment, Endpoint, FrontendAssignment, NodeAccess, NodeAssignment, PeerAssignment, ReplicaPolicy,
 };
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
@@ -95,12 +95,12 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn arb_pod_policy()(ingress in btree_set(0usize..3, 0..3), egress in btree_set(0usize..3, 0..2)) -> PodPolicy {
+    fn arb_pod_policy()(ingress in btree_set(0usize..3, 0..3), egress in btree_set(0usize..3, 0..2)) -> ReplicaPolicy {
         let list = |index: usize| {
             let peer = PolicyPeer::parse(["svc1", "ns1/svc2", "192.0.2.0/24"][index], &Name::new("ns0").expect("a name"));
             vec![PolicyRule { from: vec![peer.expect("a peer")], ports: Vec::new() }]
         };
-        PodPolicy {
+        ReplicaPolicy {
             addresses: Vec::new(),
             ingress: ingress.into_iter().map(list).collect(),
             egress: egress.into_iter().map(list).collect(),
@@ -116,7 +116,7 @@ prop_compose! {
         networks in btree_set(0u8..3, 0..3),
         internal in 0u8..12,
         policed in 0u8..24,
-        pod_policies in vec(arb_pod_policy(), 0..2),
+        policies in vec(arb_pod_policy(), 0..2),
         is_published: bool,
         ports in vec(arb_port(), 0..3),
         endpoints in btree_map(1u64..40, arb_endpoint(), 0..5),
@@ -142,13 +142,12 @@ prop_compose! {
             ports,
             endpoints: endpoints.into_values().collect(),
             members: BTreeMap::new(),
-            policy: None,
             ingress: None,
             vip_ports: Vec::new(),
             has_selector: false,
             target_overrides: Vec::new(),
             external_name: None,
-            pod_policies,
+            policies,
             node_access: NodeAccess {
                 published_targets: is_published.then(|| "80".parse().expect("a port")).into_iter().collect(),
                 is_routed: sticky,

@@ -43,6 +43,29 @@ fn until_client(cluster: &Kubernetes, target: &str, expected: &str) {
     });
 }
 
+/// Elects each pod in turn, for a Service that selects a label and for one whose Endpoints are written.
+fn follow_a_leader(cluster: &Kubernetes) {
+    let head = "apiVersion: v1\nkind: Service";
+    let services = format!(
+        "{head}\nmetadata: {{name: labeled}}\nspec: {{selector: {{role: primary}}, ports: [{{port: 80, targetPort: 8080}}]}}\n---\n\
+         {head}\nmetadata: {{name: written}}\nspec: {{ports: [{{port: 80}}]}}"
+    );
+    let _ = cluster.apply(&services).ok();
+    let format = "jsonpath={range .items[*]}{.metadata.name}={.status.podIP} {end}";
+    let pods = cluster.kubectl(&["get", "pods", "-lapp=web", "-o", format]).ok();
+    let pods: Vec<(&str, &str)> = pods.split_whitespace().filter_map(|pod| pod.split_once('=')).collect();
+    assert_eq!(pods.len(), 2, "{pods:?}");
+    for (name, address) in pods {
+        let _ = cluster.kubectl(&["label", "pod", name, "role=primary"]).ok();
+        let subsets = format!("subsets: [{{addresses: [{{ip: {address}}}], ports: [{{port: 8080}}]}}]");
+        let endpoints = format!("apiVersion: v1\nkind: Endpoints\nmetadata: {{name: written}}\n{subsets}");
+        let _ = cluster.apply(&endpoints).ok();
+        until_client(cluster, "labeled", name);
+        until_client(cluster, "written", name);
+        let _ = cluster.kubectl(&["label", "pod", name, "role-"]).ok();
+    }
+}
+
 #[test]
 fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let Some(cluster) = start() else { return };
@@ -57,6 +80,8 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     assert_eq!(found.count(), 2, "{pods}: {addresses}");
     let port = lookup("-type=srv", "_http._tcp.web.default.svc.cluster.local");
     assert!(port.contains("8081 web.default.svc.cluster.local"), "{port}");
+
+    follow_a_leader(&cluster);
 
     let web = "podSelector: {matchLabels: {app: web}}";
     let client = "podSelector: {matchLabels: {app: client}}";

@@ -29,15 +29,15 @@ list!(assignment::PeerAssignment => internal::PeerList);
 oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(index), Node(node) } }
 
 message! { assignment::FrontendAssignment => internal::FrontendAssignment {
-    id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, policy, ingress, vip_ports,
-    has_selector, hosts, one_off_of, target_overrides, external_name, pod_policies, node_access,
+    id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, ingress, vip_ports,
+    has_selector, hosts, one_off_of, target_overrides, external_name, policies, node_access,
 } }
 
 message! { assignment::NodeAccess => internal::NodeAccess { published_targets, is_routed, allows_link_local, loopback_ports } }
 
 message! { assignment::TargetOverride => internal::TargetOverride { replica, protocol, name, port } }
 
-message! { assignment::PodPolicy => internal::PodPolicy { addresses, ingress, egress } }
+message! { assignment::ReplicaPolicy => internal::ReplicaPolicy { addresses, ingress, egress } }
 
 message! { assignment::ReplicaHost => internal::ReplicaHost { replica, address, slot, hostname } }
 

@@ -1,12 +1,13 @@
 //! Conversions of frontends and routes.
 
-use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus, RouteRule, RouteSpec};
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec};
 
 use crate::api;
 
 message! { FrontendSpec => api::Frontend {
-    selector, networks, endpoint_mode, balance, ports, published, includes_unready, external_name, status,
+    selector, endpoints, networks, endpoint_mode, balance, ports, published, includes_unready, external_name, status,
 } }
+message! { ListedEndpoint => api::ListedEndpoint { address, ports, hostname, replica } }
 message! { FrontendNetwork => api::FrontendNetwork { name, aliases, address } }
 message! { FrontendStatus => api::FrontendStatus { networks, published, loopback_ports } }
 message! { RouteSpec => api::Route { rules, certificates } }

@@ -1,12 +1,15 @@
 //! Admission of stored frontends and routes, with the allocators that services use.
 
-use gantry_model::pools;
-use gantry_model::resource::{FrontendSpec, Kind, Resource, ResourceKey, RouteSpec, Spec};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use gantry_model::resource::{FrontendSpec, Kind, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
-use gantry_state::{Claim, Claimant, Source, State};
+use gantry_state::{Backend, Claim, Claimant, Source, State};
 
 /// Sets the status of a frontend or route that has its uid. Other kinds are returned unchanged.
 pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource, ApiError> {
@@ -16,6 +19,7 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
     let mut spec = resource.spec.clone();
     if let Spec::Frontend(frontend) = &mut spec {
         check_addresses(state, requested, frontend)?;
+        bind_endpoints(state, requested, &mut frontend.endpoints)?;
         frontend.status = AddressAllocator::of(state).frontend(requested, frontend)?;
     } else if let Spec::Route(route) = &mut spec {
         RouteAllocator::of(state).claim(&requested.object(), requested.id, requested.rules())?;
@@ -58,6 +62,39 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
         }
         None => Ok(()),
     }
+}
+
+/// Records which replica has each listed address. An address that was listed before stays with its replica unless one of the namespace
+/// has it now, so a later write, even by an admin, does not hand it to another namespace's.
+fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [ListedEndpoint]) -> Result<(), ApiError> {
+    let stored: BTreeMap<Ipv4Addr, Option<ReplicaId>> = match state.frontend(frontend.id).map(|stored| stored.backend) {
+        Some(Backend::Endpoints(listed)) => listed
+            .iter()
+            .map(|endpoint| (endpoint.address, endpoint.replica))
+            .collect(),
+        _ => BTreeMap::new(),
+    };
+    for endpoint in endpoints {
+        let address = endpoint.address;
+        let earlier = stored.get(&address).copied();
+        if earlier.is_none() && state.claimants_of_vip(address.into()).next().is_some() {
+            let reason = format!("endpoint {address} is a virtual IP");
+            return Err(
+                ApiError::new(ErrorCode::Invalid, frontend.object(), reason).hint("list the addresses behind it")
+            );
+        }
+        let node = state.nodes().find(|node| node.subnet.contains(address));
+        endpoint.replica = node.map(|node| {
+            let mut replicas = state.replicas_on(node.id);
+            let holder = replicas.find(|replica| replica.address == Some(address) && replica.holds_resources());
+            match (holder, earlier.flatten()) {
+                (Some(holder), _) if holder.namespace == *frontend.namespace => holder.id,
+                (_, Some(earlier)) => earlier,
+                (holder, None) => holder.map_or(ReplicaId(0), |holder| holder.id),
+            }
+        });
+    }
+    Ok(())
 }
 
 /// Checks that the frontends that exist have the ports that the route names.

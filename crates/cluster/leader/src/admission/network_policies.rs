@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** a write that makes no amount grow is always admitted, so a namespace above a limit can be repaired.
 
-use gantry_model::resource::{Kind, NetworkPolicy, NetworkPolicyPort, PortReference, Resource, ResourceKey, Spec};
+use gantry_model::resource::{Kind, NetworkPolicy, Resource, ResourceKey, Spec};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op};
 use serde_json::Value;
@@ -84,8 +84,7 @@ fn size(resource: &Resource) -> Size {
         return [1, bytes, 0, 0, 0];
     }
     let policy = NetworkPolicy::parse(&generic.body.0).unwrap_or_default();
-    let is_named = |port: &&NetworkPolicyPort| matches!(port.port, Some(PortReference::Name(_)));
-    let named_ports = policy.rules().flat_map(|rule| &rule.ports).filter(is_named).count();
-    let combinations = policy.rules().map(|rule| rule.combinations().unwrap_or_default()).sum();
-    [1, bytes, policy.terms(), combinations, named_ports]
+    let ports = policy.rules().flat_map(|rule| &rule.ports);
+    let named_ports = ports.filter(|port| port.is_named()).count();
+    [1, bytes, policy.terms(), policy.combinations(), named_ports]
 }

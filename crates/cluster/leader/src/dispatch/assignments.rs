@@ -4,20 +4,17 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use gantry_model::assignment::{
-    Assignment, AssignmentKey, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment,
-};
+use gantry_model::assignment::{Assignment, AssignmentKey, NodeAssignment, PodAssignment, ReplicaAssignment};
 use gantry_model::object::{ClusterRecord, LABEL_INGRESS, Node, Replica, StopCause, Suspension};
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ByteSize, DurationMs, Name, NodeId, ReplicaId};
 use gantry_state::{Change, Object, State};
 
+use super::ingress;
 use super::members::Networks;
-use super::network_policy::PolicyCache;
 use super::sent::{HashedAssignment, credentials_mark, metadata_mark};
 use super::shared::SharedAssignments;
-use super::{frontends, ingress};
 
 /// Returns the assignment for `key` that `node`, a member of `networks`, should have, if any.
 pub fn assignment(
@@ -52,26 +49,6 @@ pub fn assignment(
             };
             (used || is_served()).then(|| shared.assignment(state, key))?
         }
-    }
-}
-
-/// Returns an assignment that is identical for all nodes that have it.
-pub fn common_assignment(state: &State, key: &AssignmentKey) -> Option<Assignment> {
-    common_assignment_with(state, key, &mut PolicyCache::default())
-}
-
-/// Like [`common_assignment`], but shares the evaluation of network policies with other calls.
-pub fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut PolicyCache) -> Option<Assignment> {
-    match key {
-        AssignmentKey::Frontend(id) => {
-            let frontend = state.frontend(*id)?;
-            let own = frontend.owner().map(|service| policies.of(state, service));
-            let assignment = frontends::assignment(state, frontend, own.unwrap_or_default());
-            Some(Assignment::Frontend(Arc::new(assignment)))
-        }
-        AssignmentKey::Peer(id) => peer_assignment(state, state.node(*id)?).map(Assignment::Peer),
-        AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
-        AssignmentKey::Node | AssignmentKey::Replica(_) => None,
     }
 }
 
@@ -112,15 +89,6 @@ pub fn changes_status(change: &Change) -> bool {
         _ => None,
     };
     status(&change.before) != status(&change.after)
-}
-
-/// Whether a node's change is visible to its peers.
-pub fn changes_peer(state: &State, change: &Change) -> bool {
-    let peer = |object: &Option<Arc<Object>>| match object.as_deref() {
-        Some(Object::Node(node)) => peer_assignment(state, node),
-        _ => None,
-    };
-    peer(&change.before) != peer(&change.after)
 }
 
 /// Whether a replica's change affects any assignment. Most status reports do not.
@@ -258,23 +226,6 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
             .map(|container| container.spec.stop_grace())
             .fold(timeout, DurationMs::min),
     )
-}
-
-fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {
-    let address: SocketAddr = node.address.parse().ok()?;
-    Some(PeerAssignment {
-        id: node.id,
-        name: node.name.clone(),
-        subnet: node.subnet,
-        address: address.ip(),
-        port: address.port(),
-        tunnel_key: node.facts.tunnel_key,
-        second_tunnel_key: node.facts.second_tunnel_key,
-        has_kernel_wireguard: node.facts.has_kernel_wireguard,
-        zone: node.zone().cloned(),
-        attached: node.facts.attached.clone(),
-        runs_ingress: ingress::selection(state).includes(node),
-    })
 }
 
 /// Returns the node's unverified copies that a service has mounted.

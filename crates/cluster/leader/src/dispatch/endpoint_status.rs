@@ -1,12 +1,11 @@
 //! Where frontends and routes lead, and why they lead nowhere.
 
 use gantry_model::Name;
-use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{IngressRule, Protocol};
 use gantry_state::{Backend, Claimant, Frontend, Source, State};
 
-use super::frontends;
-use super::targets::is_host_pod;
+use super::targets::{is_attached, targets};
 
 /// Where a frontend or a rule of a route currently leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +21,10 @@ impl EndpointStatus {
     #[must_use]
     pub fn of_frontend(state: &State, frontend: Frontend<'_>) -> Self {
         Self {
-            ready: frontends::assignment(state, frontend, Vec::new()).endpoints.len(),
+            ready: targets(state, frontend)
+                .iter()
+                .filter(|target| target.is_served)
+                .count(),
             problem: selector_problem(state, frontend),
         }
     }
@@ -64,34 +66,28 @@ impl EndpointStatus {
 }
 
 fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
-    let Backend::Selector(selector) = frontend.backend else {
-        return None;
-    };
-    if frontend.external_name.is_some() {
-        return None;
-    }
     let namespace = frontend.namespace;
     let name = frontend.name;
-    let mut revisions = state.selected_revisions(namespace, selector);
+    let selector = match frontend.backend {
+        _ if frontend.external_name.is_some() => return None,
+        Backend::Endpoints([]) => return Some(format!("frontend {namespace}/{name} has no selector and no endpoints")),
+        Backend::Service(_) | Backend::Endpoints(_) => return None,
+        Backend::Selector(labels) => LabelSelector::from_map(labels),
+    };
     // Revisions that are only retained for a rollback have no replicas.
-    revisions.retain(|revision| {
-        state
-            .service(revision.service)
-            .is_some_and(|service| service.revision == revision.number)
-            || state
-                .replicas_of(revision.service)
-                .any(|replica| replica.revision == revision.number && replica.is_active())
-    });
-    if revisions.is_empty() {
+    let services = state.services_matching(&[namespace], &selector).into_iter();
+    let current = services.filter(|service| selector.selects(&service.name, &service.spec.template.labels));
+    let replicas = state.replicas_matching(namespace, &selector).into_iter();
+    let running = replicas
+        .filter(|replica| replica.is_active())
+        .filter_map(|replica| Some(&state.revision_of(replica.service, replica.revision)?.spec));
+    let specs: Vec<_> = current.map(|service| &service.spec).chain(running).collect();
+    if specs.is_empty() {
         return Some(format!(
             "the selector of frontend {namespace}/{name} matches no service"
         ));
     }
-    if frontend.networks.contains_key(POD_NETWORK) && revisions.iter().any(|revision| is_host_pod(&revision.spec)) {
-        return None;
-    }
-    let mut attachments = revisions.iter().flat_map(|revision| &revision.spec.networks);
-    if attachments.any(|(key, attachment)| frontend.networks.contains_key(&attachment.name_in(namespace, key))) {
+    if specs.iter().any(|spec| is_attached(spec, frontend)) {
         return None;
     }
     let networks: Vec<&str> = frontend.networks.iter().map(|(network, _)| network.as_str()).collect();

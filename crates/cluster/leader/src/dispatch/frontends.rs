@@ -1,42 +1,52 @@
 //! Computes the assignment of a frontend, and whether every node needs it.
 //!
-//! **Invariant:** a replica is an endpoint of all its frontends or of none, in any one state, except for frontends that include
-//! unready replicas until their stop is requested. An acknowledged state revision therefore covers every frontend of a draining replica.
+//! **Invariant:** once its stop is requested, a replica is an endpoint of no frontend. An acknowledged state revision therefore covers
+//! every frontend of a draining replica, including one that it has just left because its labels or the selector changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{Endpoint, FrontendAssignment, PodPolicy, ReplicaHost};
+use gantry_model::assignment::{Endpoint, FrontendAssignment, ReplicaHost, ReplicaPolicy};
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::placeholder::Placeholders;
 use gantry_model::spec::{PortSpec, ServiceSpec};
 use gantry_model::{LONG_NAME_LENGTH_MAX, ServiceId};
-use gantry_state::{Backend, Frontend, State};
+use gantry_state::{Frontend, State};
 
-use super::{ingress, network_policy, node_access, targets};
+use super::targets::{Target, mappings, targets};
+use super::{ingress, network_policy, node_access};
 
-/// Returns what a node's data path needs to know of a frontend, whose owner has `pod_policies`.
-pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPolicy>) -> FrontendAssignment {
-    let replicas: Vec<&Replica> = match frontend.backend {
-        Backend::Service(service) => state.replicas_of(service.id).collect(),
-        Backend::Selector(_) => targets::selected_replicas(state, frontend, |replica| is_served(frontend, replica)),
-    };
+/// Returns what a node's data path needs to know of a frontend, whose owner has `policies`.
+pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPolicy>) -> FrontendAssignment {
     let owner = frontend.owner();
-    // Allocate exactly: this is retained until the frontend changes, for all nodes that route to it.
-    let mut endpoints = Vec::with_capacity(replicas.iter().filter(|replica| replica.is_endpoint()).count());
-    endpoints.extend(replicas.iter().filter_map(|replica| endpoint(state, frontend, replica)));
-    let (vip_ports, target_overrides) = targets::mappings(state, frontend, &endpoints);
+    let mut served = targets(state, frontend);
+    // Only a service makes its other replicas known, because they are members of its networks.
+    let known = served.iter().filter(|target| target.is_served || owner.is_some());
+    let replicas: Vec<&Replica> = known.filter_map(|target| target.replica).collect();
+    served.retain(|target| target.is_served);
+    let endpoints = served.iter().map(|target| Endpoint {
+        earlier_ports: owner
+            .zip(target.replica)
+            .and_then(|(service, replica)| earlier_ports(state, service, replica)),
+        ..target.endpoint()
+    });
+    let endpoints: Vec<Endpoint> = endpoints.collect();
+    let (vip_ports, target_overrides) = mappings(state, frontend, &served);
     let mut members = members(state, frontend, &replicas);
     let mut networks = frontend.networks.clone();
     if owner.is_none() {
         members.retain(|name, _| networks.contains_key(name));
-        if let Some(addresses) = members.get_mut(POD_NETWORK) {
-            // Pods on the host network are endpoints without being members.
-            addresses.extend(endpoints.iter().map(|endpoint| endpoint.address));
+        if networks.contains_key(POD_NETWORK) && !endpoints.is_empty() {
+            // Pods on the host network and addresses outside the cluster are endpoints without being members.
+            let addresses = members.entry(POD_NETWORK.to_string()).or_default();
+            let is_outside =
+                |target: &&Target<'_>| target.replica.and_then(|replica| replica.address) != Some(target.address);
+            addresses.extend(served.iter().filter(is_outside).map(|target| target.address));
             addresses.sort_unstable();
             addresses.dedup();
         }
+        members.retain(|_, addresses| !addresses.is_empty());
         for (name, network) in networks.iter_mut() {
             let mut services = replicas.iter().filter_map(|replica| state.service(replica.service));
             network.ipv6 = services.any(|service| service.networks.get(name).is_some_and(|attachment| attachment.ipv6));
@@ -45,7 +55,10 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
     FrontendAssignment {
         hosts: match owner {
             Some(service) => hosts(state, service, &replicas),
-            None => targets::pod_hosts(state, frontend, &endpoints),
+            None => served
+                .iter()
+                .filter_map(|target| named_host(frontend, target))
+                .collect(),
         },
         ingress: ingress::of(state, frontend, &vip_ports, &target_overrides),
         id: frontend.id,
@@ -57,22 +70,21 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, pod_policies: Vec<PodPo
         ports: frontend.published.to_vec(),
         endpoints,
         members,
-        policy: owner.and_then(|service| service.spec.policy.clone()),
         vip_ports,
         target_overrides,
         external_name: frontend.external_name.map(str::to_string),
-        node_access: node_access::of(state, frontend, &pod_policies),
-        pod_policies,
+        node_access: node_access::of(state, frontend, &policies),
+        policies,
         has_selector: owner.is_none(),
         one_off_of: owner.and_then(|service| service.spec.one_off_of().cloned()),
     }
 }
 
-/// Returns the addresses of the non-terminated replicas, by network. While a rollout changes the networks of a service, all its replicas
+/// Returns the addresses of the replicas, by network. While a rollout changes the networks of a service, all its replicas
 /// are on the old and the new ones. Nodes derive the same for their own replicas (`NodeNetwork::add_replica`).
 fn members(state: &State, frontend: Frontend<'_>, replicas: &[&Replica]) -> BTreeMap<String, Vec<Ipv4Addr>> {
     let mut by_revision: BTreeMap<(ServiceId, u32), Vec<Ipv4Addr>> = BTreeMap::new();
-    for replica in replicas.iter().filter(|replica| !replica.observed.phase.is_terminal()) {
+    for replica in replicas {
         by_revision
             .entry((replica.service, replica.revision))
             .or_insert_with(|| Vec::with_capacity(replicas.len()))
@@ -127,6 +139,20 @@ fn hosts(state: &State, service: &Service, replicas: &[&Replica]) -> Vec<Replica
     hosts
 }
 
+/// Returns an endpoint of a stored frontend if it has a name on the pod network.
+fn named_host(frontend: Frontend<'_>, target: &Target<'_>) -> Option<ReplicaHost> {
+    let hostname = target
+        .hostname(frontend)
+        .filter(|_| frontend.networks.contains_key(POD_NETWORK))?;
+    let endpoint = target.endpoint();
+    Some(ReplicaHost {
+        replica: endpoint.replica,
+        address: endpoint.address,
+        slot: endpoint.slot,
+        hostname: Some(hostname),
+    })
+}
+
 /// Returns the hostname that the replica's agent derives from the spec, if it can be a DNS name.
 fn hostname(spec: &ServiceSpec, replica: &Replica, node: &Node) -> Option<String> {
     let values = Placeholders {
@@ -160,28 +186,6 @@ pub(super) fn may_be_policed(service: &Service) -> bool {
 
 fn publishes(frontend: Frontend<'_>) -> bool {
     node_access::published_everywhere(frontend).next().is_some()
-}
-
-/// Whether the frontend sends traffic to a replica that it selects, provided that the replica's node is ready.
-fn is_served(frontend: Frontend<'_>, replica: &Replica) -> bool {
-    replica.is_endpoint() || (frontend.includes_unready && replica.is_active())
-}
-
-/// Returns the endpoint of a ready replica on a ready node. A node without a lease receives no traffic.
-fn endpoint(state: &State, frontend: Frontend<'_>, replica: &Replica) -> Option<Endpoint> {
-    let owner = frontend.owner();
-    Some(Endpoint {
-        replica: replica.id,
-        node: replica
-            .node
-            .filter(|node| is_served(frontend, replica) && state.is_ready(*node))?,
-        address: match owner {
-            Some(_) => replica.address?,
-            None => targets::endpoint_address(state, replica)?,
-        },
-        slot: replica.slot,
-        earlier_ports: owner.and_then(|service| earlier_ports(state, service, replica)),
-    })
 }
 
 /// The published ports of a replica of an earlier revision, if they differ from those of the service.

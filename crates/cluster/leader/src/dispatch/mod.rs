@@ -21,7 +21,6 @@ mod subscriptions;
 mod targets;
 
 pub use acks::Acknowledgements;
-pub use assignments::common_assignment;
 pub use cache::Cache;
 pub use endpoint_status::EndpointStatus;
 pub use ingress::is_unserved as is_ingress_unserved;
@@ -31,5 +30,6 @@ pub use sent::HashedAssignment;
 pub use set::AssignmentDelta;
 pub(crate) use set::NodeSet;
 pub(crate) use shared::SharedAssignments;
+pub use shared::common_assignment;
 pub use subscriptions::{Pending, Subscriptions};
-pub use targets::{endpoint_address, named_port, selected_replicas};
+pub use targets::{Target, targets};

@@ -1,24 +1,23 @@
-//! Evaluates the Kubernetes network policies for the pods of a service.
+//! Evaluates the network policies for the replicas of a service: its own, and those of its namespace.
 //!
-//! **Invariant:** a selector is matched against the labels of each replica's own revision, in the state that is being sent. No policy
+//! **Invariant:** a selector is matched against the current labels of each replica, in the state that is being sent. No policy
 //! is copied into a spec, so no order of writes and no rollback leaves a pod without its policies.
 
-mod peers;
+mod compile;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::assignment::PodPolicy;
+use gantry_model::assignment::ReplicaPolicy;
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::object::Service;
+use gantry_model::object::{MapDiff, Service};
 use gantry_model::resource::{Kind, NetworkPolicy, ResourceKey, Spec};
-use gantry_model::spec::PolicyRule;
 use gantry_model::{Name, ServiceId};
 use gantry_state::{Change, Key, Object, State};
 
-use self::peers::{Resolved, groups};
+use self::compile::{Compiled, compile, groups};
 
-/// Returns whether network policies apply to the service.
+/// Returns whether the network policies of its namespace apply to the service.
 pub(super) fn is_pod(service: &Service) -> bool {
     service.spec.behavior.pod_network_member && service.networks.contains_key(POD_NETWORK)
 }
@@ -34,46 +33,49 @@ struct Cached {
     parsed: Vec<NetworkPolicy>,
     /// The revision of the state in which `resolved` holds.
     revision: Option<u64>,
-    resolved: Arc<[Resolved]>,
+    resolved: Arc<Compiled>,
 }
 
 impl PolicyCache {
-    /// Returns the policy of the current revision, followed by those of earlier revisions that differ; nothing if no policy applies
-    /// or no pod has an address.
-    pub(super) fn of(&mut self, state: &State, service: &Service) -> Vec<PodPolicy> {
-        let policies = is_pod(service).then(|| self.resolve(state, &service.namespace));
-        let has_pods = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
-        let Some(policies) = policies.flatten().filter(|_| has_pods()) else {
+    /// Returns the policy of the current template, followed by those of the replicas for which it differs; nothing if no policy
+    /// applies. Those of the namespace apply only while a replica is placed.
+    pub(super) fn of(&mut self, state: &State, service: &Service) -> Vec<ReplicaPolicy> {
+        let namespace = &service.namespace;
+        let stored = is_pod(service).then(|| self.resolve(state, namespace));
+        let is_placed = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
+        let stored = stored.flatten().filter(|_| is_placed());
+        let own = service.spec.policy.as_deref();
+        let own = own.map(|rules| compile(state, namespace, &[NetworkPolicy::of_service(rules)]));
+        if stored.is_none() && own.is_none() {
             return Vec::new();
-        };
-        let mut all: Vec<PodPolicy> = Vec::new();
-        for group in groups(state, service) {
-            let labels = &group.spec.template.labels;
-            let selecting: Vec<&Resolved> = policies
-                .iter()
-                .filter(|policy| policy.selector.matches(labels))
-                .collect();
-            let ingress = union(selecting.iter().flat_map(|policy| policy.ingress_of(&group)));
-            let egress = union(selecting.iter().filter_map(|policy| policy.egress.clone()));
-            let addresses = match all.first() {
-                None => Vec::new(),
-                Some(current) if (&current.ingress, &current.egress) == (&ingress, &egress) => continue,
-                Some(_) => group.addresses,
-            };
-            all.push(PodPolicy {
-                addresses,
-                ingress,
-                egress,
-            });
         }
-        if all == [PodPolicy::default()] {
+        let stored = stored.unwrap_or_default();
+        let mut all: Vec<ReplicaPolicy> = Vec::new();
+        for group in groups(state, service, &stored.keys) {
+            // The policies of the namespace do not widen that of the service.
+            let ingress = own.as_ref().unwrap_or(&*stored).ingress(&group);
+            let egress = stored.egress(&group);
+            match all
+                .iter()
+                .position(|known| known.ingress == ingress && known.egress == egress)
+            {
+                Some(0) => {}
+                Some(index) => all[index].addresses.extend(group.addresses),
+                None => all.push(ReplicaPolicy {
+                    addresses: if all.is_empty() { Vec::new() } else { group.addresses },
+                    ingress,
+                    egress,
+                }),
+            }
+        }
+        if all == [ReplicaPolicy::default()] {
             all.clear();
         }
         all
     }
 
     /// Returns the policies of a namespace; `None` if it has none.
-    fn resolve(&mut self, state: &State, namespace: &Name) -> Option<Arc<[Resolved]>> {
+    fn resolve(&mut self, state: &State, namespace: &Name) -> Option<Arc<Compiled>> {
         let revision = Some(state.revision());
         if let Some(cached) = self.0.get(namespace).filter(|cached| cached.revision == revision) {
             return Some(Arc::clone(&cached.resolved));
@@ -92,7 +94,7 @@ impl PolicyCache {
             cached.parsed = keys.into_iter().map(policy).collect();
             cached.written = written;
         }
-        cached.resolved = peers::resolve(state, namespace, &cached.parsed).into();
+        cached.resolved = compile(state, namespace, &cached.parsed).into();
         cached.revision = revision;
         Some(Arc::clone(&cached.resolved))
     }
@@ -105,18 +107,9 @@ fn parse(state: &State, key: &ResourceKey) -> Option<NetworkPolicy> {
     }
 }
 
-/// Returns the distinct lists of rules; none if a rule allows everything.
-fn union(lists: impl Iterator<Item = Vec<PolicyRule>>) -> Vec<Vec<PolicyRule>> {
-    let lists: BTreeSet<Vec<PolicyRule>> = lists.collect();
-    if lists.iter().any(|rules| rules.contains(&PolicyRule::default())) {
-        return Vec::new();
-    }
-    lists.into_iter().collect()
-}
-
 /// The namespaces that have network policies, and what these resolved to, unless they have not been followed yet.
 #[derive(Debug, Default)]
-pub(super) struct PolicyNamespaces(BTreeMap<Name, Option<Arc<[Resolved]>>>);
+pub(super) struct PolicyNamespaces(BTreeMap<Name, Option<Arc<Compiled>>>);
 
 impl PolicyNamespaces {
     pub(super) fn of(state: &State) -> Self {
@@ -141,9 +134,19 @@ impl PolicyNamespaces {
             _ => None,
         });
         let mut affected: BTreeSet<Name> = written.collect();
-        let is_mixed = |id: &ServiceId| states.iter().any(|state| has_differing_pods(state, *id));
-        if !self.0.is_empty() && (changes.iter().any(changes_peers) || changed.iter().any(is_mixed)) {
-            affected.extend(self.0.keys().cloned());
+        if !self.0.is_empty() {
+            let mut causes: Vec<Cause<'_>> = changes.iter().filter_map(Cause::of_change).collect();
+            for snapshot in states {
+                causes.extend(changed.iter().filter_map(|id| Cause::of_replicas(snapshot, *id)));
+            }
+            for (namespace, known) in &self.0 {
+                if causes
+                    .iter()
+                    .any(|cause| known.as_ref().is_none_or(|known| cause.affects(namespace, known)))
+                {
+                    affected.insert(namespace.clone());
+                }
+            }
         }
         affected.retain(|namespace| {
             let known = self.0.remove(namespace).flatten();
@@ -163,26 +166,56 @@ impl PolicyNamespaces {
     }
 }
 
-/// Returns whether a change can alter which services a selector matches.
-fn changes_peers(change: &Change) -> bool {
-    let revision = |object: Option<&Object>| match object {
-        Some(Object::Service(service)) if service.networks.contains_key(POD_NETWORK) => Some(service.revision),
-        _ => None,
-    };
-    matches!(&change.key, Key::Resource(key) if key.kind == Kind::Namespace)
-        || revision(change.before.as_deref()) != revision(change.after.as_deref())
+/// A change that may alter the peers of policies.
+struct Cause<'a> {
+    /// The namespace of the replicas; `None` if a namespace itself has changed.
+    namespace: Option<&'a Name>,
+    /// The labels that a policy must refer to; `None` if any policy may be affected.
+    keys: Option<BTreeSet<String>>,
 }
 
-/// Returns whether a policy may match only some replicas of a service, and so lists their addresses.
-fn has_differing_pods(state: &State, id: ServiceId) -> bool {
-    let service = state
-        .service(id)
-        .filter(|service| service.networks.contains_key(POD_NETWORK));
-    service.is_some_and(|service| {
-        let current = &service.spec.template;
-        groups(state, service).iter().any(|group| {
-            let template = &group.spec.template;
-            template.labels != current.labels || template.ports().ne(current.ports())
+impl<'a> Cause<'a> {
+    /// Returns the cause if a change can alter which services a selector matches.
+    fn of_change(change: &'a Change) -> Option<Self> {
+        let [before, after] = [&change.before, &change.after].map(|object| match object.as_deref() {
+            Some(Object::Service(service)) if service.networks.contains_key(POD_NETWORK) => {
+                Some((&service.namespace, service.revision))
+            }
+            _ => None,
+        });
+        let is_namespace = matches!(&change.key, Key::Resource(key) if key.kind == Kind::Namespace);
+        (is_namespace || before != after).then(|| Self {
+            namespace: before.or(after).map(|(namespace, _)| namespace),
+            keys: None,
         })
-    })
+    }
+
+    /// Returns the cause if a policy may match only some replicas of a changed service, and so lists their addresses.
+    fn of_replicas(state: &'a State, id: ServiceId) -> Option<Self> {
+        let service = state
+            .service(id)
+            .filter(|service| service.networks.contains_key(POD_NETWORK))?;
+        let current = &service.spec.template;
+        let mut keys = BTreeSet::new();
+        let mut add = |diff: &MapDiff| keys.extend(diff.set.keys().chain(&diff.removed).cloned());
+        let mut numbers = BTreeSet::new();
+        for replica in state.replicas_of(id).filter(|replica| replica.holds_resources()) {
+            add(&replica.metadata().labels);
+            numbers.insert(replica.revision);
+        }
+        let mut has_other_ports = false;
+        for revision in numbers.into_iter().filter_map(|number| state.revision_of(id, number)) {
+            add(&MapDiff::between(&current.labels, &revision.spec.template.labels));
+            has_other_ports |= revision.spec.template.ports().ne(current.ports());
+        }
+        (has_other_ports || !keys.is_empty()).then(|| Self {
+            namespace: Some(&service.namespace),
+            keys: (!has_other_ports).then_some(keys),
+        })
+    }
+
+    fn affects(&self, namespace: &Name, policies: &Compiled) -> bool {
+        (policies.is_cluster_wide || self.namespace == Some(namespace))
+            && self.keys.as_ref().is_none_or(|keys| !keys.is_disjoint(&policies.keys))
+    }
 }

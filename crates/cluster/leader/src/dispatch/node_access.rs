@@ -3,26 +3,24 @@
 use std::collections::BTreeSet;
 
 use gantry_model::Name;
-use gantry_model::assignment::{NodeAccess, PodPolicy};
+use gantry_model::assignment::{NodeAccess, ReplicaPolicy};
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, PodSecurityLevel, Spec};
 use gantry_model::spec::{PolicyPorts, PortMode, PortSpec};
-use gantry_state::{Change, Frontend, Key, Object, State};
+use gantry_state::{Backend, Change, Frontend, Key, Object, State};
 
 use super::ingress;
 
-/// Returns the exceptions for a frontend, whose owner has `pod_policies`.
-pub(super) fn of(state: &State, frontend: Frontend<'_>, pod_policies: &[PodPolicy]) -> NodeAccess {
+/// Returns the exceptions for a frontend, whose owner has `policies`.
+pub(super) fn of(state: &State, frontend: Frontend<'_>, policies: &[ReplicaPolicy]) -> NodeAccess {
     let settings = state.namespace(frontend.namespace);
     let mut access = NodeAccess {
         allows_link_local: frontend.owner().is_some() && settings.is_some_and(|settings| settings.allows_link_local),
         loopback_ports: loopback_ports(frontend, settings.and_then(|settings| settings.pod_security)),
         ..NodeAccess::default()
     };
-    let has_policy = |service: &&Service| {
-        service.spec.policy.is_some() || pod_policies.iter().any(|policy| !policy.ingress.is_empty())
-    };
-    if let Some(service) = frontend.owner().filter(has_policy) {
+    let has_policy = policies.iter().any(|policy| !policy.ingress.is_empty());
+    if let Some(service) = frontend.owner().filter(|_| has_policy) {
         for entry in state.frontends_selecting(service.id).into_iter().chain([frontend]) {
             access.is_routed |= ingress::has_rules(state, entry);
             let targets = published_everywhere(entry).flat_map(|port| targets(state, service, entry, port));
@@ -72,16 +70,17 @@ fn targets(state: &State, service: &Service, frontend: Frontend<'_>, port: &Port
         protocol,
     };
     let mappings = frontend.vip_ports.iter();
-    let target_name = mappings
-        .filter(|mapping| mapping.name == port.name && mapping.protocol == protocol)
-        .find_map(|mapping| mapping.target_name.as_ref());
-    let Some(target_name) = target_name else {
+    let mut mappings = mappings.filter(|mapping| mapping.name == port.name && mapping.protocol == protocol);
+    if let Backend::Endpoints(listed) = frontend.backend {
+        let is_own = |id| state.replica(id).is_some_and(|replica| replica.service == service.id);
+        let own = listed.iter().filter(|endpoint| endpoint.replica.is_some_and(is_own));
+        let mapping = mappings.next();
+        return own.filter_map(|endpoint| endpoint.port(mapping?)).map(single).collect();
+    }
+    let Some(name) = mappings.find_map(|mapping| mapping.target_name.as_ref()) else {
         return [single(port.target)].into();
     };
-    state
-        .revisions_of(service.id)
-        .flat_map(|revision| revision.spec.template.ports())
-        .filter(|named| named.name == *target_name && named.protocol == protocol)
-        .map(|named| single(named.port))
-        .collect()
+    let revisions = state.revisions_of(service.id);
+    let numbers = revisions.filter_map(|revision| revision.spec.template.port_named(name, protocol));
+    numbers.map(single).collect()
 }

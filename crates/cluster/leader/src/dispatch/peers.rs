@@ -7,13 +7,17 @@
 //! **Invariant:** a node keeps its position in the order, and positions are never reused.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use gantry_model::NodeId;
-use gantry_model::assignment::AssignmentKey;
+use gantry_model::assignment::{AssignmentKey, PeerAssignment};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::id_map::IdMap;
+use gantry_model::object::Node;
+use gantry_state::{Change, Object, State};
 
+use super::ingress;
 use super::sent::HashedAssignment;
 
 /// Positions per page. Small, because the peers of a partially needed page are sent individually.
@@ -121,4 +125,31 @@ impl Peers {
         }
         (pages, rest)
     }
+}
+
+/// Whether a node's change is visible to its peers.
+pub fn changes_peer(state: &State, change: &Change) -> bool {
+    let peer = |object: &Option<Arc<Object>>| match object.as_deref() {
+        Some(Object::Node(node)) => peer_assignment(state, node),
+        _ => None,
+    };
+    peer(&change.before) != peer(&change.after)
+}
+
+/// Returns what the other nodes need to know of a node.
+pub fn peer_assignment(state: &State, node: &Node) -> Option<PeerAssignment> {
+    let address: SocketAddr = node.address.parse().ok()?;
+    Some(PeerAssignment {
+        id: node.id,
+        name: node.name.clone(),
+        subnet: node.subnet,
+        address: address.ip(),
+        port: address.port(),
+        tunnel_key: node.facts.tunnel_key,
+        second_tunnel_key: node.facts.second_tunnel_key,
+        has_kernel_wireguard: node.facts.has_kernel_wireguard,
+        zone: node.zone().cloned(),
+        attached: node.facts.attached.clone(),
+        runs_ingress: ingress::selection(state).includes(node),
+    })
 }

@@ -93,14 +93,13 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         endpoints,
         members,
         hosts,
-        policy,
         ingress,
         vip_ports,
         has_selector,
         one_off_of,
         target_overrides,
         external_name,
-        pod_policies,
+        policies,
         node_access,
     } = service;
     (id, namespace, name, members, hosts, one_off_of).hash(hasher);
@@ -124,17 +123,13 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         balance,
         networks,
         ports,
-        policy,
         ingress,
         vip_ports,
         has_selector,
     );
     hash_json(serde_json::to_vec(&rest), hasher);
-    if !target_overrides.is_empty() || external_name.is_some() || !pod_policies.is_empty() {
-        hash_json(
-            serde_json::to_vec(&(target_overrides, external_name, pod_policies)),
-            hasher,
-        );
+    if !target_overrides.is_empty() || external_name.is_some() || !policies.is_empty() {
+        hash_json(serde_json::to_vec(&(target_overrides, external_name, policies)), hasher);
     }
     if !node_access.is_default() {
         hash_json(serde_json::to_vec(node_access), hasher);

@@ -182,7 +182,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::super::Subscriptions;
-    use super::super::assignments::{all_keys, changes_peer};
+    use super::super::assignments::all_keys;
+    use super::super::peers::changes_peer;
     use super::*;
     use gantry_model::assignment::Assignment;
     use gantry_model::id_map::mix;
@@ -490,7 +491,7 @@ mod tests {
         let (routed, shared) = subscriptions.parts();
         let (mut set, _) = NodeSet::full(routed, shared, (HERE, None), 1);
         let key = AssignmentKey::Frontend(ServiceId(1));
-        let whole = |state: &State| match super::super::assignments::common_assignment(state, &key) {
+        let whole = |state: &State| match super::super::common_assignment(state, &key) {
             Some(Assignment::Frontend(service)) => service,
             other => panic!("{other:?}"),
         };

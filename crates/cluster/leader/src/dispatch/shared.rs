@@ -13,13 +13,12 @@ use gantry_model::spec::DataKind;
 use gantry_model::{DataId, Name, NodeId, ObjectRef, ServiceId};
 use gantry_state::{Change, Claimant, Key, NewEvent, State};
 
-use super::assignments::{changes_peer, common_assignment_with};
 use super::cache::Cache;
-use super::frontends::is_routed_everywhere;
+use super::frontends::{self, is_routed_everywhere};
 use super::ingress;
 use super::members::{Members, Networks};
 use super::network_policy::PolicyCache;
-use super::peers::Peers;
+use super::peers::{Peers, changes_peer, peer_assignment};
 use super::referrers::Referrers;
 use super::sent::HashedAssignment;
 
@@ -258,6 +257,27 @@ impl SharedAssignments {
         } else {
             self.everywhere.remove(&id)
         }
+    }
+}
+
+/// Returns an assignment that is identical for all nodes that have it.
+#[must_use]
+pub fn common_assignment(state: &State, key: &AssignmentKey) -> Option<Assignment> {
+    common_assignment_with(state, key, &mut PolicyCache::default())
+}
+
+/// Like [`common_assignment`], but shares the evaluation of network policies with other calls.
+fn common_assignment_with(state: &State, key: &AssignmentKey, policies: &mut PolicyCache) -> Option<Assignment> {
+    match key {
+        AssignmentKey::Frontend(id) => {
+            let frontend = state.frontend(*id)?;
+            let own = frontend.owner().map(|service| policies.of(state, service));
+            let assignment = frontends::assignment(state, frontend, own.unwrap_or_default());
+            Some(Assignment::Frontend(Arc::new(assignment)))
+        }
+        AssignmentKey::Peer(id) => peer_assignment(state, state.node(*id)?).map(Assignment::Peer),
+        AssignmentKey::Data(id) => state.data(*id).cloned().map(Assignment::Data),
+        AssignmentKey::Node | AssignmentKey::Replica(_) => None,
     }
 }
 

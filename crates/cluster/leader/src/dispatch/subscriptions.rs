@@ -20,11 +20,12 @@ use gantry_model::spec::DataKind;
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_state::{Change, Claimant, NewEvent, Object, Op, State};
 
-use super::assignments::{changes_peer, changes_set, changes_status, data_keys};
+use super::assignments::{changes_set, changes_status, data_keys};
 use super::frontends::may_be_policed;
 use super::ingress;
 use super::network_policy::PolicyNamespaces;
 use super::node_access;
+use super::peers::changes_peer;
 use super::shared::SharedAssignments;
 use crate::record_once;
 
@@ -216,18 +217,16 @@ impl Subscriptions {
         }
         let before = std::mem::replace(&mut self.state, state);
         self.reconfigure(&before, &mut fanout);
-        let mut frontends = std::mem::take(&mut fanout.services);
-        let selecting = |id: &ServiceId| [&before, &self.state].map(|state| state.frontends_selecting(*id));
-        let selecting: Vec<ServiceId> = frontends
-            .iter()
-            .flat_map(selecting)
-            .flatten()
-            .map(|service| service.id)
-            .collect();
-        let policed =
-            self.policy_namespaces
-                .follow(&mut self.shared.policies, [&before, &self.state], changes, &frontends);
-        frontends.extend(selecting.into_iter().chain(policed));
+        let states = [&before, &self.state];
+        let mut frontends = std::mem::take(&mut fanout.frontends);
+        for id in std::mem::take(&mut fanout.services) {
+            let selecting = states.into_iter().flat_map(|state| state.frontends_selecting(id));
+            frontends.extend(selecting.map(|frontend| frontend.id).chain([id]));
+        }
+        let policed = self
+            .policy_namespaces
+            .follow(&mut self.shared.policies, states, changes, &frontends);
+        frontends.extend(policed);
         for service in frontends {
             self.shared.ensure_base_version(&before, service);
             self.shared.invalidate(&AssignmentKey::Frontend(service));
@@ -259,7 +258,7 @@ impl Subscriptions {
             if self.shared.update_scope(&self.state, id) {
                 fanout.all_nodes.insert(AssignmentKey::Frontend(id));
             }
-            fanout.services.insert(id);
+            fanout.frontends.insert(id);
         }
     }
 
@@ -340,13 +339,13 @@ impl Subscriptions {
         }
         let before = replica_in(&change.before);
         let after = replica_in(&change.after);
+        self.note_frontends(state, [before, after], fanout);
         let membership_changed = self.shared.members.replace(before, after);
         let was_there = before.is_some_and(|before| before.node.is_some() && before.holds_resources());
-        // A replica's service never changes, nor does its node once assigned. No node knows an unassigned replica.
+        // A replica's node never changes once assigned. No node knows an unassigned replica.
         let Some((replica, node)) = after.or(before).and_then(|replica| Some((replica, replica.node?))) else {
             return;
         };
-        fanout.services.insert(replica.service);
         let pending = fanout.of(node);
         pending.networks |= membership_changed;
         pending.left |= membership_changed && was_there;
@@ -359,6 +358,27 @@ impl Subscriptions {
         if after.is_none() {
             // Its revision may be gone too, or a newer version may have replaced the one that the node has.
             pending.keys.extend(data_keys(&self.state, replica));
+        }
+    }
+
+    /// Notes the frontends that a replica was or is behind.
+    fn note_frontends(&self, state: &State, replicas: [Option<&Replica>; 2], fanout: &mut ChangeFanout) {
+        let is_relabeled = replicas.into_iter().flatten().any(Replica::is_relabeled);
+        let [old, new] = replicas.map(|side| side.map(|replica| (replica.service, &replica.metadata().labels)));
+        // Other frontends may now select the service, which determines the nodes that apply its policy.
+        let is_reselected = old != new && (is_relabeled || old.and(new).is_some());
+        for (replica, state) in replicas.into_iter().zip([&self.state, state]) {
+            let Some(replica) = replica else { continue };
+            if is_reselected {
+                fanout.reconfigured.insert(replica.service);
+            }
+            if is_relabeled {
+                // Each replica of a service may have a frontend of its own.
+                let selecting = state.frontends_of(replica).into_iter().map(|frontend| frontend.id);
+                fanout.frontends.extend(selecting.chain([replica.service]));
+            } else if replica.node.is_some() {
+                fanout.services.insert(replica.service);
+            }
         }
     }
 
@@ -381,6 +401,7 @@ impl Subscriptions {
             return;
         }
         fanout.reconfigured.insert(claimant.id);
+        fanout.services.insert(claimant.id);
         let [before, after] = [before, after].map(|claimant| claimant?.frontend());
         if before
             .zip(after)
@@ -530,6 +551,8 @@ struct ChangeFanout {
     all_nodes: BTreeSet<AssignmentKey>,
     /// Frontends to update on all nodes that route to them. That of a service implies those that select it.
     services: BTreeSet<ServiceId>,
+    /// The same without that implication.
+    frontends: BTreeSet<ServiceId>,
     /// Frontends of which more than the replicas may have changed.
     reconfigured: BTreeSet<ServiceId>,
 }

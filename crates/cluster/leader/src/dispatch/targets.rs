@@ -1,129 +1,175 @@
-//! The replicas behind a frontend with a selector: their addresses, named ports and hostnames.
+//! What is behind a frontend: replicas or listed addresses, each with its ports and hostname.
+//!
+//! The nodes, the Kubernetes API and the status of a frontend all read this, whatever the backend is.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use gantry_model::assignment::{Endpoint, ReplicaHost, TargetOverride};
+use gantry_model::assignment::{Endpoint, TargetOverride};
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::object::{Replica, RevisionRecord};
-use gantry_model::spec::{PortMapping, Protocol, ServiceSpec};
+use gantry_model::object::Replica;
+use gantry_model::resource::{LabelSelector, ListedEndpoint};
+use gantry_model::spec::{PortMapping, ServiceSpec};
 use gantry_state::{Backend, Frontend, State};
 
-/// Returns the replicas behind a frontend that pass `filter`, in order of id. With a selector, those have its labels and are on one
-/// of its networks; a pod on the host network counts as being on the pod network.
-pub fn selected_replicas<'a>(
-    state: &'a State,
-    frontend: Frontend<'_>,
-    filter: impl Fn(&Replica) -> bool,
-) -> Vec<&'a Replica> {
-    let mut replicas: Vec<&Replica> = Vec::new();
-    for same_service in revisions(state, frontend).chunk_by(|first, other| first.service == other.service) {
-        let passing = state
-            .replicas_of(same_service[0].service)
-            .filter(|replica| filter(replica));
-        replicas
-            .extend(passing.filter(|replica| same_service.iter().any(|revision| revision.number == replica.revision)));
-    }
-    replicas.sort_unstable_by_key(|replica| replica.id);
-    replicas
+/// An address behind a frontend, ready or not.
+#[derive(Debug, Clone, Copy)]
+pub struct Target<'a> {
+    /// Where it accepts connections: at its node's address for a replica on the host network.
+    pub address: Ipv4Addr,
+    /// The replica; `None` outside the cluster.
+    pub replica: Option<&'a Replica>,
+    /// Whether it receives traffic. Nothing on a node without a lease does.
+    pub is_served: bool,
+    origin: Origin<'a>,
 }
 
-fn revisions<'a>(state: &'a State, frontend: Frontend<'_>) -> Vec<&'a RevisionRecord> {
-    let mut revisions = match frontend.backend {
-        Backend::Service(service) => return state.revisions_of(service.id).collect(),
-        Backend::Selector(selector) => state.selected_revisions(frontend.namespace, selector),
+/// What determines the ports and the hostname of a target.
+#[derive(Debug, Clone, Copy)]
+enum Origin<'a> {
+    Owner,
+    Selected(&'a ServiceSpec),
+    Listed(&'a ListedEndpoint),
+}
+
+/// Returns the targets of a frontend in order of id. Replicas count from their placement until they terminate.
+#[must_use]
+pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> {
+    let target = |replica: &'a Replica, origin: Origin<'a>| {
+        let node = replica.node.filter(|_| !replica.observed.phase.is_terminal())?;
+        let address = match origin {
+            Origin::Selected(spec) if is_host_pod(spec) => {
+                *state.node(node)?.address.parse::<SocketAddrV4>().ok()?.ip()
+            }
+            Origin::Owner | Origin::Selected(_) | Origin::Listed(_) => replica.address?,
+        };
+        // The client that lists a replica decides whether it is ready.
+        let ignores_readiness = frontend.includes_unready || matches!(origin, Origin::Listed(_));
+        Some(Target {
+            address,
+            replica: Some(replica),
+            is_served: (replica.is_endpoint() || (ignores_readiness && replica.is_active())) && state.is_ready(node),
+            origin,
+        })
     };
-    revisions.retain(|revision| {
-        let mut attachments = revision.spec.networks.iter();
-        attachments.any(|(key, attachment)| {
-            frontend
-                .networks
-                .contains_key(&attachment.name_in(frontend.namespace, key))
-        }) || (is_host_pod(&revision.spec) && frontend.networks.contains_key(POD_NETWORK))
-    });
-    revisions
+    let mut targets: Vec<Target<'a>> = match frontend.backend {
+        Backend::Service(service) => {
+            let replicas = state.replicas_of(service.id);
+            replicas.filter_map(|replica| target(replica, Origin::Owner)).collect()
+        }
+        Backend::Selector(labels) => {
+            let mut specs = BTreeMap::new();
+            let selected = state.replicas_matching(frontend.namespace, &LabelSelector::from_map(labels));
+            let attached = selected.into_iter().filter_map(|replica| {
+                let spec = specs.entry((replica.service, replica.revision)).or_insert_with(|| {
+                    let revision = state.revision_of(replica.service, replica.revision)?;
+                    Some(&*revision.spec).filter(|spec| is_attached(spec, frontend))
+                });
+                target(replica, Origin::Selected((*spec)?))
+            });
+            attached.collect()
+        }
+        Backend::Endpoints(listed) => {
+            let current = listed.iter().filter_map(|endpoint| match endpoint.replica {
+                Some(id) => target(state.replica(id)?, Origin::Listed(endpoint)),
+                None => Some(Target {
+                    address: endpoint.address,
+                    replica: None,
+                    is_served: true,
+                    origin: Origin::Listed(endpoint),
+                }),
+            });
+            current.collect()
+        }
+    };
+    targets.sort_unstable_by_key(|target| target.endpoint().replica);
+    targets
 }
 
+/// Returns whether the replicas of a spec are on one of the frontend's networks.
+pub(super) fn is_attached(spec: &ServiceSpec, frontend: Frontend<'_>) -> bool {
+    let attachments = spec.networks.iter();
+    let mut names = attachments.map(|(key, attachment)| attachment.name_in(frontend.namespace, key));
+    names.any(|name| frontend.networks.contains_key(&name))
+        || (is_host_pod(spec) && frontend.networks.contains_key(POD_NETWORK))
+}
+
+/// Returns whether replicas on the host network count as being on the pod network.
 pub(super) fn is_host_pod(spec: &ServiceSpec) -> bool {
     spec.host_network && spec.behavior.pod_network_member
 }
 
-fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a ServiceSpec> {
-    Some(&state.revision_of(replica.service, replica.revision)?.spec)
-}
-
-/// Returns the address at which a placed replica accepts connections: that of its node for a pod on the host network.
-#[must_use]
-pub fn endpoint_address(state: &State, replica: &Replica) -> Option<Ipv4Addr> {
-    if !is_host_pod(spec_of(state, replica)?) {
-        return replica.address;
+impl Target<'_> {
+    /// Returns its port for a port of the frontend, if it has one.
+    #[must_use]
+    pub fn port(&self, mapping: &PortMapping) -> Option<u16> {
+        match (self.origin, &mapping.target_name) {
+            (Origin::Listed(endpoint), _) => endpoint.port(mapping),
+            (Origin::Selected(spec), Some(name)) => spec.template.port_named(name, mapping.protocol),
+            (Origin::Owner, _) | (Origin::Selected(_), None) => Some(mapping.target),
+        }
     }
-    let address: SocketAddrV4 = state.node(replica.node?)?.address.parse().ok()?;
-    Some(*address.ip())
-}
 
-/// Returns the number of the container port with this name.
-#[must_use]
-pub fn named_port(spec: &ServiceSpec, name: &str, protocol: Protocol) -> Option<u16> {
-    spec.template.port_named(name, protocol)
+    /// Returns its DNS label below the name of a stored frontend. A selected replica has one if that name is its subdomain.
+    #[must_use]
+    pub fn hostname(&self, frontend: Frontend<'_>) -> Option<String> {
+        match self.origin {
+            Origin::Listed(endpoint) => endpoint.hostname.clone(),
+            Origin::Selected(spec) if spec.template.identity.subdomain.as_deref() == Some(frontend.name.as_str()) => {
+                let replica = self.replica?;
+                spec.template.identity.host_name(replica.id, replica.slot)
+            }
+            Origin::Owner | Origin::Selected(_) => None,
+        }
+    }
+
+    pub(super) fn endpoint(&self) -> Endpoint {
+        let mut endpoint = Endpoint::external(self.address);
+        if let Some(replica) = self.replica {
+            endpoint.replica = replica.id;
+            endpoint.node = replica.node.unwrap_or(endpoint.node);
+            endpoint.slot = replica.slot;
+        }
+        endpoint
+    }
 }
 
 /// Returns the frontend's ports, and the endpoints that deviate from them. The target of a named port is that of the first endpoint
-/// that has it, so there are deviations only while replicas disagree.
+/// that has it, so there are deviations only while endpoints disagree.
 pub(super) fn mappings(
     state: &State,
     frontend: Frontend<'_>,
-    endpoints: &[Endpoint],
+    served: &[Target<'_>],
 ) -> (Vec<PortMapping>, Vec<TargetOverride>) {
     let mut mappings = frontend.vip_ports.to_vec();
     let mut overrides = Vec::new();
     let mut seen = BTreeSet::new();
     for mapping in &mut mappings {
+        if matches!(frontend.backend, Backend::Endpoints(_)) {
+            mapping.target_name = Some(mapping.name.clone().unwrap_or_default());
+        }
         let Some(name) = mapping.target_name.clone() else {
             continue;
         };
         let protocol = mapping.protocol;
-        let port_of =
-            |endpoint: &Endpoint| named_port(spec_of(state, state.replica(endpoint.replica)?)?, &name, protocol);
         // Without endpoints, the port that they will have keeps the first one from being more than a change of the replicas.
         let expected = || {
-            revisions(state, frontend)
-                .iter()
-                .rev()
-                .find_map(|revision| named_port(&revision.spec, &name, protocol))
+            let mut services = state.services_behind(frontend).into_iter().rev();
+            services.find_map(|service| service.spec.template.port_named(&name, protocol))
         };
-        mapping.target = endpoints
-            .iter()
-            .find_map(port_of)
-            .or_else(expected)
-            .unwrap_or(mapping.target);
+        let first = served.iter().find_map(|target| target.port(mapping));
+        mapping.target = first.or_else(expected).unwrap_or(mapping.target);
         if seen.insert((protocol, name.clone())) {
-            let ports = endpoints.iter().map(|endpoint| (endpoint.replica, port_of(endpoint)));
-            let differing = ports.filter(|(_, port)| *port != Some(mapping.target));
-            overrides.extend(differing.map(|(replica, port)| TargetOverride {
-                replica,
+            let differing = served
+                .iter()
+                .filter(|target| target.port(mapping) != Some(mapping.target));
+            overrides.extend(differing.map(|target| TargetOverride {
+                replica: target.endpoint().replica,
                 protocol,
                 name: name.clone(),
-                port,
+                port: target.port(mapping),
             }));
         }
     }
     (mappings, overrides)
-}
-
-/// Returns the hostnames of the endpoints whose subdomain is the frontend's name.
-pub(super) fn pod_hosts(state: &State, frontend: Frontend<'_>, endpoints: &[Endpoint]) -> Vec<ReplicaHost> {
-    if !frontend.networks.contains_key(POD_NETWORK) {
-        return Vec::new();
-    }
-    let host = |endpoint: &Endpoint| {
-        let identity = &spec_of(state, state.replica(endpoint.replica)?)?.template.identity;
-        (identity.subdomain.as_deref() == Some(frontend.name.as_str())).then(|| ReplicaHost {
-            replica: endpoint.replica,
-            address: endpoint.address,
-            slot: endpoint.slot,
-            hostname: identity.host_name(endpoint.replica, endpoint.slot),
-        })
-    };
-    endpoints.iter().filter_map(host).collect()
 }

@@ -22,8 +22,10 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of objects that one pass of the collector examines. Each may require a scan of its namespace.
 const EXAMINED_MAX: usize = 256;
 
-/// The groups and plurals of the Kubernetes objects that are carried out as settings of a service or a namespace.
-const SETTINGS_TYPES: [(&str, &str); 3] = [
+/// The groups and plurals of the Kubernetes objects that are carried out as settings of a service, a frontend or a namespace.
+const SETTINGS_TYPES: [(&str, &str); 5] = [
+    ("", "endpoints"),
+    ("discovery.k8s.io", "endpointslices"),
     ("autoscaling", "horizontalpodautoscalers"),
     ("policy", "poddisruptionbudgets"),
     ("", "resourcequotas"),

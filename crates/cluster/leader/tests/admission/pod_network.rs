@@ -1,14 +1,16 @@
 //! Named ports, network policies and Pod Security on the pod network.
 
+use std::collections::BTreeSet;
+
 use gantry_leader::admission::policy::{check_write, quota_usage};
 use gantry_leader::admission::{self, resources};
 use gantry_model::assignment::AssignmentKey;
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::object::{NodeFacts, Replica};
+use gantry_model::object::{NodeFacts, Replica, ReplicaMetadata};
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::resource::{GenericObject, NamespaceSpec, NetworkPolicy, Resource, Spec};
 use gantry_model::spec::{Application, EndpointMode, NetworkAttachment, ServiceSpec};
-use gantry_model::{Bytes64, NodeId, ReplicaId, Timestamp};
+use gantry_model::{Bytes64, NodeId, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Object, Op, Transaction};
 use serde_json::{Value, from_value, json};
 
@@ -78,8 +80,26 @@ impl Cluster {
         self.commit(&Transaction::new(Timestamp(1), ops));
     }
 
+    /// Gives a replica one label of its own, and returns the assignments that this makes pending for its node.
+    fn label(&mut self, replica: u64, key: &str, value: &str) -> BTreeSet<AssignmentKey> {
+        let mut metadata = Box::<ReplicaMetadata>::default();
+        metadata.labels.set.insert(key.to_string(), value.to_string());
+        let replica = ReplicaId(replica);
+        let ops = vec![Op::SetMetadata { replica, metadata }];
+        self.pending_after(&Transaction::new(Timestamp(1), ops), NodeId(1))
+    }
+
+    /// Returns the addresses and ports behind the first port of a frontend.
+    fn backends(&self, id: ServiceId) -> Vec<String> {
+        let assigned = self.assigned(id);
+        let backends = assigned.mapped_backends(&assigned.vip_ports[0]);
+        backends
+            .map(|(endpoint, port)| format!("{}:{port}", endpoint.address))
+            .collect()
+    }
+
     fn db_policies(&self) -> Value {
-        json!(self.assigned(self.service("db").id).pod_policies)
+        json!(self.assigned(self.service("db").id).policies)
     }
 }
 
@@ -101,6 +121,111 @@ fn a_named_port_is_resolved_in_each_revision() {
             .map(|(_, port)| port)
             .collect();
         assert_eq!(ports, expected);
+    }
+}
+
+/// A frontend with port 80 and this `selector` or these `endpoints`.
+fn frontend(qualified: &str, mut spec: Value) -> Resource {
+    spec["networks"] = json!([{"name": POD_NETWORK}]);
+    spec["ports"] = json!([{"protocol": "tcp", "port": 80, "target": 5432}]);
+    resource(qualified, json!({ "frontend": spec }))
+}
+
+fn listing(qualified: &str, addresses: &[&str], port: u16) -> Resource {
+    let endpoints = addresses
+        .iter()
+        .map(|address| json!({"address": address, "ports": {"": port}}));
+    frontend(
+        qualified,
+        json!({"selector": {}, "endpoints": Vec::from_iter(endpoints)}),
+    )
+}
+
+#[test]
+fn a_frontend_follows_the_current_labels_and_only_the_affected_ones_are_resent() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "db", pod("db", 5432), true);
+    let [primary, standby] = ["primary", "standby"].map(|role| {
+        let stored = frontend(
+            &format!("shop/{role}"),
+            json!({"selector": {"app": "db", "role": role}}),
+        );
+        cluster.store(&stored, false).expect("it is valid")
+    });
+    let resent =
+        |keys: BTreeSet<AssignmentKey>| [primary, standby].map(|id| keys.contains(&AssignmentKey::Frontend(id)));
+    assert_eq!(resent(cluster.label(1, "role", "primary")), [true, false]);
+    assert_eq!(cluster.backends(primary), ["10.128.1.11:5432"]);
+    assert_eq!(resent(cluster.label(1, "role", "standby")), [true, true]);
+    assert_eq!(resent(cluster.label(2, "role", "primary")), [true, false]);
+    assert_eq!(cluster.backends(primary), ["10.128.1.12:5432"]);
+    assert_eq!(cluster.backends(standby), ["10.128.1.11:5432"]);
+}
+
+#[test]
+fn a_policy_follows_a_relabeled_peer_and_a_relabeled_subject() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "web", pod("web", 80), true);
+    cluster.run_pod(3, "web", pod("web", 80), true);
+    let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]});
+    let stored = policy(json!({"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [rule]}));
+    cluster.store(&stored, false).expect("it is valid");
+    let db = AssignmentKey::Frontend(cluster.service("db").id);
+    assert!(!cluster.label(2, "unrelated", "yes").contains(&db));
+    assert_eq!(cluster.db_policies()[0]["ingress"], json!([[{"from": ["shop/web"]}]]));
+    assert!(cluster.label(2, "app", "db").contains(&db));
+    let ingress = json!([[{"from": ["10.128.1.13/32"]}]]);
+    assert_eq!(cluster.db_policies()[0]["ingress"], ingress);
+    let web = json!(cluster.assigned(cluster.service("web").id).policies);
+    assert_eq!(web[0]["ingress"], json!([]));
+    assert_eq!(
+        web[1],
+        json!({"addresses": ["10.128.1.12"], "ingress": ingress, "egress": []})
+    );
+}
+
+#[test]
+fn a_listed_replica_is_an_endpoint_until_it_drains_and_its_address_is_not_passed_on() {
+    let mut cluster = Cluster::with_db();
+    let listed = listing("shop/leader", &["10.128.1.11", "10.128.1.12"], 6432);
+    let id = cluster
+        .store(&listed, false)
+        .expect("an editor may list the replicas of its namespace");
+    assert_eq!(cluster.backends(id), ["10.128.1.11:6432"]);
+    cluster.run_pod(2, "web", pod("web", 80), true);
+    assert_eq!(cluster.backends(id), ["10.128.1.11:6432"]);
+    let drain = Op::SetDesiredState {
+        replica: ReplicaId(1),
+        desired: gantry_model::phase::Desired::Drain,
+        reason: Default::default(),
+    };
+    let pending = cluster.pending_after(&Transaction::new(Timestamp(1), vec![drain]), NodeId(1));
+    assert!(pending.contains(&AssignmentKey::Frontend(id)) && cluster.backends(id).is_empty());
+}
+
+#[test]
+fn listed_endpoints_do_not_bypass_isolation() {
+    let mut cluster = Cluster::with_db();
+    let id = cluster
+        .store(&listing("bank/outside", &["192.0.2.7"], 5432), true)
+        .expect("an admin may");
+    assert_eq!(cluster.backends(id), ["192.0.2.7:5432"]);
+    let vip = cluster.assigned(id).networks[POD_NETWORK]
+        .vip
+        .expect("it has one")
+        .to_string();
+    for (address, port, is_admin, text) in [
+        ("192.0.2.7", 7600, false, "endpoint 192.0.2.7 outside the namespace"),
+        ("10.128.1.11", 5432, false, "endpoint 10.128.1.11 outside the namespace"),
+        ("127.0.0.1", 5432, true, "loopback"),
+        ("169.254.169.254", 80, true, "link-local"),
+        ("168.63.129.16", 80, true, "metadata"),
+        (vip.as_str(), 80, true, "is a virtual IP"),
+    ] {
+        let error = cluster
+            .store(&listing("bank/outside", &[address], port), is_admin)
+            .expect_err(text);
+        assert!(error.to_string().contains(text), "{error}");
     }
 }
 
@@ -210,7 +335,7 @@ fn a_workload_without_pods_carries_no_policy() {
     let mut cluster = Cluster::with_db();
     cluster.apply(&application(&[("idle", pod("idle", 80))]));
     cluster.store(&policy(json!({})), false).expect("it is valid");
-    let policies = |service| cluster.assigned(cluster.service(service).id).pod_policies.len();
+    let policies = |service| cluster.assigned(cluster.service(service).id).policies.len();
     assert_eq!(["db", "idle"].map(policies), [1, 0]);
 }
 

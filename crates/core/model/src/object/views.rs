@@ -63,15 +63,13 @@ impl Service {
                 networks: networks.collect(),
                 endpoint_mode: spec.endpoint_mode,
                 balance: spec.balance,
-                ports: Vec::new(),
                 published: spec.ports.clone(),
-                includes_unready: false,
-                external_name: None,
                 status: FrontendStatus {
                     networks: self.networks.clone(),
                     published: self.ports.clone(),
                     loopback_ports: self.metadata.loopback_ports.clone(),
                 },
+                ..FrontendSpec::default()
             };
             self.owned(1, Spec::Frontend(Box::new(frontend)))
         })

@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::{CertificateStatus, ServiceNetwork};
 use crate::cluster_network::POD_NETWORK;
 use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
-use crate::{Name, SmallMap};
+use crate::{Name, ReplicaId, SmallMap};
 
-/// The label that every replica has. Its value is the name of the replica's service.
-pub const LABEL_SERVICE: &str = "gantry.service";
-
-/// A name, virtual IPs and published ports for the ready replicas that a selector matches.
+/// A name, virtual IPs and published ports for the ready replicas that a selector matches, or for the endpoints that a client lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FrontendSpec {
     /// The labels that a replica of the same namespace must have. On the pod network it may be empty, and then selects nothing.
     pub selector: BTreeMap<String, String>,
+    /// The endpoints of a frontend without a selector.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub endpoints: Vec<ListedEndpoint>,
     /// The networks on which the name resolves. A replica must be attached to one of them.
     pub networks: Vec<FrontendNetwork>,
     /// How the name resolves.
@@ -44,6 +44,32 @@ pub struct FrontendSpec {
     /// Set by the server.
     #[serde(default)]
     pub status: FrontendStatus,
+}
+
+/// An endpoint that a client has written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ListedEndpoint {
+    /// The address of a replica, or one outside the cluster.
+    pub address: Ipv4Addr,
+    /// Its port for each port of the frontend that it serves, by the name of that port, which may be empty.
+    #[serde(default)]
+    pub ports: BTreeMap<String, u16>,
+    /// Its DNS label below the name of the frontend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// Set by the server if the address is in the subnet of a node: the replica that had it, or id 0 if none did. The endpoint ends
+    /// with that replica, so it never leads to the next one that gets the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<ReplicaId>,
+}
+
+impl ListedEndpoint {
+    /// Returns its port for a port of the frontend.
+    #[must_use]
+    pub fn port(&self, mapping: &PortMapping) -> Option<u16> {
+        self.ports.get(mapping.name.as_deref().unwrap_or_default()).copied()
+    }
 }
 
 /// A network of a frontend.
@@ -115,14 +141,4 @@ impl FrontendNetwork {
             ..NetworkAttachment::default()
         }
     }
-}
-
-/// Returns whether `selector` matches the replicas that the named service creates from a template with these labels. A template
-/// cannot override [`LABEL_SERVICE`].
-#[must_use]
-pub fn selects(selector: &BTreeMap<String, String>, service: &Name, labels: &BTreeMap<String, String>) -> bool {
-    selector.iter().all(|(key, value)| match key.as_str() {
-        LABEL_SERVICE => value == service.as_str(),
-        _ => labels.get(key) == Some(value),
-    })
 }

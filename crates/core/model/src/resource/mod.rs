@@ -21,19 +21,17 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
-pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, LABEL_SERVICE, RouteRule, RouteSpec, selects};
+pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec};
 pub use generic::{GenericObject, GenericType};
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{
     ANNOTATION_PRIVILEGED_FOR, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace,
 };
 pub use network::{ClusterNetwork, NetworkStatus};
-pub use network_policy::{
-    IpBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, PodSelector, PortReference,
-};
+pub use network_policy::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use reachability::{CertificateStatus, ServiceNetwork};
-pub use selector::LabelSelector;
+pub use selector::{LABEL_SERVICE, LabelSelector};
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};
 

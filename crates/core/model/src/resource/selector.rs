@@ -8,7 +8,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{ApiError, ErrorCode};
+use crate::{ApiError, ErrorCode, Name};
+
+/// The label that every replica has. Its value is the name of the replica's service.
+pub const LABEL_SERVICE: &str = "gantry.service";
 
 /// Maximum number of requirements. Each is evaluated for every listed resource.
 const REQUIREMENTS_MAX: usize = 64;
@@ -140,6 +143,15 @@ impl LabelSelector {
                 .requirements
                 .iter()
                 .all(|requirement| requirement.holds_for(label(&requirement.key)))
+    }
+
+    /// Returns whether a replica of the named service with these labels is selected. Labels cannot override [`LABEL_SERVICE`].
+    #[must_use]
+    pub fn selects(&self, service: &Name, labels: &BTreeMap<String, String>) -> bool {
+        self.matches_with(|key| match key {
+            LABEL_SERVICE => Some(service.as_str()),
+            _ => labels.get(key).map(String::as_str),
+        })
     }
 
     /// Returns whether it selects every object.

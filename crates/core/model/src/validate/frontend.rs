@@ -6,8 +6,12 @@ use super::field::Field;
 use super::object::check_labels;
 use super::service::{IngressRoutes, attachment, ingress_rule, port};
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
+use crate::net::METADATA_ADDRESSES;
 use crate::resource::{FrontendSpec, RouteSpec};
-use crate::spec::{EndpointMode, HostPattern, PortMode};
+use crate::spec::{EndpointMode, HostPattern, PortMapping, PortMode};
+
+/// Maximum number of listed endpoints, as in an Endpoints object of Kubernetes. The frontend is rewritten when one changes.
+const ENDPOINTS_MAX: usize = 1000;
 
 pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
     if spec.selector.is_empty() && !spec.is_on_pod_network() {
@@ -15,6 +19,7 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
             .reject_with("must not be empty", "select one service with gantry.service=NAME");
     }
     check_labels(at.key("selector"), &spec.selector);
+    check_endpoints(at.key("endpoints"), spec);
     if spec.endpoint_mode == EndpointMode::None {
         at.key("endpoint_mode").reject("must be vip or dnsrr");
     }
@@ -55,7 +60,39 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
                 at.key("mode")
                     .reject_with("a frontend cannot have a host-mode port", hint);
             }
+            let is_mapped =
+                |mapping: &PortMapping| mapping.name == published.name && mapping.protocol == published.protocol;
+            if !spec.endpoints.is_empty() && !spec.ports.iter().any(is_mapped) {
+                at.key("name")
+                    .reject("must be that of a port of the frontend, because it has endpoints");
+            }
         });
+}
+
+fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
+    if !spec.endpoints.is_empty() && (!spec.selector.is_empty() || spec.networks.len() > 1) {
+        at.reject("requires a frontend without a selector that is only on the pod network");
+    }
+    let mut addresses = BTreeSet::new();
+    at.list(&spec.endpoints, ENDPOINTS_MAX, |at, endpoint| {
+        let address = endpoint.address;
+        // Nodes connect to endpoints from their own network namespace.
+        let is_local = address.is_loopback() || address.is_link_local() || address.octets()[0] == 0;
+        if is_local || address.is_multicast() || address.is_broadcast() || METADATA_ADDRESSES.contains(&address.into())
+        {
+            let reason = format!("{address} is a loopback, link-local, multicast or metadata address");
+            at.key("address").reject(reason);
+        }
+        if !addresses.insert(address) {
+            at.reject(format_args!("duplicate address {address}"));
+        }
+        let ports: Vec<u16> = endpoint.ports.values().copied().collect();
+        at.key("ports")
+            .list(&ports, PORTS_PER_SERVICE_MAX, |at, number| at.port(*number));
+        if let Some(hostname) = &endpoint.hostname {
+            at.key("hostname").identifier(hostname);
+        }
+    });
 }
 
 pub(super) fn check_route(at: Field<'_>, spec: &RouteSpec) {

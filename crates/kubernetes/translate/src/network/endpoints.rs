@@ -1,11 +1,9 @@
-//! Endpoints and EndpointSlices, as views of the replicas behind each Service with a selector. Submitted ones are only stored.
+//! Endpoints and EndpointSlices, as views of the replicas behind each Service with a selector. For submitted ones, see `listed`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_leader::dispatch::{endpoint_address, named_port, selected_replicas};
-use gantry_model::ServiceId;
+use gantry_leader::dispatch::{Target, targets};
 use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
@@ -13,6 +11,7 @@ use gantry_model::spec::{PortMapping, Protocol};
 use gantry_state::{Backend, Change, Frontend, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
+use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME};
 use super::{entry, protocol_name, service_view};
 use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
@@ -27,30 +26,12 @@ pub fn endpoints_of<'a>(state: &'a State, namespace: &str, service: &str, port: 
         .vip_ports
         .iter()
         .find(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port));
-    let target = |replica: &Replica| match mapping {
-        Some(mapping) => target_of(state, replica, mapping),
-        None => frontend.vip_ports.is_empty().then_some(port),
+    let endpoint = |target: Target<'a>| match mapping {
+        Some(mapping) => target.replica.zip(target.port(mapping)),
+        None => target.replica.zip(frontend.vip_ports.is_empty().then_some(port)),
     };
-    let replicas = selected_replicas(state, frontend, |replica| is_ready(state, frontend, replica)).into_iter();
-    replicas
-        .filter_map(|replica| Some((replica, target(replica)?)))
-        .collect()
-}
-
-fn is_ready(state: &State, frontend: Frontend<'_>, replica: &Replica) -> bool {
-    (replica.is_endpoint() || (frontend.includes_unready && replica.is_active()))
-        && replica.node.is_some_and(|node| state.is_ready(node))
-}
-
-fn target_of(state: &State, replica: &Replica, mapping: &PortMapping) -> Option<u16> {
-    let Some(name) = &mapping.target_name else {
-        return Some(mapping.target);
-    };
-    named_port(
-        &state.revision_of(replica.service, replica.revision)?.spec,
-        name,
-        mapping.protocol,
-    )
+    let served = targets(state, frontend).into_iter().filter(|target| target.is_served);
+    served.filter_map(endpoint).collect()
 }
 
 /// The placed replicas behind a Service.
@@ -58,27 +39,23 @@ struct Backends<'a> {
     state: &'a State,
     frontend: Frontend<'a>,
     mappings: Vec<PortMapping>,
-    /// By their target for each mapping. There is always a group, if only an empty one.
-    groups: BTreeMap<Vec<Option<u16>>, Vec<(&'a Replica, Ipv4Addr)>>,
+    /// By their port for each mapping. There is always a group, if only an empty one.
+    groups: BTreeMap<Vec<Option<u16>>, Vec<(&'a Replica, Target<'a>)>>,
 }
 
 impl<'a> Backends<'a> {
     fn of(state: &'a State, key: &ObjectKey) -> Option<Self> {
         let frontend = selecting_frontend(state, key)?;
         let mappings = service_view::mappings(frontend);
-        let mut groups: BTreeMap<Vec<Option<u16>>, Vec<(&Replica, Ipv4Addr)>> = BTreeMap::new();
-        for replica in selected_replicas(state, frontend, Replica::holds_resources) {
-            let targets: Vec<Option<u16>> = mappings
-                .iter()
-                .map(|mapping| target_of(state, replica, mapping))
-                .collect();
-            if !targets.is_empty() && targets.iter().all(Option::is_none) {
-                continue;
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for target in targets(state, frontend) {
+            let ports: Vec<Option<u16>> = mappings.iter().map(|mapping| target.port(mapping)).collect();
+            if ports.is_empty() || ports.iter().any(Option::is_some) {
+                groups
+                    .entry(ports)
+                    .or_default()
+                    .extend(target.replica.map(|replica| (replica, target)));
             }
-            groups
-                .entry(targets)
-                .or_default()
-                .extend(endpoint_address(state, replica).map(|address| (replica, address)));
         }
         if groups.is_empty() {
             groups.insert(Vec::new(), Vec::new());
@@ -91,17 +68,17 @@ impl<'a> Backends<'a> {
         })
     }
 
-    fn ports(&self, targets: &[Option<u16>]) -> Vec<Value> {
+    fn ports(&self, numbers: &[Option<u16>]) -> Vec<Value> {
         let port = |(mapping, target): (&PortMapping, &Option<u16>)| {
             let mut port = json!({"port": (*target)?, "protocol": protocol_name(mapping.protocol)});
             port.set_or_omit("name", mapping.name.clone());
             Some(port)
         };
-        self.mappings.iter().zip(targets).filter_map(port).collect()
+        self.mappings.iter().zip(numbers).filter_map(port).collect()
     }
 
     /// Returns the fields that both kinds have for a replica.
-    fn describe(&self, replica: &Replica) -> Value {
+    fn describe(&self, replica: &Replica, target: &Target<'_>) -> Value {
         let state = self.state;
         let mut value = json!({});
         value.set_or_omit(
@@ -112,9 +89,7 @@ impl<'a> Backends<'a> {
         if let Some(identity) = revision.map(|revision| &revision.spec.template.identity)
             && let Some(name) = identity.name(replica.id, replica.slot)
         {
-            if identity.subdomain.as_deref() == Some(self.frontend.name.as_str()) {
-                value.set_or_omit("hostname", identity.host_name(replica.id, replica.slot));
-            }
+            value.set_or_omit("hostname", target.hostname(self.frontend));
             let namespace = replica.namespace.as_str();
             value.set(
                 "targetRef",
@@ -155,21 +130,21 @@ impl<'a> Backends<'a> {
     fn endpoints(&self, resource: &ResourceType) -> Option<Object> {
         let (mut object, _) = self.object(resource, self.frontend.name.as_str())?;
         let mut subsets = Vec::new();
-        for (targets, replicas) in &self.groups {
+        for (numbers, replicas) in &self.groups {
             let mut subset = json!({});
             for (field, wanted) in [("addresses", true), ("notReadyAddresses", false)] {
-                let listed = replicas.iter().filter(|(replica, _)| {
-                    replica.is_active() && is_ready(self.state, self.frontend, replica) == wanted
-                });
-                let addresses = listed.map(|(replica, address)| {
-                    let mut value = self.describe(replica);
-                    value.set("ip", address.to_string());
+                let listed = replicas
+                    .iter()
+                    .filter(|(replica, target)| replica.is_active() && target.is_served == wanted);
+                let addresses = listed.map(|(replica, target)| {
+                    let mut value = self.describe(replica, target);
+                    value.set("ip", target.address.to_string());
                     value
                 });
                 subset.set_or_omit(field, addresses.collect::<Value>());
             }
             if subset != json!({}) {
-                subset.set_or_omit("ports", self.ports(targets));
+                subset.set_or_omit("ports", self.ports(numbers));
                 subsets.push(subset);
             }
         }
@@ -178,23 +153,23 @@ impl<'a> Backends<'a> {
     }
 
     fn slice(&self, resource: &ResourceType, index: usize) -> Option<Object> {
-        let (targets, replicas) = self.groups.iter().nth(index)?;
+        let (numbers, replicas) = self.groups.iter().nth(index)?;
         let name = self.frontend.name.as_str();
         let (mut object, service) = self.object(resource, &format!("{name}-{index}"))?;
         let labels = object.value.at_mut("metadata.labels");
-        labels["kubernetes.io/service-name"] = name.into();
-        labels["endpointslice.kubernetes.io/managed-by"] = "endpointslice-controller.k8s.io".into();
+        labels[LABEL_SERVICE_NAME] = name.into();
+        labels[LABEL_MANAGED_BY] = "endpointslice-controller.k8s.io".into();
         let owner = document::owner_reference("Service", name, service.text("metadata.uid"));
         object.value.set("metadata.ownerReferences", vec![owner]);
-        let endpoints = replicas.iter().map(|(replica, address)| {
-            let mut value = self.describe(replica);
-            value.set("addresses", vec![address.to_string()]);
-            value.set("conditions.ready", is_ready(self.state, self.frontend, replica));
+        let endpoints = replicas.iter().map(|(replica, target)| {
+            let mut value = self.describe(replica, target);
+            value.set("addresses", vec![target.address.to_string()]);
+            value.set("conditions.ready", target.is_served);
             value.set("conditions.serving", replica.observed.ready);
             value.set("conditions.terminating", replica.desired != Desired::Run);
             value
         });
-        let mut ports = self.ports(targets);
+        let mut ports = self.ports(numbers);
         ports.iter_mut().for_each(|port| port.set_default("name", ""));
         object.value.set("addressType", "IPv4");
         object.value.set("endpoints", endpoints.collect::<Value>());
@@ -205,28 +180,36 @@ impl<'a> Backends<'a> {
 
 fn selecting_frontend<'a>(state: &'a State, key: &ObjectKey) -> Option<Frontend<'a>> {
     let frontend = service_view::frontend(state, key)?;
-    let selects = !matches!(frontend.backend, Backend::Selector(selector) if selector.is_empty());
+    let selects = !matches!(frontend.backend, Backend::Endpoints(_));
     (selects && service_view::Origin::of(state, key).is_some()).then_some(frontend)
 }
 
-/// Returns the Services whose endpoints a change may have altered.
+/// Returns the Services whose endpoints a change may have altered, as far as `state` knows them.
 fn affected_services(state: &State, change: &Change) -> BTreeSet<ObjectKey> {
-    let status = |record: Option<&Record>| match record {
+    let records = [change.before.as_deref(), change.after.as_deref()];
+    let [old_status, new_status] = records.map(|record| match record {
         Some(Record::Node(node)) => Some(node.status),
         _ => None,
-    };
-    let services: BTreeSet<ServiceId> = match change.after.as_deref().or(change.before.as_deref()) {
-        Some(Record::Replica(replica)) => [replica.service].into(),
-        Some(Record::Node(node)) if status(change.before.as_deref()) != status(change.after.as_deref()) => {
-            state.replicas_on(node.id).map(|replica| replica.service).collect()
+    });
+    let mut replicas: Vec<&Replica> = Vec::new();
+    for record in records.into_iter().flatten() {
+        match record {
+            Record::Replica(replica) => replicas.push(replica),
+            Record::Node(node) if old_status != new_status => replicas.extend(state.replicas_on(node.id)),
+            _ => {}
         }
-        _ => return service_view::key_of(change).into_iter().collect(),
-    };
-    let frontends = services
-        .into_iter()
-        .flat_map(|id| state.frontends_selecting(id).into_iter().chain(state.frontend(id)));
+    }
+    let frontends = replicas.into_iter().flat_map(|replica| {
+        state
+            .frontends_of(replica)
+            .into_iter()
+            .chain(state.frontend(replica.service))
+    });
+    let mirrored = document::entry_of(ResourceType::named("Endpoints"), &change.key).map(|entry| entry.key);
     frontends
         .map(|frontend| ObjectKey::new(frontend.namespace.as_str(), frontend.name.as_str()))
+        .chain(service_view::key_of(change))
+        .chain(mirrored)
         .collect()
 }
 
@@ -241,7 +224,13 @@ pub(crate) enum EndpointViews {
 impl EndpointViews {
     fn keys(&self, state: &State, service: &ObjectKey) -> Vec<ObjectKey> {
         let Some(frontend) = selecting_frontend(state, service) else {
-            return Vec::new();
+            return match self {
+                Self::Endpoints => Vec::new(),
+                Self::Slices => {
+                    let mirrors = listed::mirrors(state, service).into_iter();
+                    mirrors.map(|slice| ObjectKey::of(&slice.value)).collect()
+                }
+            };
         };
         let count = match self {
             Self::Endpoints => return vec![service.clone()],
@@ -269,7 +258,8 @@ impl EndpointViews {
     fn check_writable(&self, state: &State, resource: &ResourceType, object: &Value) -> Result<(), Status> {
         let key = ObjectKey::of(object);
         self.locate(state, &key).map_or(Ok(()), |(service, _)| {
-            let reason = format!("it is computed from the selector of Service {:?}", service.name);
+            let source = selecting_frontend(state, &service).map_or("Endpoints", |_| "selector");
+            let reason = format!("it is computed from the {source} of Service {:?}", service.name);
             Err(Status::forbidden(resource, &key.name, reason))
         })
     }
@@ -306,7 +296,9 @@ impl Handler for EndpointViews {
         let Some((service, index)) = self.locate(state, &entry.key) else {
             return document::render(state, resource, entry);
         };
-        let backends = Backends::of(state, &service)?;
+        let Some(backends) = Backends::of(state, &service) else {
+            return listed::mirrors(state, &service).into_iter().nth(index);
+        };
         match self {
             Self::Endpoints => backends.endpoints(resource),
             Self::Slices => backends.slice(resource, index),
@@ -332,11 +324,21 @@ impl Handler for EndpointViews {
         write: &mut Write<'_>,
         resource: &ResourceType,
         _: &str,
-        _: Option<&Value>,
+        old: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
         self.check_writable(write.state(), resource, new)?;
-        document::put(write, resource, new)
+        document::put(write, resource, new)?;
+        let service = listed::service_of(resource, new);
+        let earlier = old.map(|old| listed::service_of(resource, old));
+        if let Some(earlier) = earlier.filter(|earlier| *earlier != service) {
+            listed::follow(write, resource, &earlier)?;
+        }
+        let content = ["subsets", "endpoints", "ports", "metadata.labels"];
+        if old.is_none_or(|old| content.iter().any(|path| old.at(path) != new.at(path))) {
+            listed::check_unused(write, &service)?;
+        }
+        listed::follow(write, resource, &service)
     }
 
     fn delete(
@@ -347,6 +349,7 @@ impl Handler for EndpointViews {
         options: &DeleteOptions,
     ) -> Result<(), Status> {
         self.check_writable(write.state(), resource, old)?;
-        document::delete(write, resource, old, options)
+        document::delete(write, resource, old, options)?;
+        listed::follow(write, resource, &listed::service_of(resource, old))
     }
 }

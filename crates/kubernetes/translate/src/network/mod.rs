@@ -6,6 +6,7 @@
 mod endpoints;
 mod ingress;
 mod ingress_class;
+mod listed;
 mod part;
 mod policy;
 mod service;

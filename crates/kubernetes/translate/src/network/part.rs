@@ -79,3 +79,12 @@ impl Part<'_> {
         status_of(self.resource, &self.key.name, error)
     }
 }
+
+/// Returns the part of a Service.
+pub(super) fn frontend_of(key: &ObjectKey) -> Part<'_> {
+    Part {
+        resource: ResourceType::named("Service"),
+        key,
+        kind: Kind::Frontend,
+    }
+}

@@ -4,7 +4,6 @@ use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::resource::NetworkPolicy;
 use serde_json::Value;
 
-use super::service::POD_LABELS;
 use crate::{Handler, Write, document};
 
 pub(crate) struct NetworkPolicies;
@@ -22,21 +21,11 @@ impl Handler for NetworkPolicies {
         let invalid = |reason: String| Status::invalid(resource, name, &[FieldError::forbidden("spec", reason)]);
         // Admission limits the size, and so the cost of parsing.
         document::put(write, resource, new)?;
-        let policy = NetworkPolicy::parse(new.to_string().as_bytes()).map_err(invalid)?;
-        let peers = policy
-            .rules()
-            .flat_map(|rule| &rule.peers)
-            .filter_map(|peer| peer.pod_selector.as_ref());
-        let mut keys = peers.chain([&policy.pod_selector]).flat_map(|selector| selector.keys());
-        if let Some(label) = keys.find(|key| POD_LABELS.contains(&key.as_str())) {
-            return Err(invalid(format!(
-                "only the labels of pod templates are matched, which do not include {label}"
-            )));
-        }
-        if policy
-            .rules()
-            .flat_map(|rule| &rule.ports)
-            .any(|port| port.protocol.as_deref() == Some("SCTP"))
+        NetworkPolicy::parse(new.to_string().as_bytes()).map_err(invalid)?;
+        let rules = new.items("spec.ingress").iter().chain(new.items("spec.egress"));
+        if rules
+            .flat_map(|rule| rule.items("ports"))
+            .any(|port| port["protocol"] == "SCTP")
         {
             write.warn("spec: SCTP ports stay closed");
         }

@@ -14,22 +14,13 @@ use gantry_model::spec::{
 use gantry_state::{Change, State, Table};
 use serde_json::{Value, json};
 
-use super::part::Part;
+use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
-use super::{changes_addresses, entry, ingress, number, protocol_of};
+use super::{changes_addresses, entry, ingress, listed, number, protocol_of};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
 
 /// The annotation that preceded `spec.loadBalancerSourceRanges`.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-
-/// The labels that differ between the pods of one template, which a frontend or a policy cannot select.
-pub(super) const POD_LABELS: [&str; 5] = [
-    "statefulset.kubernetes.io/pod-name",
-    "apps.kubernetes.io/pod-index",
-    "batch.kubernetes.io/job-completion-index",
-    "pod-template-hash",
-    "controller-revision-hash",
-];
 
 pub(crate) struct Services;
 
@@ -89,6 +80,7 @@ impl Handler for Services {
         check(write, &service).map_err(invalid)?;
         allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
         let mut frontend = translate(&service["spec"]);
+        listed::fill(write, key, &mut frontend);
         allocate_address(write, part, &mut frontend, &mut service["spec"])?;
         if service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass") {
             publish_load_balancer(write, part, &mut frontend);
@@ -113,14 +105,6 @@ impl Handler for Services {
         check_writable(write.state(), resource, key)?;
         document::delete(write, resource, old, options)?;
         frontend_of(key).release(write)
-    }
-}
-
-pub(super) fn frontend_of(key: &ObjectKey) -> Part<'_> {
-    Part {
-        resource: ResourceType::named("Service"),
-        key,
-        kind: Kind::Frontend,
     }
 }
 
@@ -166,16 +150,6 @@ fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
             "spec.ipFamilies",
             &spec["ipFamilies"],
             "IPv6 is not configured on this cluster",
-        ));
-    }
-    if selector.is_empty() && spec["type"] != "ExternalName" {
-        write.warn(
-            "spec.selector: a Service without a selector has no endpoints, even if you create EndpointSlices for it",
-        );
-    }
-    for label in POD_LABELS.iter().filter(|label| selector.contains_key(**label)) {
-        write.warn(format!(
-            "spec.selector: only the labels of pod templates are matched, which do not include {label}"
         ));
     }
     if spec["internalTrafficPolicy"] == "Local" {

@@ -11,8 +11,7 @@ use gantry_model::spec::{EndpointMode, PortMapping, PortMode, Protocol};
 use gantry_state::{Backend, Change, Claimant, Frontend, Key, State};
 use serde_json::{Value, json};
 
-use super::part::is_part_of;
-use super::service::frontend_of;
+use super::part::{frontend_of, is_part_of};
 use super::{entry, load_balancer_status, protocol_name};
 use crate::{Object, ObjectKey, document, uid};
 
@@ -139,7 +138,8 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
             (service.object_meta(), selector)
         }
         (Backend::Selector(selector), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), selector.clone()),
-        (Backend::Selector(_), _) => return None,
+        (Backend::Endpoints(_), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), BTreeMap::new()),
+        (Backend::Selector(_) | Backend::Endpoints(_), _) => return None,
     };
     let vip = frontend.networks.values().find_map(|network| network.vip);
     let vip = vip.filter(|_| frontend.endpoint_mode == EndpointMode::Vip);

@@ -219,6 +219,51 @@ fn the_endpoints_of_a_service_are_listed_and_cannot_be_deleted() {
 }
 
 #[test]
+fn written_endpoints_and_slices_become_those_of_a_service_without_a_selector() {
+    let mut cluster = Cluster::new();
+    let listed = |cluster: &Cluster| match cluster.spec(Kind::Frontend, "db") {
+        Some(Spec::Frontend(frontend)) => json!(frontend.endpoints),
+        other => panic!("{other:?}"),
+    };
+    let ports = json!([{"name": "sql", "port": 5432}]);
+    let subset =
+        json!({"addresses": [{"ip": "192.0.2.1"}], "notReadyAddresses": [{"ip": "192.0.2.2"}], "ports": ports});
+    let endpoints = cluster
+        .create("Endpoints", "db", json!({"subsets": [subset]}))
+        .expect("it is valid");
+    cluster
+        .create("Service", "db", json!({"spec": {"ports": ports}}))
+        .expect("it is valid");
+    let first = json!({"address": "192.0.2.1", "ports": {"sql": 5432}});
+    assert_eq!(listed(&cluster), json!([first]));
+    let resource = ResourceType::named("EndpointSlice");
+    let mirror =
+        operations::get(&cluster.state, resource, &ObjectKey::new("default", "db-m0")).expect("it is mirrored");
+    assert_eq!(mirror.value["endpoints"][1]["conditions"]["ready"], false);
+
+    let frontend = gantry_state::Key::Resource(ResourceKey::new(Kind::Frontend, "default", "db"));
+    let version = cluster.state.modified(&frontend);
+    let mut renewed = endpoints.clone();
+    renewed.set("metadata.annotations", json!({"leader": "db-0"}));
+    let written =
+        cluster.write(|write| operations::put(write, ResourceType::named("Endpoints"), "", Some(&endpoints), &renewed));
+    written.expect("it is valid");
+    assert_eq!(cluster.state.modified(&frontend), version, "a lock changes no frontend");
+
+    let slice = json!({
+        "metadata": {"labels": {"kubernetes.io/service-name": "db"}}, "addressType": "IPv4",
+        "endpoints": [{"addresses": ["192.0.2.3"]}], "ports": [{"name": "sql", "port": 6432}],
+    });
+    let slice = cluster.create("EndpointSlice", "db-1", slice).expect("it is valid");
+    assert_eq!(
+        listed(&cluster),
+        json!([first, {"address": "192.0.2.3", "ports": {"sql": 6432}}])
+    );
+    let deleted = cluster.write(|write| operations::delete(write, resource, &slice, &DeleteOptions::default()));
+    assert_eq!((deleted, listed(&cluster)), (Ok(None), json!([first])));
+}
+
+#[test]
 fn lists_are_limited_in_total_before_they_are_translated() {
     let mut cluster = Cluster::new();
     let mut many = ingress(json!({"number": 80}));
@@ -241,7 +286,7 @@ fn lists_are_limited_in_total_before_they_are_translated() {
 fn network_policies_are_limited_singly_and_per_namespace() {
     let ports = |count: usize| json!({"spec": {"egress": [{"ports": vec![json!({"port": 80}); count]}]}});
     let terms = |count: usize| {
-        let term = json!({"key": "app", "operator": "NotIn", "values": vec!["web"; count - 1]});
+        let term = json!({"key": "app", "operator": "NotIn", "values": Vec::from_iter((1..count).map(|value| value.to_string()))});
         json!({"spec": {"podSelector": {"matchExpressions": [term]}}})
     };
     for (policy, text) in [(ports as fn(usize) -> Value, "combinations"), (terms, "selector terms")] {

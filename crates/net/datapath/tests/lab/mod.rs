@@ -22,7 +22,7 @@ use gantry_datapath::{Config, NodeDatapath, Report};
 use gantry_env::{Env, System};
 use gantry_model::assignment::{Endpoint, FrontendAssignment, NodeAssignment};
 use gantry_model::object::ServiceNetwork;
-use gantry_model::spec::{EndpointMode, PortMode, PortSpec, Protocol};
+use gantry_model::spec::{PortMode, PortSpec, Protocol};
 use gantry_model::{DurationMs, Name, NodeId, ReplicaId, ServiceId, TunnelKey};
 use gantry_netplan::{LocalReplica, NodeNetwork, Peer, Plan};
 use nix::mount::{MsFlags, mount};
@@ -709,26 +709,11 @@ pub fn service(id: u64, name: &str, endpoints: &[&Replica]) -> FrontendAssignmen
         names: vec![name.to_string()],
         ..ServiceNetwork::default()
     };
+    let identity = serde_json::json!({"id": ServiceId(id), "namespace": "shop", "name": name, "endpoint_mode": "vip"});
     FrontendAssignment {
-        id: ServiceId(id),
-        namespace: Name::new("shop").expect("valid name"),
-        name: Name::new(name).expect("valid name"),
-        endpoint_mode: EndpointMode::Vip,
-        balance: Default::default(),
         networks: [(NETWORK.to_string(), network)].into(),
-        ports: Vec::new(),
         endpoints: endpoints.iter().map(|replica| replica.endpoint()).collect(),
-        members: BTreeMap::new(),
-        policy: None,
-        ingress: None,
-        vip_ports: Vec::new(),
-        has_selector: false,
-        target_overrides: Vec::new(),
-        external_name: None,
-        pod_policies: Vec::new(),
-        node_access: Default::default(),
-        one_off_of: None,
-        hosts: Vec::new(),
+        ..serde_json::from_value(identity).expect("valid service")
     }
 }
 

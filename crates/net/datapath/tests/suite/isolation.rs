@@ -660,24 +660,27 @@ fn service_policy_allows_only_listed_peers() {
         outside,
     } in cases
     {
-        db.service.policy = policy;
+        db.service.policies = Vec::from_iter(policy.clone().map(|rules| gantry_model::assignment::ReplicaPolicy {
+            ingress: vec![rules],
+            ..Default::default()
+        }));
         lab.publish(&db.service);
         for (side, allowed) in [(&sides[0], shop), (&sides[1], bank)] {
             for client in &side.replicas {
                 for server in &db.replicas {
-                    let what = format!("{} to {} under {:?}", client.name, server.name, db.service.policy);
+                    let what = format!("{} to {} under {policy:?}", client.name, server.name);
                     assert_eq!(reaches(client, at(server.address, 80)), allowed, "{what}");
                 }
                 assert_eq!(reaches(client, at(vip(db.service.id.0), 80)), allowed);
             }
             // A published port on the client's own node sees its address. Through another node, the client counts as
             // external.
-            let is_open = db.service.policy.as_ref();
+            let is_open = policy.as_ref();
             let is_open = is_open.is_none_or(|rules| rules.iter().any(|rule| rule.from.is_empty()));
             for (client, own) in side.replicas.iter().zip([1, 2]) {
                 for number in [1, 2] {
                     let expected = if number == own { allowed } else { is_open };
-                    let what = format!("{} via node {number} under {:?}", client.name, db.service.policy);
+                    let what = format!("{} via node {number} under {policy:?}", client.name);
                     assert_eq!(reaches(client, at(underlay_address(number), 8080)), expected, "{what}");
                 }
             }
@@ -688,8 +691,7 @@ fn service_policy_allows_only_listed_peers() {
             assert_eq!(
                 answer.is_ok(),
                 outside,
-                "via node {number} under {:?}: {answer:?}",
-                db.service.policy
+                "via node {number} under {policy:?}: {answer:?}"
             );
         }
     }

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gantry_model::assignment::{FrontendAssignment, NodeAccess, PodPolicy};
+use gantry_model::assignment::{FrontendAssignment, NodeAccess, ReplicaPolicy};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
@@ -26,9 +26,9 @@ fn a_policy_exempts_only_the_own_node_and_the_nodes_that_forward_to_the_pod() {
     let peer = lab.nodes[0].network.peers.get_mut(&ingress_node);
     peer.expect("the peer exists").runs_ingress = true;
     let mut db = service(1, "db", &[&server]);
-    db.pod_policies = vec![PodPolicy {
+    db.policies = vec![ReplicaPolicy {
         ingress: vec![Vec::new()],
-        ..PodPolicy::default()
+        ..ReplicaPolicy::default()
     }];
     let to = address_of(&server);
     for (is_routed, published, expected) in [
@@ -72,20 +72,19 @@ fn changing_policies_drops_no_allowed_connection_and_admits_no_other() {
                 &["79-80", "80", &port],
             )]]
         };
-        let mut pod_policies = vec![PodPolicy::default(); usize::from(round % 2)];
-        pod_policies.push(PodPolicy {
+        let mut policies = vec![ReplicaPolicy::default(); usize::from(round % 2)];
+        policies.push(ReplicaPolicy {
             addresses: vec![server.address],
             ingress: allowing("web"),
             egress: Vec::new(),
         });
-        lab.nodes[0].network.add_service(FrontendAssignment {
-            pod_policies,
-            ..db.clone()
-        });
+        lab.nodes[0]
+            .network
+            .add_service(FrontendAssignment { policies, ..db.clone() });
         lab.publish(&FrontendAssignment {
-            pod_policies: vec![PodPolicy {
+            policies: vec![ReplicaPolicy {
                 egress: allowing("db"),
-                ..PodPolicy::default()
+                ..ReplicaPolicy::default()
             }],
             ..web.clone()
         });

@@ -80,13 +80,12 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         ports: Vec::new(),
         endpoints: vec![endpoint(LOCAL, 2), endpoint(REMOTE, 3)],
         members: BTreeMap::new(),
-        policy: None,
         ingress: None,
         vip_ports: Vec::new(),
         has_selector: false,
         target_overrides: Vec::new(),
         external_name: None,
-        pod_policies: Vec::new(),
+        policies: Vec::new(),
         node_access: Default::default(),
         one_off_of: None,
         hosts: Vec::new(),
@@ -158,10 +157,11 @@ fn selector_maps_ports_and_adds_no_members() {
 fn a_policy_admits_the_one_off_commands_of_its_peers() {
     let mut db = service(7, "shop", "db", &["back"]);
     let from = vec![PolicyPeer::parse("app", &name("shop")).expect("a peer")];
-    db.policy = Some(vec![PolicyRule {
-        from,
-        ports: Vec::new(),
-    }]);
+    let ports = Vec::new();
+    db.policies = vec![gantry_model::assignment::ReplicaPolicy {
+        ingress: vec![vec![PolicyRule { from, ports }]],
+        ..Default::default()
+    }];
     let mut network = network();
     network.add_service(db);
     for (id, namespace, of) in [(8, "shop", "app"), (9, "shop", "web"), (10, "blog", "app")] {

@@ -1,6 +1,6 @@
 //! The names, named ports, policies and API address of the pod network.
 
-use gantry_model::assignment::{PodPolicy, ReplicaHost, TargetOverride};
+use gantry_model::assignment::{ReplicaHost, ReplicaPolicy, TargetOverride};
 use gantry_model::cluster_network::{API_ADDRESS, POD_NETWORK};
 use gantry_model::spec::PortMapping;
 use gantry_netplan::{SrvTarget, ZoneRecord};
@@ -141,12 +141,12 @@ fn pods_of_an_earlier_revision_keep_their_own_policy() {
     };
     let local = endpoint(LOCAL, 2).address;
     let remote = endpoint(REMOTE, 3).address;
-    db.pod_policies = vec![
-        PodPolicy {
+    db.policies = vec![
+        ReplicaPolicy {
             egress: vec![vec![outside]],
-            ..PodPolicy::default()
+            ..ReplicaPolicy::default()
         },
-        PodPolicy {
+        ReplicaPolicy {
             addresses: vec![remote],
             ingress: vec![Vec::new()],
             egress: Vec::new(),
@@ -180,9 +180,9 @@ fn many_peers_share_one_set_that_follows_their_endpoints() {
         rule.from
             .push(PolicyPeer::Service(gantry_model::QualifiedName { namespace, name }));
     }
-    db.pod_policies = vec![PodPolicy {
+    db.policies = vec![ReplicaPolicy {
         ingress: vec![vec![rule]],
-        ..PodPolicy::default()
+        ..ReplicaPolicy::default()
     }];
     network.add_service(db);
     assert_eq!(rules_of(&network, "t").matches("ip saddr @peers_").count(), 1);
@@ -216,9 +216,9 @@ fn policies_cost_shared_rules_and_only_where_their_pods_are() {
             let mut workload = service(id.into(), "shop", &format!("web{id}"), &[POD_NETWORK]);
             workload.networks.values_mut().for_each(|network| network.vip = None);
             workload.endpoints = Vec::from_iter(node.map(|node| endpoint(node, id)));
-            workload.pod_policies = vec![PodPolicy {
+            workload.policies = vec![ReplicaPolicy {
                 ingress: vec![large_policy(1000), large_policy(2000)],
-                ..PodPolicy::default()
+                ..ReplicaPolicy::default()
             }];
             network.add_service(workload);
         }

@@ -1,4 +1,4 @@
-//! Finds the ports, networks, ingress hosts, file shares, existing volumes, priorities and process limits that affect other namespaces, which
+//! Finds the ports, networks, endpoints, ingress hosts, file shares, existing volumes, priorities and process limits that affect other namespaces, which
 //! only an administrator assigns.
 //!
 //! They give no access to a node, so as in Kubernetes no Pod Security level forbids them, and an editor keeps what an object has.
@@ -6,14 +6,16 @@
 //! **Invariant:** a description has every value that the assignment covers, because a write may keep those that are described alike.
 //! **Invariant:** as in `pod_security`, structs are destructured without `..`.
 
+use std::collections::BTreeSet;
+
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
-use gantry_model::resource::FrontendSpec;
+use gantry_model::resource::{FrontendSpec, ListedEndpoint};
 use gantry_model::spec::{
-    Acme, HostPattern, IngressRule, IngressTls, Mount, MountKind, NetworkAttachment, PortMode, PortSpec, SecretRef,
-    ServiceSpec, VolumeDevice,
+    Acme, HostPattern, IngressRule, IngressTls, Mount, MountKind, NetworkAttachment, PortMapping, PortMode, PortSpec,
+    SecretRef, ServiceSpec, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -98,11 +100,12 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
     if let Source::Frontend(FrontendSpec {
         networks,
         published,
+        endpoints,
+        ports,
         // These affect only connections to replicas of the namespace.
         selector: _,
         endpoint_mode: _,
         balance: _,
-        ports: _,
         includes_unready: _,
         // It applies to the frontend's own name.
         external_name: _,
@@ -111,6 +114,9 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
     }) = claimant.source
     {
         published.iter().for_each(|port| finder.port(port));
+        for endpoint in endpoints {
+            finder.endpoint(endpoint, ports);
+        }
         for network in networks {
             finder.network(claimant.name, &network.attachment());
         }
@@ -188,6 +194,30 @@ impl<'a> Finder<'a> {
                 .push(format!("published port {port} below {UNPRIVILEGED_PORT_MIN}{place}"));
         } else if !place.is_empty() {
             self.found.push(format!("port {port}{place}"));
+        }
+    }
+
+    /// The ingress and published ports would lead past network isolation and policies, to whatever the nodes can reach.
+    fn endpoint(&mut self, endpoint: &ListedEndpoint, mappings: &[PortMapping]) {
+        let ListedEndpoint {
+            address,
+            ports,
+            replica,
+            // It is below the frontend's own name.
+            hostname: _,
+        } = endpoint;
+        let is_foreign = |id| {
+            self.state
+                .replica(id)
+                .is_some_and(|replica| replica.namespace != *self.namespace)
+        };
+        if replica.is_none_or(is_foreign) {
+            let ports = match mappings {
+                [] => "all ports".to_string(),
+                _ => format!("ports {:?}", ports.values().collect::<BTreeSet<_>>()),
+            };
+            self.found
+                .push(format!("endpoint {address} outside the namespace with {ports}"));
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::Replica;
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::resource::selects;
+use gantry_model::resource::LabelSelector;
 use gantry_model::{ReplicaId, ServiceId};
 use gantry_state::Backend;
 
@@ -18,11 +18,9 @@ impl Checker {
             let ready = self.state.replicas_of(frontend).filter(|replica| replica.is_endpoint());
             return ready.map(|replica| replica.id).collect();
         };
+        let selector = LabelSelector::from_map(selector);
         let is_selected = |replica: &&Replica| {
-            let revision = self.state.revision_of(replica.service, replica.revision);
-            replica.is_endpoint()
-                && revision
-                    .is_some_and(|revision| selects(selector, &replica.service_name, &revision.spec.template.labels))
+            replica.is_endpoint() && selector.selects(&replica.service_name, &self.state.replica_labels(replica))
         };
         self.state
             .replicas()

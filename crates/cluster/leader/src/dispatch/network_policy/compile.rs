@@ -1,0 +1,325 @@
+//! Compiles network policies to rules. Resolving their selectors and port names is the same work for all replicas of a namespace.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::net::Ipv4Net;
+use gantry_model::object::Service;
+use gantry_model::resource::{
+    Kind, LabelSelector, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule, ResourceKey,
+};
+use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol, ServiceSpec};
+use gantry_model::{Name, QualifiedName, ReplicaId, ServiceId};
+use gantry_state::State;
+
+/// The label that every namespace has.
+const LABEL_NAMESPACE: &str = "kubernetes.io/metadata.name";
+
+/// Some policies with the peers that they have in one state.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Compiled {
+    policies: Vec<CompiledPolicy>,
+    /// The keys of the labels on which the result depends.
+    pub(super) keys: BTreeSet<String>,
+    /// Whether it depends on other namespaces.
+    pub(super) is_cluster_wide: bool,
+}
+
+/// Empty lists allow everything, so a rule whose lists match nothing is dropped.
+#[derive(Debug, PartialEq, Eq)]
+struct CompiledPolicy {
+    selector: LabelSelector,
+    /// The names of these ports refer to the selected replica.
+    ingress: Option<Vec<(Vec<PolicyPeer>, Vec<NetworkPolicyPort>)>>,
+    egress: Option<Vec<PolicyRule>>,
+}
+
+/// Replicas of a service that the policies cannot distinguish.
+pub(super) struct Group<'a> {
+    service: &'a Service,
+    spec: &'a ServiceSpec,
+    labels: Cow<'a, BTreeMap<String, String>>,
+    pub(super) addresses: Vec<Ipv4Addr>,
+    named_ports: OnceCell<BTreeMap<(&'a str, Protocol), u16>>,
+}
+
+/// Groups by their service and their position in it.
+type Selection = BTreeSet<(ServiceId, usize)>;
+
+struct Compiler<'a> {
+    state: &'a State,
+    /// The namespace of the policies.
+    namespace: &'a Name,
+    keys: BTreeSet<String>,
+    /// The groups of each service that a peer has matched.
+    groups: BTreeMap<ServiceId, Vec<Group<'a>>>,
+    /// The labels of the namespaces on the pod network, once a peer needs them.
+    namespaces: Option<BTreeMap<&'a Name, BTreeMap<String, String>>>,
+}
+
+/// Compiles policies of a namespace.
+pub(super) fn compile(state: &State, namespace: &Name, policies: &[NetworkPolicy]) -> Compiled {
+    let selectors = policies.iter().flat_map(NetworkPolicy::selectors);
+    let mut compiler = Compiler {
+        state,
+        namespace,
+        keys: selectors.flat_map(LabelSelector::keys).map(String::from).collect(),
+        groups: BTreeMap::new(),
+        namespaces: None,
+    };
+    Compiled {
+        policies: policies.iter().map(|policy| compiler.policy(policy)).collect(),
+        is_cluster_wide: compiler.namespaces.is_some(),
+        keys: compiler.keys,
+    }
+}
+
+/// Returns the group of the current revision, followed by those of the earlier ones that have placed replicas. A replica is a group
+/// of its own if it differs from its template in one of `keys`.
+pub(super) fn groups<'a>(state: &'a State, service: &'a Service, keys: &BTreeSet<String>) -> Vec<Group<'a>> {
+    let mut placed: BTreeMap<(u32, Option<ReplicaId>), Vec<Ipv4Addr>> = BTreeMap::new();
+    for replica in state
+        .replicas_of(service.id)
+        .filter(|replica| replica.holds_resources())
+    {
+        let own = &replica.metadata().labels;
+        let is_apart = own.set.keys().chain(&own.removed).any(|key| keys.contains(key));
+        let addresses = placed.entry((replica.revision, is_apart.then_some(replica.id)));
+        addresses.or_default().extend(replica.address);
+    }
+    let group = |spec: &'a ServiceSpec, replica: Option<ReplicaId>, addresses| Group {
+        service,
+        spec,
+        labels: match replica.and_then(|id| state.replica(id)) {
+            Some(replica) => state.replica_labels(replica),
+            None => Cow::Borrowed(&spec.template.labels),
+        },
+        addresses,
+        named_ports: OnceCell::new(),
+    };
+    let current = placed.remove(&(service.revision, None)).unwrap_or_default();
+    let mut groups = vec![group(&service.spec, None, current)];
+    for ((number, replica), addresses) in placed {
+        let revision = state.revision_of(service.id, number);
+        groups.extend(revision.map(|revision| group(&revision.spec, replica, addresses)));
+    }
+    groups
+}
+
+impl Compiled {
+    /// Returns the lists of ingress rules for a group. The rules of a policy with named ports form a second list, so that all selected
+    /// replicas share the first.
+    pub(super) fn ingress(&self, group: &Group<'_>) -> Vec<Vec<PolicyRule>> {
+        let mut lists = Vec::new();
+        for rules in self.selecting(group).filter_map(|policy| policy.ingress.as_ref()) {
+            let mut numbered = Vec::new();
+            let mut named = Vec::new();
+            for (from, ports) in rules {
+                let has_name = ports.iter().any(NetworkPolicyPort::is_named);
+                let list = if has_name { &mut named } else { &mut numbered };
+                list.extend(rule_of(from, ports, Some(group)));
+            }
+            if numbered.is_empty() || named.is_empty() {
+                numbered.append(&mut named);
+            } else {
+                lists.push(named);
+            }
+            lists.push(numbered);
+        }
+        distinct(lists)
+    }
+
+    /// Returns the lists of egress rules for a group.
+    pub(super) fn egress(&self, group: &Group<'_>) -> Vec<Vec<PolicyRule>> {
+        distinct(
+            self.selecting(group)
+                .filter_map(|policy| policy.egress.clone())
+                .collect(),
+        )
+    }
+
+    fn selecting(&self, group: &Group<'_>) -> impl Iterator<Item = &CompiledPolicy> {
+        self.policies
+            .iter()
+            .filter(move |policy| group.matches(&policy.selector))
+    }
+}
+
+/// Returns the distinct lists of rules; none if a rule allows everything.
+fn distinct(mut lists: Vec<Vec<PolicyRule>>) -> Vec<Vec<PolicyRule>> {
+    if lists.iter().any(|rules| rules.contains(&PolicyRule::default())) {
+        return Vec::new();
+    }
+    lists.sort_unstable();
+    lists.dedup();
+    lists
+}
+
+impl Group<'_> {
+    fn matches(&self, selector: &LabelSelector) -> bool {
+        selector.selects(&self.service.name, &self.labels)
+    }
+
+    /// The first port of a name counts.
+    fn named_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
+        let index = self.named_ports.get_or_init(|| {
+            let mut index = BTreeMap::new();
+            for port in self.spec.template.ports() {
+                index.entry((port.name.as_str(), port.protocol)).or_insert(port.port);
+            }
+            index
+        });
+        index.get(&(name, protocol)).copied()
+    }
+}
+
+impl<'a> Compiler<'a> {
+    fn policy(&mut self, policy: &NetworkPolicy) -> CompiledPolicy {
+        let mut ingress = Vec::new();
+        for rule in policy.ingress.iter().flatten() {
+            let selection = self.select(&rule.peers);
+            ingress.extend(
+                self.peers(&rule.peers, &selection)
+                    .map(|from| (from, rule.ports.clone())),
+            );
+        }
+        let egress = policy.egress.as_ref();
+        CompiledPolicy {
+            selector: policy.selector.clone(),
+            ingress: policy.ingress.is_some().then_some(ingress),
+            egress: egress.map(|rules| rules.iter().flat_map(|rule| self.egress(rule)).collect()),
+        }
+    }
+
+    /// A port name stands for the port of each destination, so it yields one rule per number.
+    fn egress(&mut self, rule: &NetworkPolicyRule) -> Vec<PolicyRule> {
+        let mut selection = self.select(&rule.peers);
+        let peers = self.peers(&rule.peers, &selection);
+        let mut rules = Vec::from_iter(peers.and_then(|from| rule_of(&from, &rule.ports, None)));
+        if rule.peers.is_empty() && rule.ports.iter().any(NetworkPolicyPort::is_named) {
+            selection = self.select(&[NetworkPolicyPeer::Selected {
+                namespaces: Some(LabelSelector::default()),
+                replicas: LabelSelector::default(),
+            }]);
+        }
+        for port in rule.ports.iter().filter(|port| port.is_named()) {
+            let mut by_number: BTreeMap<PolicyPorts, Selection> = BTreeMap::new();
+            for &(id, position) in &selection {
+                if let Some(number) = numbers_of(port, self.groups[&id].get(position)) {
+                    by_number.entry(number).or_default().insert((id, position));
+                }
+            }
+            for (number, selected) in by_number {
+                let from = Vec::from_iter(self.replicas(&selected));
+                let ports = vec![number];
+                rules.extend((!from.is_empty()).then_some(PolicyRule { from, ports }));
+            }
+        }
+        rules
+    }
+
+    /// Returns the fixed peers and the selected replicas; `None` if there are peers and they match nothing.
+    fn peers(&self, peers: &[NetworkPolicyPeer], selection: &Selection) -> Option<Vec<PolicyPeer>> {
+        let mut found = self.replicas(selection);
+        for peer in peers {
+            if let NetworkPolicyPeer::Fixed(fixed) = peer {
+                found.insert(fixed.clone());
+            }
+        }
+        (found.is_empty() == peers.is_empty()).then(|| found.into_iter().collect())
+    }
+
+    /// Returns a whole service if all its groups are selected, and otherwise the addresses of the selected replicas.
+    fn replicas(&self, selection: &Selection) -> BTreeSet<PolicyPeer> {
+        let mut found = BTreeSet::new();
+        for &(id, position) in selection {
+            let groups = &self.groups[&id];
+            let Group { service, addresses, .. } = &groups[position];
+            if selection.range((id, 0)..(id, groups.len())).count() == groups.len() {
+                let namespace = service.namespace.clone();
+                let name = service.name.clone();
+                found.insert(PolicyPeer::Service(QualifiedName { namespace, name }));
+            } else {
+                found.extend(
+                    addresses
+                        .iter()
+                        .map(|address| PolicyPeer::Net(Ipv4Net::new(*address, 32))),
+                );
+            }
+        }
+        found
+    }
+
+    fn select(&mut self, peers: &[NetworkPolicyPeer]) -> Selection {
+        let state = self.state;
+        let mut selection = Selection::new();
+        for peer in peers {
+            let NetworkPolicyPeer::Selected { namespaces, replicas } = peer else {
+                continue;
+            };
+            let namespaces = self.namespaces_matching(namespaces.as_ref());
+            let services = state.services_matching(&namespaces, replicas).into_iter();
+            for service in services.filter(|service| service.networks.contains_key(POD_NETWORK)) {
+                let known = self
+                    .groups
+                    .entry(service.id)
+                    .or_insert_with(|| groups(state, service, &self.keys));
+                let selected = known.iter().enumerate().filter(|(_, group)| group.matches(replicas));
+                selection.extend(selected.map(|(position, _)| (service.id, position)));
+            }
+        }
+        selection
+    }
+
+    fn namespaces_matching(&mut self, selector: Option<&LabelSelector>) -> Vec<&'a Name> {
+        let state = self.state;
+        let Some(selector) = selector else {
+            return vec![self.namespace];
+        };
+        let all = self.namespaces.get_or_insert_with(|| {
+            let names: BTreeSet<&Name> = state
+                .network_users(POD_NETWORK)
+                .map(|service| &service.namespace)
+                .collect();
+            names
+                .into_iter()
+                .map(|name| (name, namespace_labels(state, name)))
+                .collect()
+        });
+        let selected = all.iter().filter(|(_, labels)| selector.matches(labels));
+        selected.map(|(name, _)| *name).collect()
+    }
+}
+
+fn namespace_labels(state: &State, namespace: &Name) -> BTreeMap<String, String> {
+    let stored = state.resource(&ResourceKey::new(Kind::Namespace, "", namespace.as_str()));
+    let mut labels = stored
+        .map(|resource| resource.metadata.labels.clone())
+        .unwrap_or_default();
+    labels.insert(LABEL_NAMESPACE.to_string(), namespace.to_string());
+    labels
+}
+
+/// Returns a rule with the port numbers of a group; `None` if there are ports and none has a number.
+fn rule_of(from: &[PolicyPeer], ports: &[NetworkPolicyPort], group: Option<&Group<'_>>) -> Option<PolicyRule> {
+    let numbers: Vec<PolicyPorts> = ports.iter().filter_map(|port| numbers_of(port, group)).collect();
+    (numbers.is_empty() == ports.is_empty()).then(|| PolicyRule {
+        from: from.to_vec(),
+        ports: numbers,
+    })
+}
+
+/// Returns the numbers of a port; `None` for a name that the group does not have.
+fn numbers_of(port: &NetworkPolicyPort, group: Option<&Group<'_>>) -> Option<PolicyPorts> {
+    match port {
+        NetworkPolicyPort::Range(range) => Some(*range),
+        NetworkPolicyPort::Named(name, protocol) => group?.named_port(name, *protocol).map(|number| PolicyPorts {
+            first: number,
+            last: number,
+            protocol: *protocol,
+        }),
+    }
+}

@@ -1,0 +1,225 @@
+//! The Endpoints and EndpointSlices that clients write. Their ready addresses are the endpoints of a Service without a selector.
+//!
+//! **Invariant:** the write that changes such an object also changes the frontend, and only if its addresses have changed. Renewing a
+//! lock in an annotation thus sends nothing to the nodes.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::Name;
+use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, ListedEndpoint, ResourceKey, Spec};
+use gantry_model::spec::EndpointMode;
+use gantry_state::{Key, Op, State};
+use serde_json::{Value, json};
+
+use super::part::frontend_of;
+use super::{entry, number};
+use crate::{Object, ObjectKey, Write, document, uid};
+
+/// The label with the name of a slice's Service.
+pub(super) const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The label with the controller of a slice.
+pub(super) const LABEL_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// Marks Endpoints that have no effect on their Service.
+const LABEL_SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+
+/// Returns the Service that a submitted Endpoints or EndpointSlice is for.
+pub(super) fn service_of(resource: &ResourceType, object: &Value) -> ObjectKey {
+    let mut key = ObjectKey::of(object);
+    if resource.kind == "EndpointSlice" {
+        key.name = object.at("metadata.labels")[LABEL_SERVICE_NAME].text("").to_string();
+    }
+    key
+}
+
+fn takes_endpoints(frontend: &FrontendSpec) -> bool {
+    frontend.selector.is_empty() && frontend.external_name.is_none()
+}
+
+/// Returns the frontend of a submitted Service whose endpoints clients write.
+fn listing_frontend<'a>(state: &'a State, service: &ObjectKey) -> Option<&'a FrontendSpec> {
+    match &frontend_of(service).stored(state)?.spec {
+        Spec::Frontend(frontend) if takes_endpoints(frontend) => Some(frontend),
+        _ => None,
+    }
+}
+
+/// Sets the endpoints in the frontend of a Service that is being written.
+pub(super) fn fill(write: &mut Write<'_>, service: &ObjectKey, frontend: &mut FrontendSpec) {
+    if takes_endpoints(frontend) {
+        write.depend_on(Key::Resource(document::key_of(
+            ResourceType::named("Endpoints"),
+            service,
+        )));
+        write.depend_on(Key::Resource(namespace_key(service)));
+        frontend.endpoints = endpoints(write.state(), service);
+    }
+}
+
+/// Updates the frontend of a Service after one of its Endpoints or EndpointSlices was written or deleted.
+pub(super) fn follow(write: &mut Write<'_>, resource: &ResourceType, service: &ObjectKey) -> Result<(), Status> {
+    if Name::new(&service.name).is_err() {
+        return Ok(());
+    }
+    let part = frontend_of(service);
+    write.depend_on(Key::Resource(part.resource_key()));
+    let endpoints = endpoints(write.state(), service);
+    if let Some(stored) = listing_frontend(write.state(), service) {
+        let frontend = FrontendSpec {
+            endpoints,
+            ..stored.clone()
+        };
+        return part.sync(write, Some(Spec::Frontend(Box::new(frontend))));
+    }
+    // A Service that is being created cannot depend on slices that it does not know, so it depends on the namespace.
+    if resource.kind == "EndpointSlice"
+        && let Some(namespace) = write.state().resource(&namespace_key(service)).cloned()
+    {
+        write.depend_on(Key::Resource(namespace.key()));
+        write.add_ops(vec![Op::put(namespace)])?;
+    }
+    Ok(())
+}
+
+/// Checks that the caller may list the addresses of an object that no Service uses yet. Otherwise they would be admitted with the
+/// rights of the user who creates the Service.
+pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), Status> {
+    if Name::new(&service.name).is_err() || listing_frontend(write.state(), service).is_some() {
+        return Ok(());
+    }
+    let frontend = FrontendSpec {
+        endpoints: endpoints(write.state(), service),
+        networks: vec![FrontendNetwork {
+            name: POD_NETWORK.to_string(),
+            aliases: Vec::new(),
+            address: None,
+        }],
+        endpoint_mode: EndpointMode::Dnsrr,
+        ..FrontendSpec::default()
+    };
+    if frontend.endpoints.is_empty() {
+        return Ok(());
+    }
+    let part = frontend_of(service);
+    if part.stored(write.state()).is_some() {
+        write.warn(format!(
+            "Service {:?} has a selector or an external name, so these endpoints get no traffic",
+            service.name
+        ));
+    }
+    let step = |trial: &mut Write<'_>| {
+        let admitted = part.admit(trial, Spec::Frontend(Box::new(frontend)), None);
+        trial.add(admitted.map_err(|error| part.status(&error))?.transaction)
+    };
+    write.dry_run(step, |error| part.status(error))
+}
+
+fn namespace_key(service: &ObjectKey) -> ResourceKey {
+    ResourceKey::new(Kind::Namespace, "", &service.namespace)
+}
+
+/// Returns the ready IPv4 addresses that clients have written for a Service.
+fn endpoints(state: &State, service: &ObjectKey) -> Vec<ListedEndpoint> {
+    let resource = ResourceType::named("EndpointSlice");
+    let mut entries = document::list(state, resource, Some(service.namespace.as_str()));
+    entries.retain(|entry| {
+        let stored = document::stored(state, resource, &entry.key);
+        stored.is_some_and(|stored| stored.metadata.labels.get(LABEL_SERVICE_NAME) == Some(&service.name))
+    });
+    let written = entries
+        .iter()
+        .filter_map(|entry| document::render(state, resource, entry));
+    let mut by_address: BTreeMap<Ipv4Addr, ListedEndpoint> = BTreeMap::new();
+    for Object { value: slice, .. } in written.chain(slices_of_endpoints(state, service)) {
+        let ports = slice.items("ports").iter();
+        let ports: Vec<(String, u16)> = ports
+            .filter_map(|port| Some((port.text("name").to_string(), number(&port["port"])?)))
+            .collect();
+        for endpoint in slice
+            .items("endpoints")
+            .iter()
+            .filter(|endpoint| *endpoint.at("conditions.ready") != false)
+        {
+            // As for kube-proxy, only the first address counts.
+            let Ok(address) = endpoint["addresses"][0].text("").parse::<Ipv4Addr>() else {
+                continue;
+            };
+            let listed = by_address.entry(address).or_insert_with(|| ListedEndpoint {
+                address,
+                ports: BTreeMap::new(),
+                hostname: endpoint["hostname"]
+                    .as_str()
+                    .filter(|name| !name.is_empty())
+                    .map(String::from),
+                replica: None,
+            });
+            listed.ports.extend(ports.iter().cloned());
+        }
+    }
+    by_address.into_values().collect()
+}
+
+/// Returns the slices that mirror the Endpoints of a Service without a selector, for the proxies that watch only slices.
+pub(super) fn mirrors(state: &State, service: &ObjectKey) -> Vec<Object> {
+    match listing_frontend(state, service) {
+        Some(_) => slices_of_endpoints(state, service),
+        None => Vec::new(),
+    }
+}
+
+/// Returns a slice named `SERVICE-mINDEX` for each subset of the submitted Endpoints.
+fn slices_of_endpoints(state: &State, service: &ObjectKey) -> Vec<Object> {
+    let resource = ResourceType::named("Endpoints");
+    let source = document::render(state, resource, &entry(resource, service.clone()));
+    let Some(source) = source.filter(|source| source.value.at("metadata.labels")[LABEL_SKIP_MIRROR] != "true") else {
+        return Vec::new();
+    };
+    let metadata = source.value.at("metadata");
+    let frontend = Key::Resource(frontend_of(service).resource_key());
+    let version = source.version.max(state.modified(&frontend));
+    let stored_uid = document::stored(state, resource, service).map_or(0, |stored| stored.metadata.uid.0);
+    let slice = |(index, subset): (usize, &Value)| {
+        let name = format!("{}-m{index}", service.name);
+        let mut labels = metadata["labels"].clone();
+        labels[LABEL_SERVICE_NAME] = service.name.as_str().into();
+        labels[LABEL_MANAGED_BY] = "endpointslicemirroring-controller.k8s.io".into();
+        let mut ports = subset.items("ports").to_vec();
+        ports.iter_mut().for_each(|port| port.set_default("name", ""));
+        let value = json!({
+            "kind": "EndpointSlice", "apiVersion": "discovery.k8s.io/v1",
+            "metadata": {
+                "uid": uid::of_view(stored_uid, &name), "name": name, "namespace": service.namespace, "labels": labels,
+                "creationTimestamp": metadata["creationTimestamp"],
+                "ownerReferences": [document::owner_reference("Endpoints", &service.name, metadata.text("uid"))],
+            },
+            "addressType": "IPv4", "endpoints": slice_endpoints(subset), "ports": ports,
+        });
+        Object {
+            value,
+            version,
+            written: version,
+        }
+    };
+    source.value.items("subsets").iter().enumerate().map(slice).collect()
+}
+
+/// Returns the IPv4 addresses of a subset as the endpoints of a slice.
+fn slice_endpoints(subset: &Value) -> Vec<Value> {
+    let mut endpoints = Vec::new();
+    for (list, is_ready) in [("addresses", true), ("notReadyAddresses", false)] {
+        for address in subset
+            .items(list)
+            .iter()
+            .filter(|address| !address.text("ip").contains(':'))
+        {
+            let mut endpoint = json!({"addresses": [address["ip"]], "conditions": {"ready": is_ready}});
+            for field in ["hostname", "nodeName", "targetRef"] {
+                endpoint.set_or_omit(field, address[field].clone());
+            }
+            endpoints.push(endpoint);
+        }
+    }
+    endpoints
+}

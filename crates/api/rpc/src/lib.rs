@@ -32,6 +32,7 @@ mod revocations;
 mod server;
 pub mod session;
 pub mod status;
+#[cfg(target_os = "linux")]
 pub mod systemd;
 pub mod task;
 mod tls;

@@ -23,8 +23,10 @@ const ACKNOWLEDGE_MIN: Duration = Duration::from_millis(500);
 pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     let seconds = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     setsockopt(stream, sockopt::KeepAlive, &true)?;
+    #[cfg(target_os = "linux")]
     setsockopt(stream, sockopt::TcpKeepIdle, &seconds(TCP_KEEPALIVE_IDLE))?;
     setsockopt(stream, sockopt::TcpKeepInterval, &1)?;
+    #[cfg(target_os = "linux")]
     setsockopt(stream, sockopt::TcpUserTimeout, &(seconds(TCP_USER_TIMEOUT) * 1000))?;
     Ok(())
 }
@@ -58,7 +60,11 @@ impl MonitoredStream {
     fn poll_check(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(check) = &mut self.check {
             ready!(check.as_mut().poll(context));
+            #[cfg(target_os = "linux")]
             let silence = gantry_sys::socket::unacknowledged_silence(&self.stream)?;
+            // Other systems do not report it.
+            #[cfg(not(target_os = "linux"))]
+            let silence = None::<Duration>;
             let remaining = silence.map(|silence| TCP_USER_TIMEOUT.saturating_sub(silence));
             if remaining == Some(Duration::ZERO) {
                 return Poll::Ready(Err(io::Error::new(

@@ -265,3 +265,13 @@ fn check(resource: &ResourceType, object: &Object, report: &mut Report) -> Resul
     }
     Ok(value)
 }
+
+impl Report {
+    /// Adds a warning for each object whose type only the cluster knows.
+    pub fn warn_unchecked(&mut self, objects: &[Object]) {
+        for object in objects.iter().filter(|object| object.plural.is_empty()) {
+            let message = "not checked, because the manifests do not define this kind; `gantry plan` asks the cluster";
+            self.warn(&object.origin, message);
+        }
+    }
+}

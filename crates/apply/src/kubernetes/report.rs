@@ -7,8 +7,6 @@ use gantry_kube_objects::Json as _;
 use gantry_kube_objects::decode::{Document, Location};
 use serde_json::Value;
 
-use super::objects::Object;
-
 /// Maximum number of errors, and of warnings, that are shown.
 const SHOWN_MAX: usize = 100;
 
@@ -75,14 +73,6 @@ impl Report {
     /// Returns whether diagnostics were omitted since the last call.
     pub fn take_truncated(&mut self) -> bool {
         std::mem::take(&mut self.is_truncated)
-    }
-
-    /// Adds a warning for each object whose type only the cluster knows.
-    pub fn warn_unchecked(&mut self, objects: &[Object]) {
-        for object in objects.iter().filter(|object| object.plural.is_empty()) {
-            let message = "not checked, because the manifests do not define this kind; `gantry plan` asks the cluster";
-            self.warn(&object.origin, message);
-        }
     }
 
     /// Adds an error about a field of an object.

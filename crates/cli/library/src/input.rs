@@ -3,12 +3,13 @@
 use std::io::Read;
 
 use gantry_model::{ApiError, ErrorCode};
+use gantry_proto::api::TerminalSize;
 
 /// Size of the read buffer: four pipe buffer pages.
 const INPUT_BYTES: usize = 16 * 1024;
 
-/// An event from stdin.
-#[derive(Debug, PartialEq, Eq)]
+/// An event for a container process.
+#[derive(Debug)]
 pub enum InputEvent {
     /// Data for the process.
     Bytes(Vec<u8>),
@@ -16,6 +17,10 @@ pub enum InputEvent {
     End,
     /// The user typed the detach sequence.
     Detach,
+    /// The terminal has a new size.
+    Resize(TerminalSize),
+    /// This process has received a signal.
+    Signal(i32),
 }
 
 /// Forwards stdin until it ends, the user detaches, or `on_event` returns false. Must run on its own thread, because a

@@ -8,6 +8,7 @@ use gantry_env::{Env, System};
 use gantry_model::ApiError;
 
 use crate::failure::file_error;
+use crate::platform;
 
 /// A temporary directory that is removed on drop.
 #[derive(Debug)]
@@ -35,7 +36,7 @@ impl TempDir {
     /// Removes the directory immediately, even if it is still referenced.
     pub fn remove(&self) {
         // Anything that cannot be removed is left to the system's temp cleanup.
-        let _ = gantry_sys::tree::remove_all(&self.0);
+        let _ = platform::remove_all(&self.0);
     }
 }
 

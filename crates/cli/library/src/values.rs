@@ -139,6 +139,14 @@ pub fn tail(text: &str) -> Result<i64, String> {
     }
 }
 
+/// Returns those of [`variables`] that have a value, as `KEY=VALUE`.
+pub fn assignments(files: &[PathBuf], given: &[String]) -> Result<Vec<String>, ApiError> {
+    let all = variables(files, given)?.into_iter();
+    Ok(all
+        .filter_map(|(name, value)| Some(format!("{name}={}", value?)))
+        .collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,5 +1,7 @@
 //! Checks the dependencies between crates. A crate's group is its directory, and each group may use only the groups listed for it.
 
+use std::collections::BTreeSet;
+
 use crate::sources::Source;
 
 /// Each group with the groups that it may depend on, besides itself.
@@ -81,6 +83,14 @@ const FORBIDDEN_IN_PURE: &[&str] = &[
     "getrandom",
 ];
 
+/// The client commands, which must build on systems other than Linux.
+const PORTABLE: &str = "gantry-cli-library";
+
+/// What [`PORTABLE`] may reach only through [`LINUX_DEPENDENCIES`]. Every crate of the runtime depends on `gantry-sys`.
+const LINUX_ONLY: &[&str] = &["gantry-sys", "gantry-cgroup", "rtnetlink", "rocksdb"];
+
+const LINUX_DEPENDENCIES: &str = "[target.'cfg(target_os = \"linux\")'.dependencies]";
+
 struct Package<'a> {
     name: &'a str,
     group: &'a str,
@@ -102,7 +112,7 @@ pub fn check(sources: &[Source]) -> Vec<String> {
         if PURE.contains(name) && !section(manifest, "[lints]").any(|(key, _)| key == "workspace") {
             findings.push(format!("{name}: must inherit the workspace's lints"));
         }
-        for (dependency, _) in section(manifest, "[dependencies]") {
+        for (dependency, _) in section(manifest, "[dependencies]").chain(section(manifest, LINUX_DEPENDENCIES)) {
             if PURE.contains(name) && FORBIDDEN_IN_PURE.contains(&dependency) {
                 findings.push(format!("{name}: a pure crate must not depend on {dependency}"));
             }
@@ -112,6 +122,27 @@ pub fn check(sources: &[Source]) -> Vec<String> {
                     "{name}: {group} must not depend on {} ({dependency})",
                     used.group
                 ));
+            }
+        }
+    }
+    findings.extend(linux_only(&packages));
+    findings
+}
+
+/// Returns a finding for each Linux-only crate that the client commands need on every system.
+fn linux_only(packages: &[Package<'_>]) -> Vec<String> {
+    let mut findings = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut pending = vec![PORTABLE];
+    while let Some(name) = pending.pop() {
+        let manifests = packages.iter().filter(|package| package.name == name);
+        for (dependency, _) in manifests.flat_map(|package| section(package.manifest, "[dependencies]")) {
+            if LINUX_ONLY.contains(&dependency) {
+                findings.push(format!(
+                    "{name}: {PORTABLE} uses it, so {dependency} must be under {LINUX_DEPENDENCIES}"
+                ));
+            } else if seen.insert(dependency) {
+                pending.push(dependency);
             }
         }
     }
@@ -155,6 +186,18 @@ mod tests {
     fn only_listed_dependencies_between_groups_are_accepted() {
         let sources = [manifest("crates/core/a", "a", "b"), manifest("crates/net/b", "b", "a")];
         assert_eq!(check(&sources), ["a: core must not depend on net (b)"]);
+    }
+
+    #[test]
+    fn the_client_commands_reach_no_linux_only_crate() {
+        let mut sources = [
+            manifest("crates/cli/library", PORTABLE, "a"),
+            manifest("crates/api/a", "a", "gantry-sys"),
+        ];
+        let findings = check(&sources);
+        assert!(findings[0].starts_with("a: gantry-cli-library uses it"), "{findings:?}");
+        sources[1].text = sources[1].text.replace("[dependencies]", LINUX_DEPENDENCIES);
+        assert_eq!(check(&sources), Vec::<String>::new());
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 mod architecture;
 mod bindings;
+mod commands;
 mod connections;
 mod cycles;
 mod headers;
@@ -68,6 +69,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(bindings::check));
     findings.extend(sources.iter().flat_map(stored::check));
     findings.extend(sources.iter().flat_map(printing::check));
+    findings.extend(sources.iter().flat_map(commands::check));
     findings.extend(sources.iter().flat_map(connections::check));
     findings.extend(promises::check(&sources));
     findings.extend(layers::check(&sources));

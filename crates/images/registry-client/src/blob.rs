@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use gantry_image_store::Descriptor;
+use gantry_image_spec::Descriptor;
 use gantry_model::ImageReference;
 use hyper::StatusCode;
 use hyper::body::Incoming;

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use gantry_dialer::Refusal;
-use gantry_image_store::ImageError;
 use gantry_model::{ApiError, ByteSize, Digest, ErrorCode};
 use hyper::StatusCode;
 
@@ -200,8 +199,8 @@ pub enum Cause {
         available: String,
     },
     /// The local image store failed.
-    #[error(transparent)]
-    Store(#[from] Box<ImageError>),
+    #[error("{0}")]
+    Store(Box<ApiError>),
 }
 
 fn shown(message: &str) -> String {
@@ -276,7 +275,7 @@ impl Cause {
             | Self::UnsafeRedirect { .. }
             | Self::Refused(_)
             | Self::Configuration { .. } => ErrorCode::Invalid,
-            Self::Store(error) => error.code(),
+            Self::Store(error) => error.code,
         }
     }
 
@@ -351,7 +350,7 @@ impl DistributionError {
     #[must_use]
     pub fn problem(&self) -> ApiError {
         if let Cause::Store(error) = &self.cause {
-            return error.problem();
+            return ApiError::clone(error);
         }
         ApiError::new(self.cause.code(), self.target.to_string(), self.cause.to_string())
             .hint(self.cause.hint(&self.target))

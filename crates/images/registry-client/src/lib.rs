@@ -25,7 +25,9 @@ mod manifest;
 mod options;
 mod payload;
 mod progress;
+#[cfg(target_os = "linux")]
 mod pull;
+#[cfg(target_os = "linux")]
 mod push;
 mod settings;
 mod tls;
@@ -41,6 +43,8 @@ pub use error::{Cause, DistributionError, RequestTarget, Result};
 pub use manifest::FetchedManifest;
 pub use options::{Keychain, Options, Timing};
 pub use progress::{Phase, Progress, Step};
+#[cfg(target_os = "linux")]
 pub use pull::{Platforms, PullRequest, Pulled};
+#[cfg(target_os = "linux")]
 pub use push::{PushRequest, Pushed};
 pub use tls::InsecureVerifier;

@@ -398,7 +398,7 @@ impl Pull<'_> {
 fn store_error(error: ImageError, target: &RequestTarget) -> DistributionError {
     match error {
         ImageError::DigestMismatch { expected, found, .. } => Cause::DigestMismatch { expected, found },
-        error => Cause::Store(Box::new(error)),
+        error => Cause::Store(Box::new(error.into())),
     }
     .at(target)
 }

@@ -94,7 +94,7 @@ impl Push<'_> {
                 what: "image",
                 name: reference.familiar(),
             };
-            Cause::Store(Box::new(error)).at(&self.request_target)
+            Cause::Store(Box::new(error.into())).at(&self.request_target)
         })
     }
 
@@ -258,7 +258,7 @@ impl Push<'_> {
         let store = self.store.clone();
         let done = tokio::task::spawn_blocking(move || operation(&store)).await;
         done.expect("store task panicked")
-            .map_err(|error| Cause::Store(Box::new(error)).at(&self.request_target))
+            .map_err(|error| Cause::Store(Box::new(error.into())).at(&self.request_target))
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_image_spec::digest_of;
 use gantry_model::{ByteSize, Digest, ImageReference};
 
 use crate::blobs::StagedBlob;
@@ -12,7 +13,6 @@ use crate::catalog::{Entry, IndexEntry};
 use crate::config::ImageConfig;
 use crate::document::{Document, Index, Manifest, invalid};
 use crate::error::{ImageError, Result};
-use crate::hashing::digest_of;
 use crate::layer_record::chain_ids;
 use crate::lease::GcNode;
 use crate::limits::INDEX_DEPTH_MAX;

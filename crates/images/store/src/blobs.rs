@@ -15,12 +15,12 @@ use std::time::UNIX_EPOCH;
 
 use gantry_env::sync_dir;
 use gantry_image_spec::Descriptor;
+use gantry_image_spec::digest_of;
 use gantry_model::{Digest, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use crate::compress::Compression;
 use crate::error::{ImageError, Result};
-use crate::hashing::digest_of;
 use crate::limits::DOCUMENT_BYTES_MAX;
 
 /// Unpacked layers contain set-user-ID programs, which must be inaccessible to users of the host.

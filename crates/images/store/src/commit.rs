@@ -12,6 +12,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use gantry_image_spec::Descriptor;
+use gantry_image_spec::HashingWriter;
 use gantry_model::{ByteSize, Digest, Timestamp};
 
 use crate::blobs::{StageWriter, create_layer_dir};
@@ -19,7 +20,6 @@ use crate::compress::Compression;
 use crate::diff::{DiffMode, write_layer};
 use crate::error::{ImageError, Result};
 use crate::gzip::GzipWriter;
-use crate::hashing::HashingWriter;
 use crate::layer_record::{LayerRecord, chain_id};
 use crate::lease::{GcNode, Lease};
 use crate::store::Store;

@@ -298,7 +298,7 @@ pub fn rfc3339(time: Timestamp) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::hashing::digest_of;
+    use gantry_image_spec::digest_of;
 
     fn parse(text: &str) -> Result<ImageConfig> {
         ImageConfig::parse(digest_of(text.as_bytes()), text.as_bytes())

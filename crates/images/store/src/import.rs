@@ -4,6 +4,7 @@ use std::io::Read;
 
 use gantry_archive::{TarError, TarReader};
 use gantry_image_spec::{CONFIG_OCI, Descriptor};
+use gantry_image_spec::{HashingReader, digest_of};
 use gantry_model::{ImageReference, Timestamp};
 
 use crate::batch::{Batch, NewImage};
@@ -12,7 +13,6 @@ use crate::compress::{decompress, to_storable};
 use crate::config::ImportOptions;
 use crate::document::{Manifest, to_json};
 use crate::error::{ImageError, Result};
-use crate::hashing::{HashingReader, digest_of};
 use crate::limits::Limits;
 use crate::store::{ImageInfo, Store};
 

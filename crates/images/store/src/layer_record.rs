@@ -11,6 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gantry_image_spec::Descriptor;
+use gantry_image_spec::digest_of;
 use gantry_model::Digest;
 use gantry_sys::tree::{Visit, file_type, walk};
 use nix::sys::stat::SFlag;
@@ -19,7 +20,6 @@ use serde::{Deserialize, Serialize};
 use crate::blobs::Blobs;
 use crate::document::to_json;
 use crate::error::{ImageError, Result};
-use crate::hashing::digest_of;
 use crate::lease::replace;
 
 const UNSYNCED: &str = ".unsynced";

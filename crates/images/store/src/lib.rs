@@ -23,7 +23,6 @@ mod error;
 mod flatten;
 mod gc;
 mod gzip;
-mod hashing;
 mod import;
 mod index_file;
 mod inspect;

@@ -153,11 +153,7 @@ pub fn archive_references(source: impl Read) -> Result<BTreeSet<String>> {
         if !is_document || !matches!(member.kind, Kind::File) || member.size > DOCUMENT_BYTES_MAX {
             continue;
         }
-        let mut bytes = Vec::new();
-        let mut buffer = [0; 4096];
-        while let count @ 1.. = tar.read_body(&mut buffer).map_err(archive_error)? {
-            bytes.extend_from_slice(&buffer[..count]);
-        }
+        let bytes = tar.read_to_vec().map_err(archive_error)?;
         if path == "index.json" {
             let index: Index = json(&path, &bytes)?;
             found.extend(index.manifests.iter().filter_map(reference_of));

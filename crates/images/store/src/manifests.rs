@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** a manifest is returned byte for byte as it was stored.
 
+use gantry_image_spec::digest_of;
 use gantry_image_spec::{Descriptor, INDEX_OCI, MANIFEST_OCI};
 use gantry_model::Digest;
 use gantry_model::object::ManifestKind;
@@ -11,7 +12,6 @@ use crate::batch::{Batch, NewImage};
 use crate::blobs::check_digest;
 use crate::document::Document;
 use crate::error::{ImageError, Result};
-use crate::hashing::digest_of;
 use crate::lease::{GcNode, Lease};
 use crate::limits::DOCUMENT_BYTES_MAX;
 use crate::store::Store;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
 use gantry_archive::{Entry, Kind, TarWriter};
+use gantry_image_spec::digest_of;
 use gantry_image_spec::{Descriptor, MANIFEST_OCI};
 use gantry_model::{Digest, ImageReference};
 use serde::Serialize;
@@ -15,7 +16,6 @@ use crate::blobs::StagedBlob;
 use crate::compress::{Compression, decompress};
 use crate::document::{Index, Manifest, to_json};
 use crate::error::{ImageError, Result};
-use crate::hashing::digest_of;
 use crate::load::{ANNOTATION_NAME, ANNOTATION_REF};
 use crate::manifests::ManifestInfo;
 use crate::store::{Selector, Store, select};

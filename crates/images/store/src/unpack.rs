@@ -7,10 +7,10 @@ use std::io::Read;
 use std::path::Path;
 
 use gantry_archive::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, TarReader};
+use gantry_image_spec::HashingReader;
 use gantry_model::Digest;
 
 use crate::error::{ImageError, Result};
-use crate::hashing::HashingReader;
 use crate::layer_record::{LayerStats, measure};
 use crate::limits::Limits;
 

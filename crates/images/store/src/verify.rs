@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 
+use gantry_image_spec::HashingReader;
 use gantry_model::{Digest, ImageReference};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ImageError, Result};
-use crate::hashing::HashingReader;
 use crate::layer_record::measure;
 use crate::lease::GcNode;
 use crate::store::Store;

@@ -13,11 +13,15 @@
 //! Out of scope: authorization, and the order of the members.
 
 mod binary;
+#[cfg(target_os = "linux")]
 mod guard;
 mod signature;
+#[cfg(target_os = "linux")]
 mod upgrader;
 
 pub use binary::{RUNNING_BINARY, architecture, digest};
+#[cfg(target_os = "linux")]
 pub use guard::{Description, reap_inherited_children, run_step};
 pub use signature::{InvalidKey, RELEASE_KEYS_FILE, ReleaseKeys};
+#[cfg(target_os = "linux")]
 pub use upgrader::{RemoteUpgrade, Staged, Upgrader, first_message, restart_if_upgrading};

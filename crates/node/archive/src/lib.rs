@@ -5,18 +5,30 @@
 //! contents and of concurrent changes to the tree. The kernel resolves every path relative to a descriptor of the root
 //! ([`gantry_sys::path`]), and the last component is never followed ([`EntryAt`]).
 //!
+//! Only reading and writing archives is portable. The rest needs Linux.
+//!
 //! Out of scope: compression and choosing the root.
 
+#[cfg(target_os = "linux")]
 mod copy;
+#[cfg(target_os = "linux")]
 mod entry_at;
+#[cfg(target_os = "linux")]
 mod extract;
 pub mod limits;
+mod pack;
 mod tarball;
 pub mod xattr;
 
+#[cfg(target_os = "linux")]
 pub use copy::{CopyMode, copy_tree};
+#[cfg(target_os = "linux")]
 pub use entry_at::{EntryAt, Metadata, ensure_directory};
+#[cfg(target_os = "linux")]
 pub use extract::whiteout::{WHITEOUT_OPAQUE, WHITEOUT_PREFIX, XATTR_OPAQUE};
+#[cfg(target_os = "linux")]
 pub use extract::{ExtractError, ExtractOptions, ExtractStats, Extractor, Overwrite, clean, is_allowed_xattr};
+#[cfg(target_os = "linux")]
 pub use gantry_sys::path::Resolve;
+pub use pack::Packing;
 pub use tarball::{Entry, Kind, Member, Segment, TarError, TarReader, TarWriter, is_tar_header};

@@ -1,7 +1,8 @@
 //! Limits on tar archives, so that a malicious or corrupt archive fails with a clear error instead of exhausting disk
 //! or memory.
 
-pub use gantry_sys::tree::PATH_BYTES_MAX;
+/// The longest path in bytes: Linux's `PATH_MAX` without the terminating NUL.
+pub const PATH_BYTES_MAX: usize = 4095;
 
 /// Maximum decompressed size of a layer, including tar headers. The largest public images (machine learning) have
 /// layers of about 20 GiB. Too low a limit rejects legitimate images; too high a limit lets a decompression bomb fill
@@ -25,7 +26,7 @@ pub const TAR_EXTENSION_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of data segments in a sparse file.
 pub const SPARSE_SEGMENTS_MAX: usize = 65_536;
 /// Size of a tar block (POSIX ustar).
-pub(crate) const TAR_BLOCK_BYTES: usize = 512;
+pub const TAR_BLOCK_BYTES: usize = 512;
 
 const _: () = assert!(
     TAR_EXTENSION_BYTES_MAX > PATH_BYTES_MAX as u64,

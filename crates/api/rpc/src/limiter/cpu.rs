@@ -321,6 +321,7 @@ impl Scheduler {
             if background.unreleased_us >= RELEASE_INTERVAL_US {
                 background.unreleased_us = 0;
                 drop(background);
+                #[cfg(target_os = "linux")]
                 gantry_sys::memory::release_unused();
                 background = lock(&self.background);
             } else if let Some((meter, task)) = background.pop() {

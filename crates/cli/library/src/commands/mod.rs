@@ -14,6 +14,7 @@ pub mod cron;
 pub mod data;
 pub mod doctor;
 pub mod events;
+mod exec;
 pub mod explain;
 pub mod frontend;
 pub mod image;
@@ -41,7 +42,7 @@ use gantry_model::{ApiError, ErrorCode};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::{exec, logs};
+use crate::operations::logs;
 
 pub use cluster::run as run_cluster;
 

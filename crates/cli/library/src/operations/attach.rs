@@ -1,25 +1,40 @@
-//! Attaches to a container: forwards its output, input, terminal size, signals and exit code.
+//! Attaches to a container or runs a command in it: forwards output, input, terminal size, signals and the exit code.
 
-use gantry_client::{Engine, next_message, reply_of, stream_problem};
+use std::io;
+use std::task::Poll;
+
+use gantry_client::{Client, Engine, next_message, reply_of};
 use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
-use gantry_proto::api::attach_input::Input;
-use gantry_proto::api::attach_output::Output;
-use gantry_proto::api::{AttachInput, AttachOutput, AttachStart};
+use gantry_proto::api::{
+    AttachInput, AttachOutput, AttachStart, ExecInput, ExecOutput, ExecStart, attach_input, attach_output, exec_input,
+    exec_output,
+};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::images::progress::Progress;
-use crate::failure::Failure;
+use crate::args::Global;
+use crate::failure::{Failure, Outcome};
 use crate::input::{self, DetachKeys, InputEvent};
 use crate::output;
 use crate::terminal::{self, RawMode};
 
 /// Capacity of the input queue. Reading from the terminal or pipe blocks when it is full.
 const INPUTS_MAX: usize = 16;
+
+/// The signals that are forwarded to a container. The first two ask it to exit.
+const FORWARDED_SIGNALS: [SignalKind; 6] = [
+    SignalKind::interrupt(),
+    SignalKind::terminate(),
+    SignalKind::hangup(),
+    SignalKind::quit(),
+    SignalKind::user_defined1(),
+    SignalKind::user_defined2(),
+];
 
 /// Attach options.
 pub struct AttachOptions {
@@ -35,12 +50,28 @@ pub struct AttachOptions {
     pub quiet: bool,
 }
 
+impl AttachOptions {
+    fn is_raw(&self) -> bool {
+        self.tty && self.input && terminal::stdin_is_tty()
+    }
+}
+
 /// How an attach session ended.
 pub enum AttachOutcome {
     /// The container exited with this code.
     Exited(i32),
     /// The user detached.
     Detached,
+}
+
+impl AttachOutcome {
+    /// Propagates the exit code.
+    pub fn exit(self) -> Outcome {
+        match self {
+            Self::Detached | Self::Exited(0) => Ok(()),
+            Self::Exited(code) => Err(Failure::Exit(u8::try_from(code).unwrap_or(u8::MAX))),
+        }
+    }
 }
 
 /// Attaches according to `start` until the container exits or the user detaches. `on_created` is called with the container
@@ -54,27 +85,14 @@ pub async fn attach(
     options: AttachOptions,
     on_created: impl AsyncFnOnce(&Container) -> Result<(), Failure>,
 ) -> Result<AttachOutcome, Failure> {
-    let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
-    send(&inputs, Input::Start(start)).await;
-    let response = engine
-        .client()
-        .attach(engine.request(ReceiverStream::new(receiver)))
-        .await;
-    let mut outputs = reply_of(response)?;
+    let (inputs, messages) = open(AttachInput {
+        input: Some(attach_input::Input::Start(start)),
+    });
+    let mut outputs = reply_of(engine.client().attach(engine.request(messages)).await)?;
     on_created(&wait_for_container(&mut outputs, options.quiet).await?).await?;
-    // Enter raw mode only once the container exists, so that earlier errors print normally and Ctrl-C works until then.
-    let is_raw = options.tty && options.input && terminal::stdin_is_tty();
-    let raw = if is_raw { Some(RawMode::enter()?) } else { None };
-    if options.input {
-        let inputs = inputs.clone();
-        let keys = if is_raw { options.keys } else { DetachKeys::none() };
-        std::thread::spawn(move || forward_input(&inputs, keys));
-    } else {
-        send(&inputs, Input::StdinClosed(true)).await;
-    }
-    let end = relay(outputs, &inputs, options.tty, options.forward_signals && !is_raw).await;
-    drop(raw);
-    end
+    let forwards = options.forward_signals && !options.is_raw();
+    let signals = if forwards { &FORWARDED_SIGNALS[..] } else { &[] };
+    relay(inputs, outputs, options, signals).await
 }
 
 /// Waits for the container message, showing progress if the image is pulled first.
@@ -84,134 +102,188 @@ async fn wait_for_container(outputs: &mut Streaming<AttachOutput>, quiet: bool) 
     loop {
         let message = next_message(outputs).await?;
         match message.and_then(|message| message.output) {
-            Some(Output::Container(reply)) => {
-                progress.end();
+            Some(attach_output::Output::Container(reply)) => {
                 let container = Container::from_proto(reply)?;
                 return Ok(Container {
                     image_pulled,
                     ..container
                 });
             }
-            Some(Output::Progress(step)) => {
+            Some(attach_output::Output::Progress(step)) => {
                 image_pulled = true;
                 progress.show(&step);
             }
             Some(_) => {}
-            None => return Err(closed_early()),
+            None => {
+                let reason = "the connection closed before the container was created";
+                return Err(ApiError::new(ErrorCode::Unavailable, "container", reason).into());
+            }
         }
     }
 }
 
-/// Ignores a closed channel: the call has ended, and its output stream has the better error.
-async fn send(inputs: &mpsc::Sender<AttachInput>, input: Input) {
-    let _ = inputs.send(AttachInput { input: Some(input) }).await;
-}
-
-fn forward_input(inputs: &mpsc::Sender<AttachInput>, keys: DetachKeys) {
-    input::forward_stdin(keys, |piece| {
-        let input = Some(match piece {
-            InputEvent::Bytes(bytes) => Input::Stdin(bytes.into()),
-            InputEvent::End => Input::StdinClosed(true),
-            InputEvent::Detach => Input::Detach(true),
-        });
-        inputs.blocking_send(AttachInput { input }).is_ok()
+/// Runs a command in a replica or, with an engine, in a standalone container, and propagates its exit code.
+pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecStart, keys: DetachKeys) -> Outcome {
+    start.size = terminal::size().filter(|_| start.tty);
+    start.tty &= !start.detached;
+    start.stdin &= !start.detached;
+    let tty = start.tty;
+    let options = AttachOptions {
+        tty,
+        input: start.stdin,
+        forward_signals: true,
+        keys,
+        quiet: true,
+    };
+    let (inputs, messages) = open(ExecInput {
+        input: Some(exec_input::Input::Start(start)),
     });
-}
-
-/// A container may ignore Ctrl-C. As in Docker, the client exits after this many interrupts.
-const INTERRUPTS_MAX: u32 = 3;
-
-#[expect(clippy::large_enum_variant, reason = "one value at a time, and nearly always output")]
-enum Event {
-    Output(Option<Output>),
-    Closed,
-    Resized,
-    Signalled(SignalKind),
-}
-
-/// The signals forwarded to the container.
-const FORWARDED_SIGNALS: [fn() -> SignalKind; 6] = [
-    SignalKind::interrupt,
-    SignalKind::terminate,
-    SignalKind::hangup,
-    SignalKind::quit,
-    SignalKind::user_defined1,
-    SignalKind::user_defined2,
-];
-
-struct Signals {
-    resized: Signal,
-    /// Empty if signals are not forwarded, in which case they have their default effect.
-    forwarded: Vec<(SignalKind, Signal)>,
-}
-
-impl Signals {
-    fn listen(forward: bool) -> std::io::Result<Self> {
-        let kinds = FORWARDED_SIGNALS.iter().filter(|_| forward).map(|kind| kind());
-        Ok(Self {
-            resized: signal(SignalKind::window_change())?,
-            forwarded: kinds
-                .map(|kind| Ok((kind, signal(kind)?)))
-                .collect::<std::io::Result<_>>()?,
-        })
-    }
-
-    async fn next(&mut self) -> Event {
-        let Self { resized, forwarded } = self;
-        std::future::poll_fn(|context| {
-            for (kind, signal) in forwarded.iter_mut() {
-                if signal.poll_recv(context).is_ready() {
-                    return std::task::Poll::Ready(Event::Signalled(*kind));
-                }
-            }
-            resized.poll_recv(context).map(|_| Event::Resized)
-        })
-        .await
+    let response = match standalone {
+        Some(engine) => engine.client().exec(engine.request(messages)).await,
+        None => Client::open(global).await?.connect().await?.exec(messages).await,
+    };
+    match relay(inputs, reply_of(response)?, options, &FORWARDED_SIGNALS[..2]).await? {
+        // A detach requires a TTY.
+        AttachOutcome::Detached if !tty => {
+            let reason = "the connection closed before the command exited";
+            Err(ApiError::new(ErrorCode::Unavailable, "exec", reason).into())
+        }
+        end => end.exit(),
     }
 }
 
-/// Relays output to the terminal, and resizes and signals to the container, until it exits.
-async fn relay(
-    mut outputs: Streaming<AttachOutput>,
-    inputs: &mpsc::Sender<AttachInput>,
-    tty: bool,
-    forward: bool,
+/// The input message of `Attach` or `Exec`.
+trait Protocol: Send + Sized + 'static {
+    type Reply;
+    /// The number of interrupts after which the client exits.
+    const INTERRUPTS_MAX: Option<u32>;
+
+    fn encode(event: InputEvent) -> Self;
+
+    /// Prints the output in a reply, or returns its exit code.
+    fn print(reply: Self::Reply) -> io::Result<Option<i32>>;
+}
+
+impl Protocol for AttachInput {
+    type Reply = AttachOutput;
+    // A container may ignore Ctrl-C. The limit is that of Docker.
+    const INTERRUPTS_MAX: Option<u32> = Some(3);
+
+    fn encode(event: InputEvent) -> Self {
+        let input = Some(match event {
+            InputEvent::Bytes(bytes) => attach_input::Input::Stdin(bytes.into()),
+            InputEvent::End => attach_input::Input::StdinClosed(true),
+            InputEvent::Detach => attach_input::Input::Detach(true),
+            InputEvent::Resize(size) => attach_input::Input::Resize(size),
+            InputEvent::Signal(number) => attach_input::Input::Signal(number),
+        });
+        Self { input }
+    }
+
+    fn print(reply: AttachOutput) -> io::Result<Option<i32>> {
+        match reply.output {
+            Some(attach_output::Output::Stdout(bytes)) => output::emit_bytes(&bytes)?,
+            Some(attach_output::Output::Stderr(bytes)) => output::note_bytes(&bytes)?,
+            Some(attach_output::Output::ExitCode(code)) => return Ok(Some(code)),
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+impl Protocol for ExecInput {
+    type Reply = ExecOutput;
+    const INTERRUPTS_MAX: Option<u32> = None;
+
+    fn encode(event: InputEvent) -> Self {
+        let input = Some(match event {
+            InputEvent::Bytes(bytes) => exec_input::Input::Stdin(bytes.into()),
+            InputEvent::End => exec_input::Input::StdinClosed(true),
+            InputEvent::Detach => exec_input::Input::Detach(true),
+            InputEvent::Resize(size) => exec_input::Input::Resize(size),
+            InputEvent::Signal(number) => exec_input::Input::Signal(number),
+        });
+        Self { input }
+    }
+
+    fn print(reply: ExecOutput) -> io::Result<Option<i32>> {
+        match reply.output {
+            Some(exec_output::Output::Stdout(bytes)) => output::emit_bytes(&bytes)?,
+            Some(exec_output::Output::Stderr(bytes)) => output::note_bytes(&bytes)?,
+            Some(exec_output::Output::ExitCode(code)) => return Ok(Some(code)),
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the queue of a call's input, and the stream to send, which begins with `start`.
+fn open<P>(start: P) -> (mpsc::Sender<P>, ReceiverStream<P>) {
+    let (inputs, receiver) = mpsc::channel(INPUTS_MAX);
+    // The new queue has room.
+    let _ = inputs.try_send(start);
+    (inputs, ReceiverStream::new(receiver))
+}
+
+/// Relays output to the terminal, and input, resizes and `forwarded` signals to the process, until it exits.
+async fn relay<P: Protocol>(
+    inputs: mpsc::Sender<P>,
+    mut outputs: Streaming<P::Reply>,
+    options: AttachOptions,
+    forwarded: &[SignalKind],
 ) -> Result<AttachOutcome, Failure> {
-    let mut signals = Signals::listen(forward)?;
+    // Raw mode begins only once the process exists, so that earlier errors print normally and Ctrl-C works until then.
+    let raw = options.is_raw().then(RawMode::enter).transpose()?;
+    // Sending ignores a closed queue: the call has ended, and its output stream has the better error.
+    if options.input {
+        let inputs = inputs.clone();
+        let keys = if raw.is_some() {
+            options.keys
+        } else {
+            DetachKeys::none()
+        };
+        std::thread::spawn(move || input::forward_stdin(keys, |event| inputs.blocking_send(P::encode(event)).is_ok()));
+    } else {
+        let _ = inputs.send(P::encode(InputEvent::End)).await;
+    }
+    let mut resized = signal(SignalKind::window_change())?;
+    let mut signals = Vec::new();
+    for &kind in forwarded {
+        signals.push((kind, signal(kind)?));
+    }
     let mut interrupts = 0;
     loop {
         let event = tokio::select! {
-            message = outputs.message() => match message.map_err(|status| stream_problem(&status))? {
-                Some(message) => Event::Output(message.output),
-                None => Event::Closed,
-            },
-            event = signals.next() => event,
-        };
-        match event {
-            Event::Output(Some(Output::Stdout(bytes))) => output::emit_bytes(&bytes)?,
-            Event::Output(Some(Output::Stderr(bytes))) => output::note_bytes(&bytes)?,
-            Event::Output(Some(Output::ExitCode(code))) => return Ok(AttachOutcome::Exited(code)),
-            Event::Output(_) => {}
-            // The agent closes the stream without an exit code only after a detach.
-            Event::Closed => return Ok(AttachOutcome::Detached),
-            Event::Resized => {
-                if let Some(size) = terminal::size().filter(|_| tty) {
-                    send(inputs, Input::Resize(size)).await;
+            reply = next_message(&mut outputs) => {
+                // The agent closes the stream without an exit code only after a detach.
+                let Some(reply) = reply? else { return Ok(AttachOutcome::Detached) };
+                if let Some(code) = P::print(reply)? {
+                    return Ok(AttachOutcome::Exited(code));
                 }
+                None
             }
-            Event::Signalled(kind) => {
-                interrupts += u32::from([SignalKind::interrupt(), SignalKind::terminate()].contains(&kind));
-                if interrupts >= INTERRUPTS_MAX {
+            _ = resized.recv() => terminal::size().filter(|_| options.tty).map(InputEvent::Resize),
+            kind = next_signal(&mut signals) => {
+                interrupts += u32::from(FORWARDED_SIGNALS[..2].contains(&kind));
+                if P::INTERRUPTS_MAX == Some(interrupts) {
                     output::note("the container did not exit on repeated signals; detaching");
                     return Err(Failure::Exit(1));
                 }
-                send(inputs, Input::Signal(kind.as_raw_value())).await;
+                Some(InputEvent::Signal(kind.as_raw_value()))
             }
+        };
+        if let Some(event) = event {
+            let _ = inputs.send(P::encode(event)).await;
         }
     }
 }
 
-fn closed_early() -> Failure {
-    let reason = "the connection closed before the container was created";
-    ApiError::new(ErrorCode::Unavailable, "container", reason).into()
+async fn next_signal(signals: &mut [(SignalKind, Signal)]) -> SignalKind {
+    std::future::poll_fn(|context| {
+        let received = signals
+            .iter_mut()
+            .find_map(|(kind, signal)| signal.poll_recv(context).is_ready().then_some(*kind));
+        received.map_or(Poll::Pending, Poll::Ready)
+    })
+    .await
 }

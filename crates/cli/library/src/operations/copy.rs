@@ -1,33 +1,26 @@
 //! Transfers files of a container or replica as a tar that is packed and unpacked locally.
 
 use std::ffi::OsStr;
+use std::fs::Metadata;
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::task::Poll;
 
+use bytes::Bytes;
 use clap::Args;
 use gantry_archive::limits::Limits;
-use gantry_archive::{ExtractOptions, Kind, Member, Resolve, TarReader};
-use gantry_client::{Engine, next_message, stream_problem};
+use gantry_archive::{Kind, Member, TarReader, TarWriter};
+use gantry_client::{Engine, next_message};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::copy_to_input::Input;
-use gantry_proto::api::{Chunk, CopyFromRequest, CopyToInput, CopyToStart};
+use gantry_proto::api::{Chunk, CopyFromRequest, CopyToStart};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::upload::append_dir;
-use crate::extract::extract;
+use super::upload::{self, send_archive};
 use crate::failure::{Failure, Outcome, file_error};
-use crate::output::emit_bytes;
+use crate::platform::{Extraction, extract};
 use crate::terminal;
-
-/// Maximum bytes per message.
-const CHUNK_BYTES: usize = 256 * 1024;
-
-/// Capacity of the chunk queue. Reading blocks on the network when it is full.
-const CHUNKS_MAX: usize = 4;
 
 // What to copy, and how.
 #[derive(Debug, Args)]
@@ -105,47 +98,45 @@ async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str
     };
     let mut chunks = engine.copy_from(request).await?;
     if target == "-" {
-        return to_output(&mut chunks).await;
+        return save(chunks, None).await;
     }
     let destination = Destination::resolve(Path::new(target), path)?;
     let preserve_owners = args.archive;
-    let (pipe, unpacking) = piped(move |reader| unpack(reader, &destination, preserve_owners));
-    let received = receive(&mut chunks, pipe).await;
+    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
+    let reader = PipeReader {
+        receiver,
+        current: Bytes::new(),
+    };
+    let unpacking = tokio::task::spawn_blocking(move || unpack(reader, &destination, preserve_owners));
+    let received = async move {
+        // If the thread has exited, it returns its own error.
+        while let Some(chunk) = next_message(&mut chunks).await?
+            && sender.send(chunk.data).await.is_ok()
+        {}
+        Ok::<(), ApiError>(())
+    };
+    let received = received.await;
     let unpacked = unpacking.await.map_err(io::Error::other)?;
     received?;
     unpacked.map_err(|error| file_error("write", Path::new(target), &error).into())
 }
 
-pub async fn to_output(chunks: &mut Streaming<Chunk>) -> Outcome {
-    if terminal::stdout_is_tty() {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "standard output",
-            "refusing to write a tar archive to a terminal",
-        );
+/// Writes the tar of a container to a file, or else to stdout.
+pub async fn save(chunks: Streaming<Chunk>, to: Option<&Path>) -> Outcome {
+    if to.is_none() && terminal::stdout_is_tty() {
+        let reason = "refusing to write a tar archive to a terminal";
+        let error = ApiError::new(ErrorCode::Invalid, "standard output", reason);
         return Err(error.hint("redirect the output to a file or pipe").into());
     }
-    while let Some(chunk) = next_message(chunks).await? {
-        emit_bytes(&chunk.data)?;
-    }
-    Ok(())
+    upload::save(chunks, to, None).await
 }
 
-/// Runs `work` on a blocking thread that reads from the returned channel.
-fn piped<T: Send + 'static>(
-    work: impl FnOnce(PipeReader) -> T + Send + 'static,
-) -> (mpsc::Sender<bytes::Bytes>, tokio::task::JoinHandle<T>) {
-    let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
-    let reader = PipeReader {
-        receiver,
-        current: bytes::Bytes::new(),
-    };
-    (sender, tokio::task::spawn_blocking(move || work(reader)))
-}
+/// Capacity of the chunk queue. Receiving waits for the disk when it is full.
+const CHUNKS_MAX: usize = 4;
 
 struct PipeReader {
-    receiver: mpsc::Receiver<bytes::Bytes>,
-    current: bytes::Bytes,
+    receiver: mpsc::Receiver<Bytes>,
+    current: Bytes,
 }
 
 impl Read for PipeReader {
@@ -160,16 +151,6 @@ impl Read for PipeReader {
         buffer[..count].copy_from_slice(&self.current.split_to(count));
         Ok(count)
     }
-}
-
-async fn receive(chunks: &mut Streaming<Chunk>, pipe: mpsc::Sender<bytes::Bytes>) -> Outcome {
-    while let Some(chunk) = next_message(chunks).await? {
-        if pipe.send(chunk.data).await.is_err() {
-            // The thread has exited and returns its own error.
-            return Ok(());
-        }
-    }
-    Ok(())
 }
 
 /// The local destination of a copy, resolved by Docker's rules.
@@ -220,31 +201,29 @@ impl Destination {
 /// Unpacks an untrusted tar from a container. Every path is relative to the destination and must stay inside it.
 /// Ownership is preserved if `preserve_owners` is set.
 fn unpack(reader: impl Read, destination: &Destination, preserve_owners: bool) -> io::Result<()> {
-    let options = ExtractOptions {
-        // The base may be the destination's parent, such as a home directory, so symlinks must not be followed even
-        // within it.
-        resolve: Resolve::NoSymlinks,
-        set_owners: preserve_owners,
-        ..ExtractOptions::default()
-    };
     // The root directory and paths that end in `..` have no name to replace, so all their entries go below the new
     // name.
     let mut top = None;
-    extract(reader, &destination.base, options, |member| {
-        let own = Path::new(OsStr::from_bytes(&member.path));
-        let top = *top.get_or_insert_with(|| usize::from(own.components().any(|part| part != Component::CurDir)));
-        let rename = |path: &[u8]| {
-            let path = Path::new(OsStr::from_bytes(path));
-            let escapes = || io::Error::other(format!("'{}' escapes the destination directory", path.display()));
-            let renamed = renamed(path, destination.rename.as_deref().map(|name| (name, top)));
-            renamed.map(|path| path.into_os_string().into_vec()).ok_or_else(escapes)
-        };
-        member.path = rename(&member.path)?;
-        if member.kind == Kind::HardLink {
-            member.link = rename(&member.link)?;
-        }
-        Ok(())
-    })
+    extract(
+        reader,
+        &destination.base,
+        Extraction::Copy { preserve_owners },
+        |member| {
+            let own = Path::new(OsStr::from_bytes(&member.path));
+            let top = *top.get_or_insert_with(|| usize::from(own.components().any(|part| part != Component::CurDir)));
+            let rename = |path: &[u8]| {
+                let path = Path::new(OsStr::from_bytes(path));
+                let escapes = || io::Error::other(format!("'{}' escapes the destination directory", path.display()));
+                let renamed = renamed(path, destination.rename.as_deref().map(|name| (name, top)));
+                renamed.map(|path| path.into_os_string().into_vec()).ok_or_else(escapes)
+            };
+            member.path = rename(&member.path)?;
+            if member.kind == Kind::HardLink {
+                member.link = rename(&member.link)?;
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Replaces the given number of leading components with a name. Returns `None` if the path is absolute or contains
@@ -294,34 +273,6 @@ async fn copy_in(engine: &Engine, args: &CopyPaths, source: &str, container: &st
     let packed = source.clone();
     let write = move |sink: &mut dyn Write| pack(&packed, name.as_deref(), follow, sink);
     send_archive(engine, start, &source, write).await
-}
-
-/// Unpacks the tar that `write` produces in a container. A read error is reported for `source`.
-pub async fn send_archive(
-    engine: &Engine,
-    start: CopyToStart,
-    source: &Path,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
-) -> Outcome {
-    let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-    let input = Some(Input::Start(start));
-    let _ = chunks.send(CopyToInput { input }).await;
-    let packing = tokio::task::spawn_blocking(move || {
-        let mut sink = io::BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { chunks });
-        write(&mut sink).and_then(|()| sink.flush())
-    });
-    let response = engine
-        .client()
-        .copy_to(engine.request(ReceiverStream::new(receiver)))
-        .await;
-    match packing.await {
-        Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-            return Err(file_error("read", source, &error).into());
-        }
-        Ok(_) | Err(_) => {}
-    }
-    response.map_err(|status| stream_problem(&status))?;
-    Ok(())
 }
 
 fn split_target(path: &str) -> (String, String) {
@@ -404,36 +355,10 @@ fn pack(source: &Path, name: Option<&str>, follow: bool, sink: &mut dyn Write) -
         None if source.to_string_lossy().ends_with("/.") => ".".to_string(),
         None => own,
     };
-    let mut archive = tar::Builder::new(sink);
-    archive.follow_symlinks(follow);
-    let is_dir = if follow {
-        source.is_dir()
-    } else {
-        std::fs::symlink_metadata(source)?.is_dir()
-    };
-    if is_dir {
-        append_dir(&mut archive, Path::new(&top), source, follow)?;
-    } else {
-        archive.append_path_with_name(source, &top)?;
-    }
-    archive.finish()
-}
-
-struct ChunkWriter {
-    chunks: mpsc::Sender<CopyToInput>,
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let input = Input::Data(bytes.to_vec().into());
-        let sent = self.chunks.blocking_send(CopyToInput { input: Some(input) });
-        sent.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    let mut archive = TarWriter::new(sink);
+    let stat: fn(&Path) -> io::Result<Metadata> = if follow { Path::metadata } else { Path::symlink_metadata };
+    archive.append_tree(Path::new(&top), source, stat)?;
+    archive.finish().map(drop)
 }
 
 #[cfg(test)]

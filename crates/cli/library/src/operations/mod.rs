@@ -11,7 +11,6 @@ pub mod deploy;
 pub mod disk_usage;
 pub mod docker_config;
 pub mod endpoints;
-pub mod exec;
 pub mod follow;
 pub mod images;
 pub mod kubernetes;

@@ -1,20 +1,25 @@
-//! Uploads an archive to the cluster from a file, stdin, or a directory that is packed on the fly.
+//! Streams archives to and from nodes. A directory is packed on the fly.
 
 use std::fs::File;
-use std::io::{self, PipeWriter, Read, Write};
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::io::{self, BufWriter, PipeWriter, Write};
+use std::path::Path;
 
-use gantry_client::{Client, reply_of};
+use bytes::Bytes;
+use gantry_archive::TarWriter;
+use gantry_client::{Client, Engine, next_message, reply_of};
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, ByteSize, DurationMs};
-use gantry_proto::api::import_image_chunk::Chunk;
-use gantry_proto::api::{ImportImageChunk, ImportImageReply, ImportImageStart};
+use gantry_model::{ByteSize, DurationMs};
+use gantry_proto::api::copy_to_input::Input;
+use gantry_proto::api::{
+    Chunk, CopyToInput, CopyToStart, ImportImageChunk, ImportImageReply, ImportImageStart, import_image_chunk,
+};
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Response, Status, Streaming};
 
-use crate::failure::{Failure, file_error};
-use crate::output::screen;
+use crate::failure::{Failure, Outcome, file_error};
+use crate::output::{self, screen};
 use crate::terminal;
 
 /// Bytes per message: large enough to make overhead negligible, and well below the 16 MiB message limit.
@@ -26,8 +31,7 @@ const CHUNKS_MAX: usize = 4;
 /// Interval between progress updates. Shorter transfers show no progress.
 const PROGRESS_INTERVAL: DurationMs = DurationMs::secs(1);
 
-/// Sends `start` followed by the content of `path` (`-` is stdin), and returns the reply. The archive is also written
-/// to `pipe` until its reader is closed.
+/// Imports the content of `path` (`-` is stdin) as an image. The archive is also written to `pipe` until its reader is closed.
 ///
 /// # Errors
 /// Fails if the file cannot be read or the cluster rejects the image.
@@ -35,133 +39,120 @@ pub async fn upload(
     client: &Client,
     start: ImportImageStart,
     path: &Path,
-    pipe: Option<PipeWriter>,
+    mut pipe: Option<PipeWriter>,
 ) -> Result<ImportImageReply, Failure> {
     let mut cluster = client.connect().await?;
-    let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
+    let message = |chunk| ImportImageChunk { chunk: Some(chunk) };
+    let start = message(import_image_chunk::Chunk::Start(start));
+    let mut progress = Progress::new("sent");
+    let wrap = move |data: Bytes| {
+        pipe.take_if(|pipe| pipe.write_all(&data).is_err());
+        progress.add(data.len());
+        message(import_image_chunk::Chunk::Data(data))
+    };
     let source = path.to_path_buf();
-    let reading = tokio::task::spawn_blocking(move || read(start, &source, &chunks, pipe));
-    let response = cluster.import_image(ReceiverStream::new(receiver)).await;
-    // A read error also breaks the call, so report the read error first.
-    match reading.await {
+    let (messages, packing) = produce(start, wrap, move |sink| read(&source, sink));
+    finish(cluster.import_image(messages).await, packing, path).await
+}
+
+/// Unpacks the tar that `write` produces in a container. A read error is reported for `source`.
+pub async fn send_archive(
+    engine: &Engine,
+    start: CopyToStart,
+    source: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> Outcome {
+    let message = |input| CopyToInput { input: Some(input) };
+    let (messages, packing) = produce(
+        message(Input::Start(start)),
+        move |data| message(Input::Data(data)),
+        write,
+    );
+    finish(engine.client().copy_to(engine.request(messages)).await, packing, source)
+        .await
+        .map(drop)
+}
+
+/// Runs `write` on a thread, and returns its output as a stream of messages that begins with `start`.
+fn produce<M: Send + 'static>(
+    start: M,
+    mut wrap: impl FnMut(Bytes) -> M + Send + 'static,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> (ReceiverStream<M>, JoinHandle<io::Result<()>>) {
+    let (messages, receiver) = mpsc::channel(CHUNKS_MAX);
+    let packing = tokio::task::spawn_blocking(move || {
+        let send = |message| {
+            messages
+                .blocking_send(message)
+                .map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
+        };
+        send(start)?;
+        let mut sink = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(|data: Bytes| send(wrap(data))));
+        write(&mut sink).and_then(|()| sink.flush())
+    });
+    (ReceiverStream::new(receiver), packing)
+}
+
+/// Returns the reply to an upload. A read error also breaks the call, so it is reported first.
+async fn finish<T>(
+    response: Result<Response<T>, Status>,
+    packing: JoinHandle<io::Result<()>>,
+    source: &Path,
+) -> Result<T, Failure> {
+    match packing.await {
+        // A broken pipe means that the call has ended with its own error.
         Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => {
-            return Err(file_error("be read", path, &error).into());
+            Err(file_error("be read", source, &error).into())
         }
-        Ok(_) | Err(_) => {}
+        Ok(_) | Err(_) => Ok(reply_of(response)?),
     }
-    Ok(reply_of(response)?)
 }
 
-fn read(
-    start: ImportImageStart,
-    path: &PathBuf,
-    chunks: &mpsc::Sender<ImportImageChunk>,
-    pipe: Option<PipeWriter>,
-) -> io::Result<()> {
-    let mut sink = ChunkWriter::new(chunks, pipe);
-    sink.send(Chunk::Start(start))?;
+/// Writes a file or stdin as it is, or a directory as a tar with its symlinks and owners.
+fn read(path: &Path, sink: &mut dyn Write) -> io::Result<()> {
     if path.as_os_str() == "-" {
-        copy(io::stdin().lock(), &mut sink)?;
-    } else if path.is_dir() {
-        pack(path, &mut sink)?;
-    } else {
-        copy(File::open(path)?, &mut sink)?;
+        return io::copy(&mut io::stdin().lock(), sink).map(drop);
     }
-    sink.flush()?;
-    sink.progress.end();
-    Ok(())
-}
-
-fn copy(mut from: impl Read, sink: &mut ChunkWriter<'_>) -> io::Result<()> {
-    let mut buffer = vec![0; CHUNK_BYTES];
-    loop {
-        match from.read(&mut buffer)? {
-            0 => return Ok(()),
-            count => sink.write_all(&buffer[..count])?,
-        }
+    if !path.is_dir() {
+        return io::copy(&mut File::open(path)?, sink).map(drop);
     }
+    let mut archive = TarWriter::new(sink);
+    archive.append_tree(Path::new("."), &path.canonicalize()?, Path::symlink_metadata)?;
+    archive.finish().map(drop)
 }
 
-/// Packs a directory as a tar archive, preserving symlinks and owners.
-fn pack(dir: &Path, sink: &mut ChunkWriter<'_>) -> io::Result<()> {
-    let mut archive = tar::Builder::new(sink);
-    archive.follow_symlinks(false);
-    append_dir(&mut archive, Path::new("."), dir, false)?;
-    archive.into_inner()?.flush()
-}
+/// Passes what is written to a function, in chunks that fit a message.
+struct ChunkWriter<F>(F);
 
-/// Appends a directory recursively under the name `shown`. Entries are sorted, so the same directory always yields the
-/// same archive. As in Docker, sockets are skipped, because they are useless without their process.
-pub fn append_dir(archive: &mut tar::Builder<impl Write>, shown: &Path, dir: &Path, follow: bool) -> io::Result<()> {
-    let mut pending = vec![(dir.to_path_buf(), shown.to_path_buf(), true)];
-    while let Some((path, shown, is_directory)) = pending.pop() {
-        if !is_directory {
-            archive.append_path_with_name(&path, &shown)?;
-            continue;
-        }
-        archive.append_dir(&shown, &path)?;
-        for name in gantry_sys::tree::names(File::open(&path)?)?.into_iter().rev() {
-            let path = path.join(&name);
-            let kind = match follow {
-                true => std::fs::metadata(&path)?.file_type(),
-                false => std::fs::symlink_metadata(&path)?.file_type(),
-            };
-            if !kind.is_socket() {
-                pending.push((path, shown.join(&name), kind.is_dir()));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Buffers writes into chunk messages.
-struct ChunkWriter<'a> {
-    chunks: &'a mpsc::Sender<ImportImageChunk>,
-    pipe: Option<PipeWriter>,
-    buffer: Vec<u8>,
-    progress: Progress,
-}
-
-impl<'a> ChunkWriter<'a> {
-    fn new(chunks: &'a mpsc::Sender<ImportImageChunk>, pipe: Option<PipeWriter>) -> Self {
-        Self {
-            chunks,
-            pipe,
-            buffer: Vec::with_capacity(CHUNK_BYTES),
-            progress: Progress::new("sent"),
-        }
-    }
-
-    fn send(&self, chunk: Chunk) -> io::Result<()> {
-        let message = ImportImageChunk { chunk: Some(chunk) };
-        // A closed channel means that the call has ended with its own error.
-        self.chunks
-            .blocking_send(message)
-            .map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-impl Write for ChunkWriter<'_> {
+impl<F: FnMut(Bytes) -> io::Result<()>> Write for ChunkWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(CHUNK_BYTES - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..count]);
-        if self.buffer.len() == CHUNK_BYTES {
-            self.flush()?;
-        }
-        Ok(count)
+        let count = bytes.len().min(CHUNK_BYTES);
+        (self.0)(Bytes::copy_from_slice(&bytes[..count])).map(|()| count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.buffer.is_empty() {
-            return Ok(());
-        }
-        let full = std::mem::replace(&mut self.buffer, Vec::with_capacity(CHUNK_BYTES));
-        if self.pipe.as_mut().is_some_and(|pipe| pipe.write_all(&full).is_err()) {
-            self.pipe = None;
-        }
-        self.progress.add(full.len());
-        self.send(Chunk::Data(full.into()))
+        Ok(())
     }
+}
+
+/// Writes the archive that a node sends to a file, or else to stdout. Shows the progress if there is a `progress`.
+pub async fn save(mut chunks: Streaming<Chunk>, to: Option<&Path>, mut progress: Option<Progress>) -> Outcome {
+    let failed = |error: io::Error| match to {
+        Some(path) => Failure::from(file_error("be written", path, &error)),
+        None => error.into(),
+    };
+    let mut file = to.map(File::create).transpose().map_err(failed)?;
+    while let Some(chunk) = next_message(&mut chunks).await? {
+        if let Some(progress) = &mut progress {
+            progress.add(chunk.data.len());
+        }
+        let written = match &mut file {
+            Some(file) => file.write_all(&chunk.data),
+            None => output::emit_bytes(&chunk.data),
+        };
+        written.map_err(failed)?;
+    }
+    Ok(())
 }
 
 /// A byte counter, displayed only on a terminal.
@@ -193,21 +184,15 @@ impl Progress {
             screen::replace_line(&format!("{} {}", ByteSize(self.bytes), self.verb));
         }
     }
+}
 
+impl Drop for Progress {
     /// Clears the progress line.
-    pub fn end(&mut self) {
-        if std::mem::take(&mut self.shown) {
+    fn drop(&mut self) {
+        if self.shown {
             screen::replace_line("");
         }
     }
-}
-
-/// Creates the output file for a saved archive.
-///
-/// # Errors
-/// Fails if the file cannot be created.
-pub fn create(path: &Path) -> Result<File, ApiError> {
-    File::create(path).map_err(|error| file_error("be written", path, &error))
 }
 
 #[cfg(test)]
@@ -219,18 +204,14 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         std::fs::write(dir.path().join("big"), vec![7; CHUNK_BYTES + 10]).expect("written");
         std::os::unix::fs::symlink("big", dir.path().join("link")).expect("linked");
-        let (chunks, mut receiver) = mpsc::channel(16);
-        read(ImportImageStart::default(), &dir.path().to_path_buf(), &chunks, None).expect("read");
-        drop(chunks);
-        let first = receiver.blocking_recv().and_then(|message| message.chunk);
-        assert!(matches!(first, Some(Chunk::Start(_))));
         let mut bytes = Vec::new();
-        while let Some(message) = receiver.blocking_recv() {
-            if let Some(Chunk::Data(data)) = message.chunk {
-                assert!(data.len() <= CHUNK_BYTES);
-                bytes.extend_from_slice(&data);
-            }
-        }
+        let mut sink = ChunkWriter(|data: Bytes| -> io::Result<()> {
+            assert!(data.len() <= CHUNK_BYTES);
+            bytes.extend_from_slice(&data);
+            Ok(())
+        });
+        read(dir.path(), &mut sink).expect("read");
+        sink.write_all(&vec![0; 2 * CHUNK_BYTES]).expect("written");
         let mut archive = tar::Archive::new(bytes.as_slice());
         let mut found = Vec::new();
         for entry in archive.entries().expect("an archive") {

@@ -108,27 +108,6 @@ pub(crate) fn fetch(url: &str, spec: &BuildSpec, builder: &Builder, cancel: &Can
     })
 }
 
-/// Downloads at most `max_bytes` bytes into memory. The CLI uses it for URL build contexts, so any address is allowed.
-///
-/// # Errors
-/// Returns an error if the request fails or the response is too large.
-pub fn download(url: &str, max_bytes: u64) -> Result<Vec<u8>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(BuildError::io("start", "the download"))?;
-    let cancel = Cancel::new()?;
-    runtime.block_on(async {
-        let mut response = get(url, None, Dialer::unrestricted(), &cancel).await?;
-        let mut bytes = Vec::new();
-        while let Some(data) = next(url, &mut response).await? {
-            if (bytes.len() + data.len()) as u64 > max_bytes {
-                return Err(failed(url, format!("response exceeds {max_bytes} bytes")));
-            }
-            bytes.extend_from_slice(&data);
-        }
-        Ok(bytes)
-    })
-}
-
 fn failed(url: &str, reason: impl std::fmt::Display) -> BuildError {
     BuildError::Tool {
         tool: "download",

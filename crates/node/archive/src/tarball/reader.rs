@@ -172,6 +172,16 @@ impl<R: Read> TarReader<R> {
         self.position
     }
 
+    /// Returns the rest of the current member's data. The caller limits its size.
+    pub fn read_to_vec(&mut self) -> Result<Vec<u8>, TarError> {
+        let mut bytes = Vec::new();
+        let mut buffer = vec![0; 64 << 10];
+        while let count @ 1.. = self.read_body(&mut buffer)? {
+            bytes.extend_from_slice(&buffer[..count]);
+        }
+        Ok(bytes)
+    }
+
     fn next_header(&mut self) -> Result<Option<Block>, TarError> {
         if self.ended {
             return Ok(None);

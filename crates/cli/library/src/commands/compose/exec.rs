@@ -2,15 +2,17 @@
 
 use clap::{ArgAction, Args};
 use gantry_client::Client;
+use gantry_proto::api::ExecStart;
 
 use super::project::Project;
 use super::running::Running;
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::input::DEFAULT_DETACH_KEYS;
-use crate::operations::exec;
+use crate::input::{DEFAULT_DETACH_KEYS, DetachKeys};
+use crate::operations::attach;
 use crate::operations::manifest::ManifestArgs;
 use crate::terminal;
+use crate::values::assignments;
 
 // Standard input and the terminal, which are on by default.
 #[derive(Debug, Args)]
@@ -71,19 +73,20 @@ pub async fn run(global: &Global, files: &ManifestArgs, mut args: ExecArgs) -> O
     let service = args.words.remove(0);
     let running = Running::read(&project.global, &client).await?;
     let selected = running.select(&client, &service, args.index).await?;
-    let exec = exec::ExecArgs {
-        interactive: args.terminal.interactive,
-        tty: args.terminal.tty(),
-        detach: args.detach,
-        detach_keys: DEFAULT_DETACH_KEYS.to_string(),
-        privileged: args.privileged,
-        env: args.env,
-        user: args.user.unwrap_or_default(),
-        workdir: args.workdir.unwrap_or_default(),
-        replica: format!("{}/{}", project.namespace, selected.replicas[0].id),
-        container: selected.container,
+    let start = ExecStart {
+        replica: selected.replicas[0].id.to_string(),
+        namespace: project.namespace,
         command: args.words,
-        ..exec::ExecArgs::default()
+        tty: args.terminal.tty(),
+        stdin: args.terminal.interactive,
+        environment: assignments(&[], &args.env)?,
+        user: args.user.unwrap_or_default(),
+        working_dir: args.workdir.unwrap_or_default(),
+        size: None,
+        container: selected.container,
+        privileged: args.privileged,
+        detached: args.detach,
     };
-    exec::run(&project.global, exec).await
+    terminal::require_stdin(start.tty && start.stdin && !start.detached)?;
+    attach::exec(global, None, start, DetachKeys::parse(DEFAULT_DETACH_KEYS)?).await
 }

@@ -401,13 +401,11 @@ async fn execute(
         Ok::<(), Failure>(())
     };
     match attach(&engine, start, options, on_started).await? {
-        AttachOutcome::Exited(0) => Ok(()),
-        AttachOutcome::Exited(code) => Err(Failure::Exit(u8::try_from(code).unwrap_or(u8::MAX))),
-        AttachOutcome::Detached if tty && !args.rm => Ok(()),
-        AttachOutcome::Detached => {
+        AttachOutcome::Detached if !tty || args.rm => {
             let reason = "the connection closed before the command exited";
             Err(ApiError::new(ErrorCode::Unavailable, format!("job {namespace}/{name}"), reason).into())
         }
+        end => end.exit(),
     }
 }
 

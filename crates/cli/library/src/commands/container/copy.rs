@@ -1,17 +1,14 @@
 //! `gantry cp` and `gantry export`.
 
-use std::fs::File;
-use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use gantry_client::next_message;
 use gantry_proto::api::ContainerRequest;
 
 use super::locate::locate;
 use crate::args::{Global, NodeArgs};
-use crate::failure::{Failure, Outcome, file_error};
-use crate::operations::copy::{CopyPaths, to_output};
+use crate::failure::Outcome;
+use crate::operations::copy::{self, CopyPaths};
 
 // Arguments of `gantry cp`.
 #[derive(Debug, Args)]
@@ -47,14 +44,5 @@ pub async fn run(global: &Global, args: &CopyArgs) -> Outcome {
 pub async fn export(global: &Global, args: &ExportArgs) -> Outcome {
     let (engine, container) = locate(global, args.node.name(), &args.container).await?;
     let request = ContainerRequest { container };
-    let mut chunks = engine.export_container(request).await?;
-    let Some(path) = &args.file else {
-        return to_output(&mut chunks).await;
-    };
-    let failed = |error: io::Error| Failure::from(file_error("write", path, &error));
-    let mut file = File::create(path).map_err(failed)?;
-    while let Some(chunk) = next_message(&mut chunks).await? {
-        file.write_all(&chunk.data).map_err(failed)?;
-    }
-    Ok(())
+    copy::save(engine.export_container(request).await?, args.file.as_deref()).await
 }

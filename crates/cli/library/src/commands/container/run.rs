@@ -13,7 +13,7 @@ use super::replicas::{Action, for_each, name_line, require_unqualified};
 use crate::args::{Global, NodeArgs};
 use crate::failure::{self, Failure, Outcome, file_error};
 use crate::input::{self, DetachKeys};
-use crate::operations::attach::{AttachOptions, AttachOutcome, attach};
+use crate::operations::attach::{AttachOptions, attach};
 use crate::operations::docker_config::{self, registry_auth};
 use crate::operations::images::publish::publish_pulled;
 use crate::output;
@@ -124,10 +124,7 @@ pub async fn run(global: &Global, args: RunArgs) -> Outcome {
 async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
     let tty = args.options.tty;
     let input = args.options.interactive;
-    if tty && input && !args.detach && !terminal::stdin_is_tty() {
-        let error = ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal");
-        return Err(error.hint("remove -t").into());
-    }
+    terminal::require_stdin(tty && input && !args.detach)?;
     let (image, command) = args.program.parts();
     let spec = with_proxies(args.options.spec(image, command)?);
     let keys = DetachKeys::parse(&args.detach_keys)?;
@@ -163,7 +160,7 @@ async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
         publish_pulled(global, image, spec.pull, container_info).await;
         cidfile.write(container_info)
     };
-    exit(attach(&engine, start, attach_options, on_created).await?)
+    attach(&engine, start, attach_options, on_created).await?.exit()
 }
 
 /// Adds the proxy variables from the Docker config. Variables on the command line take precedence.
@@ -284,15 +281,7 @@ async fn attach_existing(engine: &Engine, container: &str, attach_options: Exist
         keys,
         quiet: true,
     };
-    exit(attach(engine, request, attach_options, async |_| Ok(())).await?)
-}
-
-/// Propagates the container's exit code.
-fn exit(end: AttachOutcome) -> Outcome {
-    match end {
-        AttachOutcome::Detached | AttachOutcome::Exited(0) => Ok(()),
-        AttachOutcome::Exited(code) => Err(Failure::Exit(u8::try_from(code).unwrap_or(u8::MAX))),
-    }
+    attach(engine, request, attach_options, async |_| Ok(())).await?.exit()
 }
 
 /// The streams to attach.

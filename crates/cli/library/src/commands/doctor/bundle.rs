@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use gantry_archive::TarWriter;
 use gantry_client::Client;
 use gantry_doctor::Survey;
 use gantry_env::{WriteOptions, write_atomic};
@@ -66,15 +67,15 @@ async fn events(client: &Client, address: &str) -> Result<Value, ApiError> {
 }
 
 fn pack(files: &[(&str, String)], now: Timestamp) -> io::Result<Vec<u8>> {
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut archive = TarWriter::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, content) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(content.len() as u64);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(now.0 / 1000);
-        archive.append_data(&mut header, format!("gantry-support/{name}"), content.as_bytes())?;
+        let path = format!("gantry-support/{name}");
+        archive.append_file(
+            &path,
+            (now.0 / 1000).cast_signed(),
+            content.len() as u64,
+            content.as_bytes(),
+        )?;
     }
-    archive.into_inner()?.finish()
+    archive.finish()?.finish()
 }

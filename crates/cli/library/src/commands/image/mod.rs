@@ -4,12 +4,11 @@ pub mod list;
 mod store;
 pub mod transfer;
 
-use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
-use gantry_client::{Client, next_message};
+use gantry_client::Client;
 use gantry_model::{ApiError, ByteSize, ErrorCode, ImageReference};
 use gantry_proto::api::import_image_start::Format as Archive;
 use gantry_proto::api::{ExportImageRequest, ImportImageReply, ImportImageStart};
@@ -17,11 +16,11 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::complete;
-use crate::failure::{Outcome, file_error};
+use crate::failure::Outcome;
 use crate::operations::images::{self, familiar, publish};
 use crate::operations::upload::{self, Progress, upload};
 use crate::operations::{batch, disk_usage};
-use crate::output;
+use crate::platform;
 use crate::terminal;
 
 #[derive(Debug, Subcommand)]
@@ -175,7 +174,7 @@ async fn load(global: &Global, mut args: LoadArgs) -> Outcome {
         ..ImportImageStart::default()
     };
     let (reader, writer) = std::io::pipe()?;
-    let scan = tokio::task::spawn_blocking(move || gantry_image_store::archive_references(reader));
+    let scan = tokio::task::spawn_blocking(move || platform::archive_references(reader));
     let mut reply = upload(&client, start, &args.path, Some(writer)).await?;
     let names = scan.await.map_err(std::io::Error::other)?.map_err(ApiError::from)?;
     publish::publish_loaded(global, &mut reply, &names).await?;
@@ -244,21 +243,8 @@ async fn receive(global: &Global, request: ExportImageRequest, to: Option<PathBu
         return Err(error.hint("use --to FILE, or redirect the output").into());
     }
     let client = Client::open(global).await?;
-    let mut stream = client.cluster().export_image(&request).await?;
-    let mut file = to.as_deref().map(upload::create).transpose()?;
-    let mut progress = Progress::new("received");
-    while let Some(chunk) = next_message(&mut stream).await? {
-        progress.add(chunk.data.len());
-        match (&mut file, &to) {
-            (Some(file), Some(path)) => {
-                file.write_all(&chunk.data)
-                    .map_err(|error| file_error("be written", path, &error))?;
-            }
-            _ => output::emit_bytes(&chunk.data)?,
-        }
-    }
-    progress.end();
-    Ok(())
+    let chunks = client.cluster().export_image(&request).await?;
+    upload::save(chunks, to.as_deref(), Some(Progress::new("received"))).await
 }
 
 async fn remove(global: &Global, args: RemoveArgs) -> Outcome {

@@ -13,6 +13,7 @@ use gantry_model::{ApiError, Digest, ErrorCode};
 
 use super::sink::Sink;
 use crate::failure::file_error;
+use crate::platform;
 
 /// The entries of an image layout. The index is last, because moving it commits the new cache.
 const PARTS: [&str; 3] = ["blobs", "oci-layout", "index.json"];
@@ -106,7 +107,7 @@ impl CacheWriter {
 
 fn remove(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() {
-        gantry_sys::tree::remove_all(path)
+        platform::remove_all(path)
     } else {
         fs::remove_file(path)
     };

@@ -1,13 +1,15 @@
 //! Resolves build contexts to local directories and lists their contents.
 
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use gantry_dockerfile::{GitSource, IgnoreRules};
+use gantry_dialer::Dialer;
+use gantry_dockerfile::{GitSource, IgnoreRules, redact_credentials};
 use gantry_model::build::{ContextEntry, MAIN_CONTEXT, cache_context};
 use gantry_model::spec::{BuildCache, BuildSpec, ImageLayout};
 use gantry_model::{ApiError, ErrorCode};
+use gantry_registry_client::Downloader;
 
 use super::digests::DigestCache;
 use super::dir::{self, FileIndex};
@@ -269,14 +271,14 @@ pub fn read_ignore(path: &Path, contexts: &Contexts) -> Result<Option<IgnoreRule
                     .hint("fix the pattern"),
             ),
         },
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(file_error("be read", path, &error)),
     }
 }
 
 fn read_stdin() -> Result<Vec<u8>, ApiError> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin().lock().take(STDIN_BYTES_MAX).read_to_end(&mut bytes);
+    let read = io::stdin().lock().take(STDIN_BYTES_MAX).read_to_end(&mut bytes);
     read.map_err(|error| file_error("be read", Path::new("standard input"), &error))?;
     Ok(bytes)
 }
@@ -294,9 +296,32 @@ fn download_url(value: &str) -> Result<Option<Vec<u8>>, ApiError> {
     if !is_web || GitSource::parse_context(value).is_some() {
         return Ok(None);
     }
-    let download = || gantry_build::download(value, STDIN_BYTES_MAX);
-    let bytes = std::thread::scope(|scope| scope.spawn(download).join()).expect("a download does not panic");
-    bytes.map(Some).map_err(|error| error.into_api_error("context"))
+    let fetch = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?
+            .block_on(download(value))
+    };
+    let bytes = std::thread::scope(|scope| scope.spawn(fetch).join()).expect("a download does not panic");
+    let failed = |error: io::Error| format!("download {}: {error}", redact_credentials(value));
+    bytes
+        .map(Some)
+        .map_err(|error| ApiError::new(ErrorCode::Invalid, "context", failed(error)))
+}
+
+async fn download(url: &str) -> io::Result<Vec<u8>> {
+    let mut response = Downloader::new(Dialer::unrestricted())?.get(url, &[], || false).await?;
+    if response.status() != 200 {
+        return Err(io::Error::other(format!("server returned {}", response.status())));
+    }
+    let mut bytes = Vec::new();
+    while let Some(data) = Downloader::next_chunk(&mut response).await? {
+        if (bytes.len() + data.len()) as u64 > STDIN_BYTES_MAX {
+            return Err(io::Error::other(format!("response exceeds {STDIN_BYTES_MAX} bytes")));
+        }
+        bytes.extend_from_slice(&data);
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -4,11 +4,10 @@ use std::io::{Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use gantry_archive::{ExtractOptions, Overwrite};
 use gantry_dockerfile::GitSource;
 use gantry_model::{ApiError, ErrorCode};
 
-use crate::extract::extract;
+use crate::platform::{self, Extraction, extract};
 use crate::temporary::TempDir;
 
 /// The gzip magic number (RFC 1952).
@@ -84,7 +83,7 @@ pub fn clone(source: &GitSource, into: &TempDir) -> Result<PathBuf, ApiError> {
         )?;
     }
     if !source.keep_git_dir {
-        let _ = gantry_sys::tree::remove_all(dir.join(".git"));
+        let _ = platform::remove_all(dir.join(".git"));
     }
     subdirectory(&dir, source)
 }
@@ -160,12 +159,7 @@ pub fn unpack(bytes: &[u8], into: &TempDir, origin_name: &str) -> Result<PathBuf
     } else {
         Box::new(Cursor::new(bytes))
     };
-    let options = ExtractOptions {
-        overwrite: Overwrite::Anything,
-        set_owners: false,
-        ..ExtractOptions::default()
-    };
-    extract(reader, &dir, options, |_| Ok(())).map_err(invalid)?;
+    extract(reader, &dir, Extraction::Context, |_| Ok(())).map_err(invalid)?;
     Ok(dir)
 }
 

@@ -5,12 +5,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use gantry_archive::{ExtractOptions, Overwrite, Resolve};
 use gantry_model::{ApiError, ErrorCode};
 
-use crate::extract::extract;
 use crate::failure::file_error;
 use crate::output::archive_writer;
+use crate::platform::{Extraction, extract};
 
 /// `--export`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -139,20 +138,19 @@ impl Sink {
     pub fn unpacking(dir: &Path) -> Result<Self, ApiError> {
         fs::create_dir_all(dir).map_err(|error| file_error("be created", dir, &error))?;
         let (mut reader, writer) = io::pipe().map_err(|error| file_error("be written", dir, &error))?;
-        let options = ExtractOptions {
-            resolve: Resolve::NoSymlinks,
-            overwrite: Overwrite::NonDirectories,
-            set_owners: false,
-            ..ExtractOptions::default()
-        };
         let dir = dir.to_path_buf();
         let thread = std::thread::spawn(move || {
-            let extracted = extract(io::BufReader::new(&mut reader), &dir, options, |member| {
-                // The files are owned by the user, so drop set-id bits that would give a built program the user's
-                // privileges.
-                member.mode &= 0o1777;
-                Ok(())
-            });
+            let extracted = extract(
+                io::BufReader::new(&mut reader),
+                &dir,
+                Extraction::BuildOutput,
+                |member| {
+                    // The files are owned by the user, so drop set-id bits that would give a built program the user's
+                    // privileges.
+                    member.mode &= 0o1777;
+                    Ok(())
+                },
+            );
             // Drain the pipe, so that the writer gets the error from `finish` instead of a broken pipe.
             extracted.and(io::copy(&mut reader, &mut io::sink()).map(drop))
         });

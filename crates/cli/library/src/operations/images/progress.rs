@@ -51,13 +51,6 @@ impl Progress {
             output::note(&line);
         }
     }
-
-    /// Finishes the display.
-    pub fn end(&mut self) {
-        self.screen = Screen::default();
-        self.order.clear();
-        self.lines.clear();
-    }
 }
 
 fn short(what: &str) -> String {

@@ -1,10 +1,12 @@
 //! Reads the binary to upgrade to and its signature: files of their own, or those in a release tarball or a Debian package.
 
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use flate2::read::GzDecoder;
+use gantry_archive::limits::Limits;
+use gantry_archive::{Kind, TarReader};
 use gantry_model::{ApiError, ErrorCode};
 
 use crate::failure::file_error;
@@ -85,19 +87,19 @@ fn from_tarball(tarball: &[u8]) -> io::Result<(Vec<u8>, String)> {
         true => Box::new(GzDecoder::new(tarball)),
         false => Box::new(tarball),
     };
-    let mut archive = tar::Archive::new(reader);
+    let mut archive = TarReader::new(reader, Limits::UNLIMITED);
     let mut content = Vec::new();
     let mut signature = String::new();
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        if content.is_empty() && entry.header().entry_type().is_file() && entry.path()?.ends_with("bin/gantry") {
-            entry.read_to_end(&mut content)?;
-        } else if entry.path()?.ends_with(SIGNATURE_PATH) {
-            signature = io::read_to_string(entry)?;
+    while let Some(member) = archive.next_member().map_err(io::Error::other)? {
+        let path = PathBuf::from(member.name());
+        if content.is_empty() && member.kind == Kind::File && path.ends_with("bin/gantry") {
+            content = archive.read_to_vec().map_err(io::Error::other)?;
+        } else if path.ends_with(SIGNATURE_PATH) {
+            signature = String::from_utf8_lossy(&archive.read_to_vec().map_err(io::Error::other)?).into_owned();
         }
     }
     // The checksum of gzip is at the end.
-    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    archive.drain().map_err(io::Error::other)?;
     if content.is_empty() {
         return Err(io::Error::other("does not contain bin/gantry"));
     }

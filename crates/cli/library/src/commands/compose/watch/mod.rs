@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
+use gantry_archive::{Packing, TarWriter};
 use gantry_client::{Client, Engine, next_message, reply_of};
 use gantry_compose::{WatchAction, WatchRule};
 use gantry_model::object::Replica;
@@ -25,9 +26,9 @@ use super::deploy::{self, DeployArgs};
 use super::running::Running;
 use crate::args::Global;
 use crate::failure::{self, Failure, Outcome};
-use crate::operations::copy::send_archive;
 use crate::operations::deploy::ensure_images::ImageArgs;
 use crate::operations::manifest::{self, Manifest, ManifestArgs};
+use crate::operations::upload::send_archive;
 use crate::output;
 
 /// The time between two scans, and what each watched file adds, so that a large tree takes a small share of a CPU.
@@ -416,16 +417,19 @@ impl Watched {
 }
 
 fn pack(files: &[(PathBuf, PathBuf)], sink: &mut dyn Write) -> io::Result<()> {
-    let mut archive = tar::Builder::new(sink);
-    archive.follow_symlinks(false);
+    let mut archive = TarWriter::new(sink);
     for (path, target) in files {
-        match archive.append_path_with_name(path, target.strip_prefix("/").unwrap_or(target)) {
+        let name = target.strip_prefix("/").unwrap_or(target);
+        match path
+            .symlink_metadata()
+            .and_then(|metadata| archive.append_path(name, path, &metadata, Packing::Exact))
+        {
             // The next scan finds that it is gone.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             appended => appended?,
         }
     }
-    archive.finish()
+    archive.finish().map(drop)
 }
 
 fn exec_start(hook: &ExecHook) -> ExecStart {

@@ -8,10 +8,10 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use gantry_client::ProjectDirectory;
+use gantry_image_spec::digest_of;
 use gantry_model::object::Node;
 use gantry_model::spec::{Delivery, ProjectMount};
-use gantry_model::{Digest, Name, NodeId};
-use sha2::{Digest as _, Sha256};
+use gantry_model::{Name, NodeId};
 
 /// Maximum number of path characters in a volume name, so that the name stays within the length limit with its prefix
 /// and hash.
@@ -133,7 +133,7 @@ pub fn volume_name(source: &str) -> Name {
     let words = words.filter(|word| !word.is_empty());
     let mut slug = words.fold(String::new(), |slug, word| slug + "-" + word);
     slug.truncate(SLUG_LENGTH_MAX);
-    let hash = Digest::from_bytes(Sha256::digest(source).into()).hex();
+    let hash = digest_of(source.as_bytes()).hex();
     Name::new(format!("bind{slug}-{}", &hash[..8])).expect("it is short and has only letters, digits and hyphens")
 }
 

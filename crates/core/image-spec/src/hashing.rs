@@ -6,18 +6,19 @@ use gantry_model::Digest;
 use sha2::{Digest as _, Sha256};
 
 /// The digest of these bytes.
-pub(crate) fn digest_of(bytes: &[u8]) -> Digest {
+pub fn digest_of(bytes: &[u8]) -> Digest {
     Digest::from_bytes(Sha256::digest(bytes).into())
 }
 
 /// A reader that hashes the data read.
-pub(crate) struct HashingReader<R> {
+pub struct HashingReader<R> {
     source: R,
     hasher: Sha256,
 }
 
 impl<R: Read> HashingReader<R> {
-    pub(crate) fn new(source: R) -> Self {
+    /// Starts with the digest of nothing.
+    pub fn new(source: R) -> Self {
         Self {
             source,
             hasher: Sha256::new(),
@@ -25,7 +26,7 @@ impl<R: Read> HashingReader<R> {
     }
 
     /// The digest of everything read so far.
-    pub(crate) fn digest(&self) -> Digest {
+    pub fn digest(&self) -> Digest {
         Digest::from_bytes(self.hasher.clone().finalize().into())
     }
 }
@@ -39,14 +40,15 @@ impl<R: Read> Read for HashingReader<R> {
 }
 
 /// A writer that hashes the data written.
-pub(crate) struct HashingWriter<W> {
+pub struct HashingWriter<W> {
     sink: W,
     hasher: Sha256,
     size: u64,
 }
 
 impl<W: Write> HashingWriter<W> {
-    pub(crate) fn new(sink: W) -> Self {
+    /// Starts with the digest of nothing.
+    pub fn new(sink: W) -> Self {
         Self {
             sink,
             hasher: Sha256::new(),
@@ -55,16 +57,17 @@ impl<W: Write> HashingWriter<W> {
     }
 
     /// The digest of everything written so far.
-    pub(crate) fn digest(&self) -> Digest {
+    pub fn digest(&self) -> Digest {
         Digest::from_bytes(self.hasher.clone().finalize().into())
     }
 
     /// Bytes written so far.
-    pub(crate) const fn size(&self) -> u64 {
+    pub const fn size(&self) -> u64 {
         self.size
     }
 
-    pub(crate) fn into_sink(self) -> W {
+    /// Returns the destination.
+    pub fn into_sink(self) -> W {
         self.sink
     }
 }

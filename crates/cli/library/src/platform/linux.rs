@@ -5,7 +5,12 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use gantry_archive::limits::Limits;
-use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Member, TarReader};
+use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Member, Overwrite, Resolve, TarReader};
+
+use super::Extraction;
+
+pub use gantry_image_store::archive_references;
+pub use gantry_sys::tree::remove_all;
 
 /// Extracts a tar stream into `directory`, which is created if necessary. `adjust` may change each member first.
 ///
@@ -17,7 +22,7 @@ use gantry_archive::{ExtractError, ExtractOptions, Extractor, Kind, Member, TarR
 pub fn extract(
     stream: impl Read,
     directory: &Path,
-    options: ExtractOptions,
+    purpose: Extraction,
     mut adjust: impl FnMut(&mut Member) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut tar = TarReader::new(stream, Limits::UNLIMITED);
@@ -28,7 +33,7 @@ pub fn extract(
     }
     fs::create_dir_all(directory)?;
     let root = File::open(directory)?;
-    let mut extractor = Extractor::new(&root, options);
+    let mut extractor = Extractor::new(&root, options(purpose));
     while let Some(mut member) = next {
         adjust(&mut member)?;
         member.xattrs.clear();
@@ -40,4 +45,24 @@ pub fn extract(
     }
     extractor.finish()?;
     Ok(())
+}
+
+fn options(purpose: Extraction) -> ExtractOptions {
+    let mut options = ExtractOptions {
+        set_owners: false,
+        ..ExtractOptions::default()
+    };
+    match purpose {
+        Extraction::Context => options.overwrite = Overwrite::Anything,
+        Extraction::BuildOutput => {
+            options.resolve = Resolve::NoSymlinks;
+            options.overwrite = Overwrite::NonDirectories;
+        }
+        Extraction::Copy { preserve_owners } => {
+            // The directory may be the destination's parent, such as a home directory, so symlinks must not be followed even within it.
+            options.resolve = Resolve::NoSymlinks;
+            options.set_owners = preserve_owners;
+        }
+    }
+    options
 }

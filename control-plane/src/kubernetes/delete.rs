@@ -84,10 +84,14 @@ pub async fn collection(request: &Request, body: Body) -> Result<Response, Statu
     let page = Page::new(request, selection, cursor, Format::Object)?;
     for (key, uid) in selected {
         // An object that has replaced a selected one may not match.
-        deletion.preconditions.set("uid", uid);
+        deletion.preconditions.set("uid", uid.as_str());
+        let is_replaced = || {
+            let current = request.find(&request.context.raft.state(), &key);
+            !current.is_ok_and(|object| object.value.text("metadata.uid") == uid)
+        };
         if let Err(status) = deletion.run(request, &key).await
             && status.code != 404
-            && !status.message.contains(UID_MISMATCH)
+            && !(status.code == 409 && is_replaced())
         {
             return Err(status);
         }
@@ -115,8 +119,6 @@ pub async fn evict(request: &Request, body: Body) -> Result<Response, Status> {
     status.set("code", 201);
     Ok(response::json(201, &status))
 }
-
-const UID_MISMATCH: &str = "does not match the UID in record";
 
 impl Deletion {
     fn of_eviction(request: &Request, eviction: &Value) -> Result<Self, Status> {
@@ -212,8 +214,8 @@ impl Deletion {
             self.preconditions.at("resourceVersion").as_str(),
         ) {
             (Some(uid), _) if uid != stored_uid => format!(
-                "the UID in the precondition ({uid:.256}) {UID_MISMATCH} ({stored_uid}). The object might have been deleted and then \
-                 recreated"
+                "the UID in the precondition ({uid:.256}) does not match the UID in record ({stored_uid}). The object might have been \
+                 deleted and then recreated"
             ),
             (_, Some(version)) if !is_latest(version, old, state) => format!(
                 "the ResourceVersion in the precondition ({version:.256}) does not match the ResourceVersion in record \

@@ -196,7 +196,7 @@ async fn advance(context: &Context, record: &VolumeRecord) -> Result<(), ApiErro
         (Step::Remove, Some(node)) => {
             let mut volumes = node_volumes::list(context, &node).await?;
             volumes.retain(|volume| record.covers(&volume.name));
-            if volumes.iter().any(deletion::has_container) {
+            if volumes.iter().any(|volume| !volume.containers.is_empty()) {
                 return commit(context, record, deletion::cancel).await;
             }
             for volume in volumes {

@@ -86,7 +86,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
             is_unreachable: !state.is_ready(located.node.id),
         };
         reply.copies = copies::of(state, record).iter().map(summary).collect();
-        reply.dispute = copies::dispute(state, record).unwrap_or_default();
+        reply.dispute = copies::dispute_and_copies(state, record).unwrap_or_default().0;
         reply.is_confirmed = unconfirmed.is_some() && (is_choice || request.empty);
         if reply.is_confirmed {
             if request.node.is_empty() || !request.copy.is_empty() {

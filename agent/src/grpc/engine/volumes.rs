@@ -28,6 +28,11 @@ pub(super) async fn all(service: &NodeService, sizes: bool) -> Result<Vec<Volume
     let users = volume_users::list(&service.shared, &service.engine)?;
     let volume = |named_volume: NamedVolume| Volume {
         users: volume_users::names(users.iter().filter(|user| user.mounts(&named_volume.name))),
+        containers: volume_users::names(
+            users
+                .iter()
+                .filter(|user| user.service.is_none() && user.mounts(&named_volume.name)),
+        ),
         node: service.node.clone(),
         path: named_volume.path.display().to_string(),
         created_at: named_volume.created_at,

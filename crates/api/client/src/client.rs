@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Cause, DurationMs, ErrorCode, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, KeyRequest, Peer, certificates_der};
 use gantry_proto::api::Empty;
 use gantry_proto::api::cluster_client::ClusterClient;
@@ -205,13 +205,17 @@ pub fn reply_of<T>(response: Result<Response<T>, Status>) -> Result<T, ApiError>
 
 /// Converts the status of a broken or rejected stream into an error.
 pub fn stream_problem(status: &Status) -> ApiError {
-    status::to_error(status, STREAM_PEER)
+    let error = status::to_error(status, STREAM_PEER);
+    match error.code == ErrorCode::Unavailable && !status::is_from_peer(status) {
+        true => error.caused_by(Cause::StreamBroken),
+        false => error,
+    }
 }
 
 /// Replaces a broken-stream error with the cluster's authorization error, if the cluster now rejects this identity.
 /// Revocation closes connections without a status, so only a new request reveals the reason.
 pub async fn diagnose(config: impl Into<Config>, error: ApiError) -> ApiError {
-    if error.code != ErrorCode::Unavailable || error.object != STREAM_PEER {
+    if !error.is(&Cause::StreamBroken) {
         return error;
     }
     match tokio::time::timeout(DIAGNOSIS_TIMEOUT, probe(config.into())).await {

@@ -407,7 +407,8 @@ pub fn is_unsent(status: &Status) -> bool {
 }
 
 /// Returns whether the peer sent this error, as opposed to a failure of the connection.
-pub(crate) fn is_from_peer(status: &Status) -> bool {
+#[must_use]
+pub fn is_from_peer(status: &Status) -> bool {
     from_details(status).is_some()
 }
 

@@ -343,16 +343,25 @@ pub fn records_of(state: &State, replica: &Replica) -> Vec<VolumeRecord> {
 /// Returns why the record's data must not be mounted, moved or copied until a copy is adopted.
 #[must_use]
 pub fn dispute(state: &State, record: &VolumeRecord) -> Option<String> {
+    let (reason, copies) = dispute_and_copies(state, record)?;
+    Some(reason + &copies)
+}
+
+/// Like [`dispute`], with the clause that lists the copies apart from the reason.
+#[must_use]
+pub fn dispute_and_copies(state: &State, record: &VolumeRecord) -> Option<(String, String)> {
     let reason = match verdict(state, record) {
         Verdict::Unchanged => return None,
         Verdict::Newest(winners) if winners.iter().all(|located| located.is_bound(record)) => return None,
-        Verdict::Newest(winners) => return Some(format!("adopting the newest copy: {}", list(&winners))),
+        Verdict::Newest(winners) => {
+            return Some((format!("adopting the newest copy: {}", list(&winners)), String::new()));
+        }
         Verdict::Disputed(reason) => reason,
     };
     let copies = of(state, record);
     Some(match copies.is_empty() {
-        true => format!("{reason}, and no other copy is known"),
-        false => format!("{reason}; the copies are {}", list(&copies)),
+        true => (format!("{reason}, and no other copy is known"), String::new()),
+        false => (reason.to_string(), format!("; the copies are {}", list(&copies))),
     })
 }
 

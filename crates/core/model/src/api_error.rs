@@ -72,6 +72,10 @@ pub enum Cause {
     Overloaded,
     /// The caller joined after the state that the cluster was recovered from.
     LostIdentity,
+    /// The connection of a stream broke without a status from the server.
+    StreamBroken,
+    /// A build failed at this line of its Dockerfile.
+    DockerfileLine(u32),
     /// The autoscaler owns the number of replicas.
     Autoscaled,
     /// A quota allows fewer replicas.

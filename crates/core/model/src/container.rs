@@ -248,6 +248,9 @@ pub struct Volume {
     /// Containers and replicas that mount the volume, running or not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users: Vec<String>,
+    /// Those of the users that are standalone containers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub containers: Vec<String>,
 }
 
 /// The state of a container.

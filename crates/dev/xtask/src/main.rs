@@ -10,6 +10,7 @@ mod cycles;
 mod headers;
 mod kubernetes_schema;
 mod layers;
+mod messages;
 mod package;
 mod printing;
 mod promises;
@@ -37,8 +38,8 @@ commands:
               --compression LEVEL  gzip level, or 0 for none; default: 9
   rocksdb DIR
             Compile RocksDB into DIR/librocksdb.a
-  tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, connections, the
-            tests that SECURITY.md names, the dependencies between crates and import cycles";
+  tidy      Check file headers, file lengths, terminology, variables, stored types, the CLI's printing, connections,
+            searches in messages, the tests that SECURITY.md names, the dependencies between crates and import cycles";
 
 fn main() -> ExitCode {
     let command = std::env::args().nth(1);
@@ -71,6 +72,7 @@ fn tidy() -> Result<(), String> {
     findings.extend(sources.iter().flat_map(printing::check));
     findings.extend(sources.iter().flat_map(commands::check));
     findings.extend(sources.iter().flat_map(connections::check));
+    findings.extend(sources.iter().flat_map(messages::check));
     findings.extend(promises::check(&sources));
     findings.extend(layers::check(&sources));
     findings.extend(cycles::check(&sources));

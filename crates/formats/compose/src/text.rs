@@ -130,12 +130,18 @@ impl Declarations {
 
     /// Finds an object such as `service shop/web` or `volume shop_data`.
     fn find(&self, namespace: &str, object: &str) -> Option<&Declaration> {
-        let (word, name) = object.split_once(' ')?;
-        let (_, kind) = SECTIONS.into_iter().find(|(_, kind)| *kind == word)?;
-        let key = name
-            .strip_prefix(namespace)
-            .and_then(|rest| rest.strip_prefix(['/', '_']));
-        self.0.get(&(kind, key.unwrap_or(name).to_string()))
+        let is_named = |(kind, key): &(&str, String)| {
+            let names = [
+                format!("{kind} {namespace}/{key}"),
+                format!("{kind} {namespace}_{key}"),
+                format!("{kind} {key}"),
+            ];
+            names.iter().any(|name| name == object)
+        };
+        self.0
+            .iter()
+            .find(|(key, _)| is_named(key))
+            .map(|(_, declaration)| declaration)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 pub use gantry_diagnostics::{Severity, Span};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, Cause, ErrorCode};
 use serde::{Deserialize, Serialize};
 
 macro_rules! rules {
@@ -170,12 +170,13 @@ impl Diagnostic {
 
     /// Converts to an API error whose object is `NAME:LINE`.
     #[must_use]
-    pub fn problem(&self, name: &str) -> ApiError {
-        let object = match self.span {
-            Some(span) => format!("{name}:{}", span.line),
-            None => name.to_string(),
+    pub fn to_api_error(&self, name: &str) -> ApiError {
+        let error = match self.span {
+            Some(Span { line, .. }) => ApiError::new(ErrorCode::Invalid, format!("{name}:{line}"), &self.message)
+                .caused_by(Cause::DockerfileLine(line)),
+            None => ApiError::new(ErrorCode::Invalid, name, &self.message),
         };
-        ApiError::new(ErrorCode::Invalid, object, self.message.clone()).hint(self.help.clone().unwrap_or_default())
+        error.hint(self.help.clone().unwrap_or_default())
     }
 }
 

@@ -9,7 +9,7 @@ use gantry_dockerfile::{
 };
 use gantry_image_store::{HistoryEntry, UpperLayer, rfc3339};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
-use gantry_model::{ApiError, DurationMs, Timestamp};
+use gantry_model::{ApiError, Cause, DurationMs, Timestamp};
 
 use crate::base::config_of;
 use crate::builder::Builder;
@@ -63,12 +63,14 @@ impl Builder {
         let published = self.cache.publish_roots(&self.config.store);
         built
             .and_then(|result| Ok(published.map(|()| result)?))
-            .map_err(|failure| {
-                let object = match failure.line {
-                    Some(line) => format!("{name}:{line}"),
-                    None => name.to_string(),
-                };
-                failure.error.into_api_error(&object)
+            .map_err(|failure| match (failure.error, failure.line) {
+                // These name their own line or object.
+                (error @ (BuildError::Dockerfile(_) | BuildError::Provider(_)), _) | (error, None) => {
+                    error.into_api_error(name)
+                }
+                (error, Some(line)) => error
+                    .into_api_error(&format!("{name}:{line}"))
+                    .caused_by(Cause::DockerfileLine(line)),
             })
     }
 

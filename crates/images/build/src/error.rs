@@ -178,7 +178,7 @@ impl BuildError {
     pub fn into_api_error(self, object: &str) -> ApiError {
         match self {
             Self::Provider(error) => error,
-            Self::Dockerfile(diagnostic) => diagnostic.problem(object.split(':').next().unwrap_or(object)),
+            Self::Dockerfile(diagnostic) => diagnostic.to_api_error(object),
             Self::Image(error) => {
                 let inner = ApiError::from(error);
                 ApiError::new(inner.code, object, inner.to_string())

@@ -39,6 +39,7 @@ const CLAIM_CREATORS: &str = "gantry/creators";
 /// Maximum length of that list. Every request checks each entry.
 const CREATORS_MAX: usize = 8;
 
+/// The range of `expirationSeconds`, as in kube-apiserver.
 const LIFETIME_SECONDS: std::ops::RangeInclusive<i64> = 600..=1 << 32;
 
 /// A node renews a token after this part of its lifetime, and at the latest after a day, as the kubelet does.

@@ -81,7 +81,11 @@ const fn scheduling_hint(filter: Filter) -> Option<&'static str> {
 /// Returns the hint for a cause, unless the native one applies. It is empty if a manifest offers no remedy.
 const fn remedy(cause: &Cause) -> Option<&'static str> {
     Some(match cause {
-        Cause::VersionTooOld | Cause::Overloaded | Cause::LostIdentity => return None,
+        Cause::VersionTooOld
+        | Cause::Overloaded
+        | Cause::LostIdentity
+        | Cause::StreamBroken
+        | Cause::DockerfileLine(_) => return None,
         Cause::Autoscaled => "change its HorizontalPodAutoscaler",
         Cause::Quota | Cause::ReplicaQuota { .. } => {
             "scale down or delete workloads, let rollouts complete, or ask an administrator to raise the quota"

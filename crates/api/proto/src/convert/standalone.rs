@@ -42,7 +42,7 @@ message! { container::HealthResult => api::HealthResult {
 message! { container::NetworkMembership => api::NetworkMembership { network, aliases, static_address } }
 
 message! { container::Volume => api::LocalVolume {
-    name, node, path, created_at as created_at_ms, size as size_bytes, labels, device, anonymous, users,
+    name, node, path, created_at as created_at_ms, size as size_bytes, labels, device, anonymous, users, containers,
 } }
 
 message! { container::ContainerStats => api::ContainerStats {

@@ -335,8 +335,8 @@ impl Follower {
 /// as that its node is down.
 fn timeout_reason(goal: Goal, timeout: DurationMs, service: &str, status: &str, explained: &ExplainReply) -> String {
     if goal == Goal::Deleted {
-        let reason = format!("still exists after {timeout}: {}", explained.summary);
-        return reason.trim_end_matches(": ").to_string();
+        let separator = if explained.summary.is_empty() { "" } else { ": " };
+        return format!("still exists after {timeout}{separator}{}", explained.summary);
     }
     let replica_prefix = format!("{service}.");
     let is_new = |reason: &&String| reason.split_once(": ").is_some_and(|(_, why)| !status.contains(why));

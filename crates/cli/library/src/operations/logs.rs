@@ -93,9 +93,9 @@ pub async fn run(global: &Global, args: &LogsArgs) -> Outcome {
 }
 
 /// Returns whether the argument names a single replica, which makes a prefix redundant.
-fn is_single_replica(object: &str) -> bool {
-    let slot = object.rsplit_once('.').map(|(_, slot)| slot);
-    object.parse::<ReplicaId>().is_ok() || slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
+fn is_single_replica(argument: &str) -> bool {
+    let slot = argument.rsplit_once('.').map(|(_, slot)| slot);
+    argument.parse::<ReplicaId>().is_ok() || slot.is_some_and(|slot| slot.parse::<u32>().is_ok())
 }
 
 /// Returns what precedes a line: the replica and its node, and the time. `prefix` holds whether the name is colored.

@@ -10,7 +10,7 @@ use gantry_model::{ApiError, ErrorCode, Name, NodeId, QualifiedName, ServiceId, 
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::{DeleteScope, unchanged};
-use crate::volumes::deletion::{anonymous_owner, copy_key, has_container, matches_pattern, name_or_prefix, users};
+use crate::volumes::deletion::{anonymous_owner, copy_key, matches_pattern, name_or_prefix, users};
 
 /// The volumes that belong to services being deleted.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl Selection {
                 .iter()
                 .filter(|volume| self.matches(state, &volume.name) || self.is_seeded(volume))
             {
-                let disposition = if has_container(volume) {
+                let disposition = if !volume.containers.is_empty() {
                     Disposition::Kept
                 } else {
                     Disposition::Removed

@@ -4,7 +4,6 @@
 //! unless it is the volume of a deleted Kubernetes claim, on which no replica starts.
 //! Out of scope: calling the nodes (`control-plane`).
 
-use gantry_model::container::Volume;
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus, Service, VolumeRecord};
 use gantry_model::spec::{Join, JoinSource, LocalKind, VOLUME_SLOT, anonymous_service_prefix, is_anonymous_volume};
@@ -92,12 +91,6 @@ pub(super) fn is_name_mounted(state: &State, record: &VolumeRecord) -> bool {
         .replicas_on(record.node)
         .filter(|replica| replica.holds_resources());
     running.any(|replica| state.claims_of(replica).iter().any(|claim| claim.name == record.name))
-}
-
-/// Returns whether a standalone container mounts the volume. Only the names of replicas have a namespace.
-#[must_use]
-pub fn has_container(volume: &Volume) -> bool {
-    volume.users.iter().any(|user| !user.contains('/'))
 }
 
 /// Ends a deletion whose data is gone. Does nothing if the record has changed since.

@@ -394,5 +394,6 @@ fn listed(name: &str) -> Volume {
         device: None,
         anonymous: false,
         users: Vec::new(),
+        containers: Vec::new(),
     }
 }

@@ -213,7 +213,7 @@ fn unknown_target_lists_the_stages() {
 fn api_error_includes_file_and_line() {
     let found = errors("FROM a\nRNU x", options());
     assert_eq!(
-        found[0].problem("Dockerfile").to_string(),
+        found[0].to_api_error("Dockerfile").to_string(),
         "Dockerfile:2: unknown instruction 'RNU' (did you mean 'RUN'?)"
     );
 }

@@ -192,10 +192,10 @@ fn join(volumes: Vec<Volume>, summaries: &[VolumeSummary]) -> Vec<Entry<'_>> {
         entries.remove(&key);
         let summary = records.get(&key).copied();
         let is_disputed = summary.is_none() && disputed.contains(&key.0.as_str());
-        // A node also lists the replicas of earlier revisions. Only the names of replicas have a namespace.
+        // A node also lists the replicas of earlier revisions.
         let status = summary.and_then(|summary| summary.status.as_ref());
         if status.is_some_and(|status| status.label == "retained") {
-            volume.users.retain(|user| !user.contains('/'));
+            volume.users.clone_from(&volume.containers);
         }
         let key = place(&volume.name, &volume.node);
         let entry = match is_disputed {

@@ -138,7 +138,8 @@ fn list_copies(global: &Global, volume: &str, reply: &AdoptVolumeReply) -> Outco
         table.push(&summary.name, cells, json);
     }
     global.print_list(&table, "no node has reported a copy")?;
-    if let Some(reason) = reply.dispute.split(';').next().filter(|reason| !reason.is_empty()) {
+    if !reply.dispute.is_empty() {
+        let reason = &reply.dispute;
         output::note(&format!(
             "no replica starts on the volume: {reason}; first start any node that is missing"
         ));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use gantry_dockerfile::{Base, Diagnostic, Graph, IgnoreRules, PlanOptions, Platform, Source, Span};
 use gantry_model::build::BuildResult;
 use gantry_model::spec::BuildSpec;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::{ApiError, Cause, ErrorCode};
 
 use super::context::{Contexts, ignore_of, read_ignore};
 use super::session::BuildOutcome;
@@ -198,10 +198,10 @@ pub fn finish(text: &DockerfileSource, outcome: BuildOutcome) -> Result<Option<B
     let (message, line, hint) = match outcome {
         BuildOutcome::Built(result) => return Ok(result),
         BuildOutcome::Failed(failed) => (format!("{}: {}", failed.title, failed.reason), failed.line, failed.hint),
-        BuildOutcome::Aborted(error) => match line_of(text, &error) {
+        BuildOutcome::Aborted(error) => match error.details.cause {
             // Detected after resolving the base image, before any step ran.
-            Some(line) => (error.reason, Some(line), error.hint),
-            None => return Err(error.into()),
+            Some(Cause::DockerfileLine(line)) => (error.reason, Some(line), error.hint),
+            _ => return Err(error.into()),
         },
     };
     let span = line.map(|line| whole_line(&text.content, line));
@@ -209,12 +209,6 @@ pub fn finish(text: &DockerfileSource, outcome: BuildOutcome) -> Result<Option<B
     let error = Diagnostic::error(span, message).help(help);
     output::note_lines(&render(text, &[error], style::on_stderr()));
     Err(Failure::REPORTED)
-}
-
-/// Returns the line number of an error whose object has the form `Dockerfile:2`.
-fn line_of(text: &DockerfileSource, error: &ApiError) -> Option<u32> {
-    let suffix = error.object.strip_prefix(&text.name)?;
-    suffix.strip_prefix(':')?.parse().ok()
 }
 
 fn whole_line(text: &str, number: u32) -> Span {

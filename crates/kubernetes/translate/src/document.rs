@@ -300,3 +300,9 @@ fn orphan(write: &mut Write<'_>, owner: Uid) -> Result<(), Status> {
         .retain(|op| !matches!(op, Op::Put(object) if is_part(object.key())));
     write.add(transaction)
 }
+
+/// Returns the entry of an object that is found by its name, whether it is stored or not.
+pub(crate) fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
+    let source = Key::Resource(key_of(resource, &key));
+    Entry { key, source }
+}

@@ -5,6 +5,7 @@
 
 pub mod accounts;
 mod appearance;
+mod built_in;
 mod collector;
 mod data;
 pub mod document;

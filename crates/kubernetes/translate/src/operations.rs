@@ -23,18 +23,18 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "ReplicaSet" => &crate::workloads::REPLICA_SETS,
         "ControllerRevision" => &crate::workloads::CONTROLLER_REVISIONS,
         "Pod" => &crate::workloads::pods::Pods,
-        "PriorityClass" => &crate::priority::PriorityClasses,
+        "PriorityClass" => &crate::priority::CLASSES,
 
         "Service" => &crate::network::Services,
         "Endpoints" => &crate::network::EndpointViews::Endpoints,
         "EndpointSlice" => &crate::network::EndpointViews::Slices,
         "Ingress" => &crate::network::Ingresses,
-        "IngressClass" => &crate::network::IngressClasses,
+        "IngressClass" => &crate::network::INGRESS_CLASSES,
         "NetworkPolicy" => &crate::network::NetworkPolicies,
 
         "PersistentVolumeClaim" => &crate::storage::Claims,
         "PersistentVolume" => &crate::storage::Volumes,
-        "StorageClass" => &crate::storage::Classes,
+        "StorageClass" => &crate::storage::CLASSES,
         "HorizontalPodAutoscaler" | "PodDisruptionBudget" | "ResourceQuota" => &crate::policy::Policies,
 
         "Namespace" => &crate::namespaces::Namespaces,

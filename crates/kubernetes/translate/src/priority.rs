@@ -1,11 +1,12 @@
 //! PriorityClasses, and the native priority that their values stand for.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::spec::PRIORITY_MAX;
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
+use crate::built_in::WithBuiltIns;
+use crate::{Handler, Object, ObjectKey, document, uid};
 
 /// The classes that every Kubernetes cluster has.
 const BUILT_IN: [(&str, i64); 2] = [
@@ -14,7 +15,19 @@ const BUILT_IN: [(&str, i64); 2] = [
 ];
 
 /// The handler of PriorityClasses.
-pub(crate) struct PriorityClasses;
+pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
+    names: &[BUILT_IN[0].0, BUILT_IN[1].0],
+    constant: system_class,
+    refusal: "a system priority class cannot be changed",
+    check: |write, _, old, new| {
+        if old.is_none()
+            && let Some(warning) = collision(write.state(), new)
+        {
+            write.warn(warning);
+        }
+        Ok(())
+    },
+};
 
 /// Returns the class of this name, or for an empty name the default class, if it exists.
 pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
@@ -25,8 +38,8 @@ pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
             .min_by_key(|class| class.integer("value"));
     }
     let resource = ResourceType::named("PriorityClass");
-    let entry = PriorityClasses.find(state, resource, &ObjectKey::new("", name))?;
-    Some(PriorityClasses.render(state, resource, &entry)?.value)
+    let entry = CLASSES.find(state, resource, &ObjectKey::new("", name))?;
+    Some(CLASSES.render(state, resource, &entry)?.value)
 }
 
 /// Maps a value to the smaller native range without reversing any order. Values up to 100 are kept, and larger ones keep their
@@ -57,73 +70,12 @@ fn collision(state: &State, new: &Value) -> Option<String> {
     ))
 }
 
-fn built_in(name: &str) -> Option<i64> {
-    BUILT_IN.iter().find(|(own, _)| *own == name).map(|(_, value)| *value)
-}
-
-fn check_is_submitted(resource: &ResourceType, object: &Value) -> Result<(), Status> {
-    let name = object.text("metadata.name");
-    match built_in(name) {
-        Some(_) => Err(Status::forbidden(
-            resource,
-            name,
-            "a system priority class cannot be changed",
-        )),
-        None => Ok(()),
-    }
-}
-
-impl Handler for PriorityClasses {
-    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let constant = built_in(&key.name).map(|_| super::entry(resource, "", key.name.as_str()));
-        constant.or_else(|| document::find(state, resource, key))
-    }
-
-    fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-        let mut entries = document::list(state, resource, namespace);
-        entries.retain(|entry| built_in(&entry.key.name).is_none());
-        entries.extend(BUILT_IN.map(|(name, _)| super::entry(resource, "", name)));
-        entries
-    }
-
-    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let name = entry.key.name.as_str();
-        let Some(value) = built_in(name) else {
-            return document::render(state, resource, entry);
-        };
-        let mut object = Object::constant(state, resource, json!({"name": name, "uid": uid::of_view(0, name)}));
-        object.value.set("value", value);
-        object.value.set("preemptionPolicy", "PreemptLowerPriority");
-        Some(object)
-    }
-
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
-        check_is_submitted(resource, new)?;
-        if old.is_none()
-            && let Some(warning) = collision(write.state(), new)
-        {
-            write.warn(warning);
-        }
-        document::put(write, resource, new)
-    }
-
-    fn delete(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        old: &Value,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        check_is_submitted(resource, old)?;
-        document::delete(write, resource, old, options)
-    }
+fn system_class(state: &State, resource: &ResourceType, name: &str) -> Object {
+    let mut object = Object::constant(state, resource, json!({"name": name, "uid": uid::of_view(0, name)}));
+    let value = BUILT_IN.iter().find(|(own, _)| *own == name).map(|(_, value)| *value);
+    object.value.set("value", value);
+    object.value.set("preemptionPolicy", "PreemptLowerPriority");
+    object
 }
 
 #[cfg(test)]

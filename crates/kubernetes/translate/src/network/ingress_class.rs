@@ -1,11 +1,11 @@
 //! IngressClasses: the built-in one, and stored ones of other controllers.
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::entry;
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
+use crate::built_in::WithBuiltIns;
+use crate::{Object, document, uid};
 
 /// The name of the built-in class.
 pub(super) const BUILT_IN: &str = "gantry";
@@ -32,58 +32,17 @@ pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
     name.map(str::to_string)
 }
 
-pub(crate) struct IngressClasses;
+pub(crate) static INGRESS_CLASSES: WithBuiltIns = WithBuiltIns {
+    names: &[BUILT_IN],
+    constant: default_class,
+    refusal: "it is built in",
+    check: |_, _, _, _| Ok(()),
+};
 
-impl Handler for IngressClasses {
-    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let built_in = (key.name == BUILT_IN).then(|| entry(resource, key.clone()));
-        built_in.or_else(|| document::find(state, resource, key))
-    }
-
-    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
-        let mut entries = document::list(state, resource, None);
-        entries.retain(|entry| entry.key.name != BUILT_IN);
-        entries.push(entry(resource, ObjectKey::new("", BUILT_IN)));
-        entries
-    }
-
-    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        if entry.key.name != BUILT_IN {
-            return document::render(state, resource, entry);
-        }
-        let metadata = json!({"name": BUILT_IN, "uid": uid::of_view(0, "IngressClass"), "annotations": {ANNOTATION_DEFAULT: "true"}});
-        let mut object = Object::constant(state, resource, metadata);
-        object.value.set("spec.controller", CONTROLLER);
-        Some(object)
-    }
-
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
-        check_writable(resource, new)?;
-        document::put(write, resource, new)
-    }
-
-    fn delete(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        old: &Value,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        check_writable(resource, old)?;
-        document::delete(write, resource, old, options)
-    }
-}
-
-fn check_writable(resource: &ResourceType, class: &Value) -> Result<(), Status> {
-    match class.text("metadata.name") {
-        BUILT_IN => Err(Status::forbidden(resource, BUILT_IN, "it is built in")),
-        _ => Ok(()),
-    }
+fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
+    let metadata =
+        json!({"name": name, "uid": uid::of_view(0, "IngressClass"), "annotations": {ANNOTATION_DEFAULT: "true"}});
+    let mut object = Object::constant(state, resource, metadata);
+    object.value.set("spec.controller", CONTROLLER);
+    object
 }

@@ -26,7 +26,7 @@ use crate::{Entry, ObjectKey, document};
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
 pub(crate) use ingress::Ingresses;
-pub(crate) use ingress_class::IngressClasses;
+pub(crate) use ingress_class::INGRESS_CLASSES;
 pub(crate) use policy::NetworkPolicies;
 pub(crate) use service::Services;
 

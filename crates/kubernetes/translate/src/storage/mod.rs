@@ -15,10 +15,12 @@ use gantry_model::claim_volumes::volume_of_resource;
 use gantry_model::object::VolumeRecord;
 use gantry_model::resource::Resource;
 use gantry_model::volume_move::MovePhase;
-use gantry_state::{Key, State};
+use gantry_state::State;
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, uid};
+use crate::built_in::WithBuiltIns;
+use crate::document::entry;
+use crate::{Object, document, uid};
 
 pub(crate) use claims::{Claims, FINALIZER, check_templates};
 pub(crate) use policies::{authorize, configure};
@@ -30,70 +32,24 @@ pub(crate) use volumes::Volumes;
 const CLASS: &str = "standard";
 const PROVISIONER: &str = "gantry.io/local";
 
-pub(crate) struct Classes;
+pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
+    names: &[CLASS],
+    constant: default_class,
+    refusal: "it is built in",
+    check: |_, resource, _, new| {
+        policies::check_class(new).map_err(|error| Status::invalid(resource, new.text("metadata.name"), &[error]))
+    },
+};
 
-impl Handler for Classes {
-    fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let built_in = (key.name == CLASS).then(|| entry(resource, key.clone()));
-        built_in.or_else(|| document::find(state, resource, key))
-    }
-
-    fn list(&self, state: &State, resource: &ResourceType, _: Option<&str>) -> Vec<Entry> {
-        let mut entries = document::list(state, resource, None);
-        entries.retain(|entry| entry.key.name != CLASS);
-        entries.push(entry(resource, ObjectKey::new("", CLASS)));
-        entries
-    }
-
-    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        if entry.key.name != CLASS {
-            return document::render(state, resource, entry);
-        }
-        let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
-        let metadata = json!({"name": CLASS, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
-        let mut object = Object::constant(state, resource, metadata);
-        object.value.set("provisioner", PROVISIONER);
-        object.value.set("reclaimPolicy", reclaim::DELETE);
-        object.value.set("allowVolumeExpansion", true);
-        object.value.set("volumeBindingMode", "WaitForFirstConsumer");
-        Some(object)
-    }
-
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
-        check_writable(resource, new)?;
-        policies::check_class(new).map_err(|error| Status::invalid(resource, new.text("metadata.name"), &[error]))?;
-        document::put(write, resource, new)
-    }
-
-    fn delete(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        old: &Value,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        check_writable(resource, old)?;
-        document::delete(write, resource, old, options)
-    }
-}
-
-fn check_writable(resource: &ResourceType, class: &Value) -> Result<(), Status> {
-    match class.text("metadata.name") {
-        CLASS => Err(Status::forbidden(resource, CLASS, "it is built in")),
-        _ => Ok(()),
-    }
-}
-
-fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
-    let source = Key::Resource(document::key_of(resource, &key));
-    Entry { key, source }
+fn default_class(state: &State, resource: &ResourceType, name: &str) -> Object {
+    let annotations = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+    let metadata = json!({"name": name, "uid": uid::of_view(0, "StorageClass"), "annotations": annotations});
+    let mut object = Object::constant(state, resource, metadata);
+    object.value.set("provisioner", PROVISIONER);
+    object.value.set("reclaimPolicy", reclaim::DELETE);
+    object.value.set("allowVolumeExpansion", true);
+    object.value.set("volumeBindingMode", "WaitForFirstConsumer");
+    object
 }
 
 /// Iterates over the records of the volume of a claim: one, or one per node if a DaemonSet mounts it.

@@ -16,7 +16,7 @@ mod views;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::object::Service;
-use gantry_state::{Key, State};
+use gantry_state::State;
 use serde_json::Value;
 
 use crate::appearance::{identity, is_view, kind_by_mode};
@@ -33,9 +33,7 @@ fn is_orphan(service: &Service) -> bool {
 
 /// Returns the entry of an object that is found by its name. It is the same whether the object is stored or a view.
 fn entry(resource: &ResourceType, namespace: &str, name: impl Into<String>) -> Entry {
-    let key = ObjectKey::new(namespace, name);
-    let source = Key::Resource(document::key_of(resource, &key));
-    Entry { key, source }
+    document::entry(resource, ObjectKey::new(namespace, name))
 }
 
 /// Iterates over the services of one namespace or of all.

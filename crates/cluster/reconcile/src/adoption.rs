@@ -18,7 +18,7 @@ use gantry_model::spec::{
     VOLUME_SLOT,
 };
 use gantry_model::{Name, ServiceId, Timestamp};
-use gantry_state::{Key, NewEvent, Object, Op, Precondition, State};
+use gantry_state::{Key, NewEvent, Object, Op, State};
 
 use crate::builder::PlanBuilder;
 
@@ -80,13 +80,6 @@ pub fn release(
         single_replica: Some(single),
         ..RecordMeta::default()
     };
-    let revision = RevisionRecord {
-        service: id,
-        number: 1,
-        spec: spec.clone(),
-        created_at: now,
-        cause: format!("released by {}", source.name),
-    };
     let message = format!(
         "replica {} no longer matches the selector, and is now service {name}",
         replica.id
@@ -96,6 +89,7 @@ pub fn release(
         metadata: metadata.into(),
         ..Service::new(id, source.namespace.clone(), name, spec, now)
     };
+    let revision = service.revision_record(format!("released by {}", source.name));
     let slot = match replica.slot {
         Slot::Index(_) => Slot::Index(1),
         Slot::Node(_) => replica.slot,
@@ -247,11 +241,8 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
 
 /// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name and uid of that.
 fn dissolve(builder: &mut PlanBuilder<'_>, source: &Service, replica: &Replica) {
-    let state = builder.view.state;
-    for key in [Key::Service(source.id), Key::Replica(replica.id)] {
-        let modified = state.modified(&key);
-        builder.require(Precondition::Unchanged { key, modified });
-    }
+    builder.require_unchanged(Key::Service(source.id));
+    builder.require_unchanged(Key::Replica(replica.id));
     if let Some(key) = source.kubernetes_owner_key() {
         builder.push(Op::Delete(Key::Resource(key)));
         let mut metadata = Box::new(replica.metadata().clone());

@@ -371,11 +371,13 @@ impl<'a> PlanBuilder<'a> {
 
     /// Makes the plan fail if the service is modified concurrently.
     pub(crate) fn require_unchanged_service(&mut self) {
-        let key = Key::Service(self.service.id);
-        self.require(Precondition::Unchanged {
-            modified: self.view.state.modified(&key),
-            key,
-        });
+        self.require_unchanged(Key::Service(self.service.id));
+    }
+
+    /// Makes the plan fail if an existing object is modified concurrently.
+    pub(crate) fn require_unchanged(&mut self, key: Key) {
+        let modified = self.view.state.modified(&key);
+        self.require(Precondition::Unchanged { key, modified });
     }
 
     /// Makes the plan fail if the replica's metadata is written concurrently.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
-use gantry_model::object::{RevisionRecord, Service, ServiceNetwork};
+use gantry_model::object::{Service, ServiceNetwork};
 use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, PodNaming, ServiceSpec};
 use gantry_model::{NAME_LENGTH_MAX, Name, QualifiedName, ServiceId, Timestamp};
 use gantry_state::{Key, Object, Op, Precondition, State};
@@ -154,18 +154,12 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         namespace: service.namespace.clone(),
         name: name.clone(),
     };
-    let revision = RevisionRecord {
-        service: id,
-        number: 1,
-        spec: spec.clone(),
-        created_at: now,
-        cause: format!("run of {}", service.name),
-    };
     let run = Service {
         networks,
         owner: Some(service.id),
         ..Service::new(id, service.namespace.clone(), name, spec, now)
     };
+    let revision = run.revision_record(format!("run of {}", service.name));
     CronRun {
         require: vec![
             Precondition::Absent(Key::Service(id)),
@@ -230,11 +224,7 @@ fn reap(builder: &mut PlanBuilder<'_>, cron: &CronSpec, runs: &[Service]) {
 
 /// Marks a run for deletion.
 pub(crate) fn delete(builder: &mut PlanBuilder<'_>, run: &Service) {
-    let key = Key::Service(run.id);
-    builder.require(Precondition::Unchanged {
-        modified: builder.view.state.modified(&key),
-        key,
-    });
+    builder.require_unchanged(Key::Service(run.id));
     let mut run = run.clone();
     run.deleting = true;
     run.metadata.stop_timeout = builder

@@ -5,7 +5,7 @@ use gantry_model::object::{NodeStatus, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::resource::{Kind, OwnerKind};
 use gantry_model::{DurationMs, ObjectRef};
-use gantry_state::{Key, NewEvent, Op, Precondition, State};
+use gantry_state::{Key, NewEvent, Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::{cron, depends, drain, exclusive, reap};
@@ -62,11 +62,8 @@ fn delete_kubernetes_owner(builder: &mut PlanBuilder<'_>) {
     let found = state.resource(&key);
     let found = found.filter(|object| object.metadata.uid == owner.uid && object.metadata.deleted_at.is_none());
     let Some(mut object) = found.cloned() else { return };
-    let key = Key::Resource(object.key());
-    builder.require(Precondition::Unchanged {
-        modified: state.modified(&key),
-        key: key.clone(),
-    });
+    let key = Key::Resource(key);
+    builder.require_unchanged(key.clone());
     if object.metadata.finalizers.is_empty() {
         return builder.push(Op::Delete(key));
     }

@@ -126,35 +126,14 @@ fn create_service(
         details,
         ..Change::new(Action::Create, "service", name)
     });
-    let spec = Arc::new(spec);
-    let revision = RevisionRecord {
-        service: id,
-        number: 1,
-        spec: spec.clone(),
-        created_at: now,
-        cause: UpdateCause::Apply.to_string(),
-    };
     let mut service = Service {
-        id,
-        namespace: namespace.clone(),
-        name: name.clone(),
-        spec,
-        revision: 1,
         networks,
         ports,
-        rollout: None,
-        deleting: false,
-        owner: None,
-        job: Default::default(),
-        suspension: None,
-        certificates: Default::default(),
         pull: pull.into(),
-        quarantine: Default::default(),
-        metadata: Default::default(),
-        created_at: now,
-        updated_at: now,
+        ..Service::new(id, namespace.clone(), name.clone(), Arc::new(spec), now)
     };
     service.metadata.owners.extend(owners);
+    let revision = service.revision_record(UpdateCause::Apply.to_string());
     builder.ops.push(Op::put(Object::Revision(revision)));
     builder.ops.push(Op::put(service));
     Ok(())

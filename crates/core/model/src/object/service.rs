@@ -95,6 +95,18 @@ impl Service {
         }
     }
 
+    /// Returns the record of its current revision.
+    #[must_use]
+    pub fn revision_record(&self, cause: String) -> RevisionRecord {
+        RevisionRecord {
+            service: self.id,
+            number: self.revision,
+            spec: self.spec.clone(),
+            created_at: self.updated_at,
+            cause,
+        }
+    }
+
     /// The object part of a message: `service shop/web`.
     #[must_use]
     pub fn object(&self) -> String {

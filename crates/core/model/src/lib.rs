@@ -41,6 +41,7 @@ mod slot;
 mod small_map;
 pub mod spec;
 pub mod system_ports;
+mod text_serde;
 mod tunnel;
 mod units;
 pub mod validate;

@@ -4,8 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use crate::text_serde::serde_as_text;
 
 pub use crate::address_range::{AddressRange, AddressRangeError};
 
@@ -174,17 +173,7 @@ impl FromStr for Ipv4Net {
     }
 }
 
-impl Serialize for Ipv4Net {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for Ipv4Net {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
-    }
-}
+serde_as_text!(Ipv4Net);
 
 /// Longest name of a network interface in bytes (`IFNAMSIZ` without the final zero, linux/if.h).
 const LINK_NAME_LENGTH_MAX: usize = 15;
@@ -243,17 +232,7 @@ impl FromStr for LinkName {
     }
 }
 
-impl Serialize for LinkName {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for LinkName {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
-    }
-}
+serde_as_text!(LinkName);
 
 #[cfg(test)]
 mod tests {

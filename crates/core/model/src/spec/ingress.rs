@@ -3,9 +3,9 @@
 use std::fmt;
 use std::str::FromStr;
 
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
+use crate::text_serde::serde_as_text;
 use crate::{ByteSize, DataId, DurationMs, Name};
 
 /// Default timeout for the start of a response, as nginx's `proxy_read_timeout`.
@@ -303,26 +303,8 @@ impl FromStr for PathPattern {
     }
 }
 
-macro_rules! as_text {
-    ($name:ident) => {
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.collect_str(self)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                String::deserialize(deserializer)?
-                    .parse()
-                    .map_err(D::Error::custom)
-            }
-        }
-    };
-}
-
-as_text!(HostPattern);
-as_text!(PathPattern);
+serde_as_text!(HostPattern);
+serde_as_text!(PathPattern);
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Protocol;
 use crate::net::Ipv4Net;
+use crate::text_serde::serde_as_text;
 use crate::{Name, QualifiedName};
 
 /// One rule of a policy.
@@ -150,17 +151,7 @@ impl<'de> Deserialize<'de> for PolicyPeer {
     }
 }
 
-impl Serialize for PolicyPorts {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl<'de> Deserialize<'de> for PolicyPorts {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
-    }
-}
+serde_as_text!(PolicyPorts);
 
 #[cfg(test)]
 mod tests {

@@ -5,52 +5,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
+use gantry_lifecycle::Failure;
 use gantry_model::DataId;
 use gantry_model::object::DataRecord;
-use gantry_model::spec::{ContainerSpec, DataMount, MountedSize};
-
-use crate::drivers::{FileKind, InjectedFile};
-
-/// A config or secret that is not available on the node.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum DataError {
-    /// The leader has not resolved its version.
-    #[error("{kind} '{source_name}' has no version: reapply its manifest")]
-    NoVersion {
-        /// Config or secret.
-        kind: &'static str,
-        /// Its name.
-        source_name: String,
-    },
-    /// It has not been received yet and will arrive with the next full set.
-    #[error("{kind} '{source_name}' has not reached this node yet")]
-    NotReceived {
-        /// Config or secret.
-        kind: &'static str,
-        /// Its name.
-        source_name: String,
-    },
-    /// It lacks the key that the mount selects.
-    #[error("{kind} '{source_name}' {reason}")]
-    MissingKey {
-        /// Config or secret.
-        kind: &'static str,
-        /// Its name.
-        source_name: String,
-        /// What is missing.
-        reason: String,
-    },
-    /// Its files exceed the limit, together with those of the earlier mounts.
-    #[error("{kind} '{source_name}' {reason}")]
-    TooLarge {
-        /// Config or secret.
-        kind: &'static str,
-        /// Its name.
-        source_name: String,
-        /// The limit.
-        reason: String,
-    },
-}
+use gantry_model::spec::{ContainerSpec, MountedSize};
+use gantry_runtime::{DataFile, HostFile, LOOPBACK_HOSTS};
 
 /// A replica's hostname and addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,13 +24,15 @@ pub struct HostInfo<'a> {
 
 /// Returns `/etc/hosts`, `/etc/hostname`, `/etc/resolv.conf` and `/.dockerenv`.
 #[must_use]
-pub fn resolution(container: &ContainerSpec, info: HostInfo<'_>, resolv_conf: String) -> Vec<InjectedFile> {
-    vec![
-        file("/etc/hostname", format!("{}\n", info.hostname)),
-        file("/etc/hosts", hosts(container, info)),
-        file("/etc/resolv.conf", resolv_conf),
-        dockerenv(),
-    ]
+pub fn resolution(container: &ContainerSpec, info: HostInfo<'_>, resolv_conf: String) -> Vec<HostFile> {
+    let mut hosts = format!("{LOOPBACK_HOSTS}{}", extra_hosts(container, info.gateway));
+    let names = match (info.hostname.split_once('.'), &container.domainname) {
+        (Some((short, _)), _) => format!("{} {short}", info.hostname),
+        (None, Some(domain)) => format!("{0}.{domain} {0}", info.hostname),
+        (None, None) => info.hostname.to_string(),
+    };
+    let _ = writeln!(hosts, "{}\t{names}", info.address.unwrap_or(Ipv4Addr::LOCALHOST));
+    files(info.hostname, hosts, resolv_conf)
 }
 
 /// Like `resolution` for a container on the host network, based on the node's `hosts`.
@@ -81,119 +42,76 @@ pub fn resolution_of_node(
     hostname: &str,
     hosts: &str,
     resolv_conf: String,
-) -> Vec<InjectedFile> {
-    let mut hosts = hosts.to_string();
-    for (name, address) in &container.extra_hosts {
-        let address = match address.as_str() {
-            "host-gateway" => "127.0.0.1",
-            other => other,
-        };
-        let _ = writeln!(hosts, "{address}\t{name}");
-    }
+) -> Vec<HostFile> {
+    let hosts = format!("{hosts}{}", extra_hosts(container, Ipv4Addr::LOCALHOST));
+    files(hostname, hosts, resolv_conf)
+}
+
+fn files(hostname: &str, hosts: String, resolv_conf: String) -> Vec<HostFile> {
     vec![
         file("/etc/hostname", format!("{hostname}\n")),
         file("/etc/hosts", hosts),
         file("/etc/resolv.conf", resolv_conf),
-        dockerenv(),
+        // Docker's marker, which programs use to detect that they run in a container.
+        file("/.dockerenv", String::new()),
     ]
 }
 
-/// Returns Docker's empty marker file, which programs use to detect that they run in a container.
-fn dockerenv() -> InjectedFile {
-    file("/.dockerenv", String::new())
+/// Returns the lines of `/etc/hosts` for the container's `extra_hosts`.
+fn extra_hosts(container: &ContainerSpec, gateway: Ipv4Addr) -> String {
+    let line = |(name, address): &(String, String)| match address.as_str() {
+        "host-gateway" => format!("{gateway}\t{name}\n"),
+        address => format!("{address}\t{name}\n"),
+    };
+    container.extra_hosts.iter().map(line).collect()
 }
 
 /// Creates a name resolution file.
-pub(crate) fn file(target: &str, content: String) -> InjectedFile {
-    InjectedFile {
-        target: target.to_string(),
-        uid: 0,
-        gid: 0,
-        mode: 0o644,
-        kind: FileKind::NameResolution,
+pub(crate) fn file(target: &str, content: String) -> HostFile {
+    HostFile {
+        target: target.into(),
         content: content.into_bytes(),
     }
-}
-
-/// Returns the contents of `/etc/hosts`.
-fn hosts(container: &ContainerSpec, info: HostInfo<'_>) -> String {
-    // The lines that Docker writes (libnetwork, etchosts.go).
-    let mut text = String::from(
-        "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
-         ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
-    );
-    for (name, address) in &container.extra_hosts {
-        let address = match address.as_str() {
-            "host-gateway" => info.gateway.to_string(),
-            other => other.to_string(),
-        };
-        let _ = writeln!(text, "{address}\t{name}");
-    }
-    let address = info.address.unwrap_or(Ipv4Addr::LOCALHOST);
-    let short = info.hostname.split('.').next().unwrap_or(info.hostname);
-    match &container.domainname {
-        Some(domain) if short == info.hostname => {
-            let _ = writeln!(text, "{address}\t{short}.{domain} {short}");
-        }
-        _ if short == info.hostname => {
-            let _ = writeln!(text, "{address}\t{short}");
-        }
-        _ => {
-            let _ = writeln!(text, "{address}\t{} {short}", info.hostname);
-        }
-    }
-    text
 }
 
 /// Returns the configs and secrets of a container.
 ///
 /// # Errors
 /// Fails if one of them is not available on the node, or they are too large together.
-pub fn data(
-    container: &ContainerSpec,
-    available: &BTreeMap<DataId, DataRecord>,
-) -> Result<Vec<InjectedFile>, DataError> {
+pub fn data(container: &ContainerSpec, available: &BTreeMap<DataId, DataRecord>) -> Result<Vec<DataFile>, Failure> {
+    let configs = container.configs.iter().map(|mount| ("config", mount));
+    let secrets = container.secrets.iter().map(|mount| ("secret", mount));
     let mut size = MountedSize::default();
-    let mut info = |kind: &'static str, mount: &DataMount| {
-        let source_name = mount.source.to_string();
-        let Some(id) = mount.id else {
-            return Err(DataError::NoVersion { kind, source_name });
+    let mut files = Vec::new();
+    for (kind, mount) in configs.chain(secrets) {
+        let failure = |reason: &str, retryable| Failure {
+            reason: format!("{kind} '{}' {reason}", mount.source),
+            retryable,
         };
-        let Some(record) = available.get(&id) else {
-            return Err(DataError::NotReceived { kind, source_name });
-        };
-        let selected = mount.files(&record.data);
-        let selected = selected.map_err(|reason| DataError::MissingKey {
-            kind,
-            source_name: source_name.clone(),
-            reason,
-        })?;
-        size.add_files(&selected).map_err(|reason| DataError::TooLarge {
-            kind,
-            source_name,
-            reason,
-        })?;
-        let files = selected.into_iter().map(|(target, content)| InjectedFile {
-            target,
+        let id = mount
+            .id
+            .ok_or_else(|| failure("has no version: reapply its manifest", false))?;
+        // It arrives with the next full set.
+        let record = available
+            .get(&id)
+            .ok_or_else(|| failure("has not reached this node yet", true))?;
+        let selected = mount.files(&record.data).map_err(|reason| failure(&reason, false))?;
+        size.add_files(&selected).map_err(|reason| failure(&reason, false))?;
+        files.extend(selected.into_iter().map(|(target, content)| DataFile {
+            target: target.into(),
             uid: mount.uid,
             gid: mount.gid,
             mode: mount.mode,
-            kind: FileKind::Data,
             content: content.0.clone(),
-        });
-        Ok(files.collect::<Vec<InjectedFile>>())
-    };
-    let configs = container.configs.iter().map(|mount| ("config", mount));
-    let secrets = container.secrets.iter().map(|mount| ("secret", mount));
-    let mut files = Vec::new();
-    for (kind, mount) in configs.chain(secrets) {
-        files.extend(info(kind, mount)?);
+        }));
     }
     Ok(files)
 }
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::spec::DataMount;
+
     use super::*;
 
     fn text(container: &ContainerSpec, address: Option<Ipv4Addr>, target: &str) -> String {
@@ -205,7 +123,7 @@ mod tests {
         let files = resolution(container, info, String::new());
         let file = files
             .iter()
-            .find(|file| file.target == target)
+            .find(|file| file.target.as_os_str() == target)
             .expect("the file exists");
         String::from_utf8(file.content.clone()).expect("valid UTF-8")
     }
@@ -263,10 +181,10 @@ mod tests {
             ..ContainerSpec::default()
         };
         let error = data(&with(Some(DataId(1))), &BTreeMap::new()).expect_err("not received");
-        assert_eq!(error.to_string(), "secret 'cert' has not reached this node yet");
-        assert!(matches!(
-            data(&with(None), &BTreeMap::new()),
-            Err(DataError::NoVersion { .. })
-        ));
+        assert_eq!(error.reason, "secret 'cert' has not reached this node yet");
+        assert!(error.retryable);
+        let error = data(&with(None), &BTreeMap::new()).expect_err("no version");
+        assert_eq!(error.reason, "secret 'cert' has no version: reapply its manifest");
+        assert!(!error.retryable);
     }
 }

@@ -19,8 +19,8 @@ use gantry_model::spec::{ContainerSpec, LogLimits, Resources, UserNamespace};
 use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_rpc::task;
 use gantry_runtime::{
-    DataFile, ExecSpec, Handle, HandleError, HostFile, ImageDefaults, LaunchError, LaunchInput, LogSettings,
-    ResolvedMount, ResolvedMountKind, Shim, State,
+    ExecSpec, Handle, HandleError, ImageDefaults, LaunchError, LaunchInput, LogSettings, ResolvedMount,
+    ResolvedMountKind, Shim, State,
 };
 use gantry_sys::Errno;
 use gantry_sys::process::pidfd_open;
@@ -34,8 +34,8 @@ use super::freezer::{Claim, Freezer, Scope};
 use super::handle_error::{object, to_api_error};
 use super::user_ids::UserRanges;
 use super::{
-    AttachedStreams, EXIT_NOT_RUN, FileKind, InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount,
-    ReadySource, Runtime, StartedContainer, cdi, exec, log_driver, volumes,
+    AttachedStreams, EXIT_NOT_RUN, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyMount, ReadySource, Runtime,
+    StartedContainer, cdi, exec, log_driver, volumes,
 };
 use crate::config::AgentConfig;
 use crate::host::blocking;
@@ -414,7 +414,6 @@ impl Inner {
         image: &'a ImageDefaults,
         log: PathBuf,
     ) -> LaunchInput<'a> {
-        let (data, host): (Vec<_>, Vec<_>) = launch.files.iter().partition(|file| file.kind == FileKind::Data);
         LaunchInput {
             id: launch.id.to_string(),
             bundle: self.bundle(launch.id),
@@ -425,8 +424,8 @@ impl Inner {
             hostname: launch.hostname.clone(),
             network: launch.network.clone(),
             mounts: launch.mounts.iter().map(resolved).collect(),
-            host_files: host.into_iter().map(host_file).collect(),
-            data_files: data.into_iter().map(data_file).collect(),
+            host_files: launch.host_files.clone(),
+            data_files: launch.data_files.clone(),
             cgroup_parent: self.cgroup_parent.clone(),
             log: log_settings(log, &container.log),
             options: launch.options.clone(),
@@ -521,9 +520,6 @@ fn image_defaults(launch: &LaunchSpec) -> ImageDefaults {
         env: config.env.clone(),
         user: config.user.clone(),
         working_dir: config.working_dir.clone(),
-        stop_signal: config.stop_signal.clone(),
-        healthcheck: config.healthcheck.clone(),
-        volumes: config.volumes.iter().cloned().collect(),
     }
 }
 
@@ -544,7 +540,6 @@ fn resolved(mount: &ReadyMount) -> ResolvedMount {
         kind: match &mount.source {
             ReadySource::Bind { path, propagation } => ResolvedMountKind::Bind {
                 source: path.clone(),
-                create_host_path: false,
                 propagation: *propagation,
             },
             ReadySource::Volume {
@@ -558,23 +553,6 @@ fn resolved(mount: &ReadyMount) -> ResolvedMount {
                 options: options.clone(),
             },
         },
-    }
-}
-
-fn host_file(file: &InjectedFile) -> HostFile {
-    HostFile {
-        target: PathBuf::from(&file.target),
-        content: file.content.clone(),
-    }
-}
-
-fn data_file(file: &InjectedFile) -> DataFile {
-    DataFile {
-        target: PathBuf::from(&file.target),
-        content: file.content.clone(),
-        uid: file.uid,
-        gid: file.gid,
-        mode: file.mode,
     }
 }
 

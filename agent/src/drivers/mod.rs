@@ -30,7 +30,7 @@ use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, Mount, Propagation, Resources, SharedVolume};
 use gantry_model::{ApiError, Digest, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
-use gantry_runtime::{ExecSpec, LaunchOptions};
+use gantry_runtime::{DataFile, ExecSpec, HostFile, LaunchOptions};
 use tokio::net::TcpSocket;
 use volumes::MountGuard;
 
@@ -99,39 +99,6 @@ pub enum ReadySource {
     },
 }
 
-/// A file to inject into a container, with its content.
-#[derive(Clone, PartialEq, Eq)]
-pub struct InjectedFile {
-    /// Absolute path inside the container.
-    pub target: String,
-    /// Owner user ID.
-    pub uid: u32,
-    /// Owner group ID.
-    pub gid: u32,
-    /// Mode bits.
-    pub mode: u32,
-    /// The kind of file.
-    pub kind: FileKind,
-    /// File content.
-    pub content: Vec<u8>,
-}
-
-/// The kind of an injected file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileKind {
-    /// A name resolution file. The container may modify it, and it may be stored on the node's disk.
-    NameResolution,
-    /// A config or secret, stored only in memory.
-    Data,
-}
-
-impl std::fmt::Debug for InjectedFile {
-    /// Omits the content, which may be a secret.
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "InjectedFile({}, {} bytes)", self.target, self.content.len())
-    }
-}
-
 /// Everything needed to start a container.
 #[derive(Debug, Clone)]
 pub struct LaunchSpec {
@@ -151,8 +118,10 @@ pub struct LaunchSpec {
     pub network: LaunchNetwork,
     /// Mounts.
     pub mounts: Vec<ReadyMount>,
-    /// Name resolution, configs and secrets.
-    pub files: Vec<InjectedFile>,
+    /// The files for name resolution.
+    pub host_files: Vec<HostFile>,
+    /// Configs and secrets.
+    pub data_files: Vec<DataFile>,
     /// Optional launch settings.
     pub options: LaunchOptions,
 }
@@ -304,7 +273,7 @@ pub struct JoinedNetwork {
     /// Its hostname.
     pub hostname: String,
     /// Its name resolution files, if they are readable.
-    pub files: Option<Vec<InjectedFile>>,
+    pub files: Option<Vec<HostFile>>,
 }
 
 /// The standalone containers of the node, whose volumes and namespaces replicas can use.

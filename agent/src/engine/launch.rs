@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gantry_model::container::NetworkMode;
 use gantry_model::spec::{NamespaceMode, PortSpec};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_runtime::{LaunchOptions, NamespacePeers};
+use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
 use tokio::sync::Mutex;
 
@@ -20,8 +20,7 @@ use crate::container::attach::AttachRequest;
 use crate::container::files;
 use crate::drivers::dns::DNS_PORT;
 use crate::drivers::{
-    InjectedFile, LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, StartedContainer, VolumeOwner,
-    volumes,
+    LaunchFailure, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, StartedContainer, VolumeOwner, volumes,
 };
 use crate::host::blocking;
 
@@ -78,7 +77,8 @@ pub(super) async fn launch(
         hostname: attachment.hostname.clone(),
         network: attachment.network.clone(),
         mounts,
-        files: injected_files(context, &record, &attachment),
+        host_files: injected_files(context, &record, &attachment),
+        data_files: Vec::new(),
         options,
     };
     let runtime = context.runtime.as_ref();
@@ -124,7 +124,8 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
         hostname: record.id.to_string(),
         network: LaunchNetwork::Empty,
         mounts,
-        files: Vec::new(),
+        host_files: Vec::new(),
+        data_files: Vec::new(),
         options: LaunchOptions::default(),
     })
 }
@@ -219,7 +220,7 @@ async fn network(context: &EngineContext, record: &Record) -> Result<NetworkSetu
 
 /// Reads the current name resolution files of the container whose network is shared. Symlinks cannot escape that
 /// container's root.
-pub(super) fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<InjectedFile>> {
+pub(super) fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<HostFile>> {
     let pid = context.process_of(other).ok()?;
     let root = File::open(format!("/proc/{pid}/root")).ok()?;
     let read = |target: &str| {
@@ -236,7 +237,7 @@ pub(super) fn files_of_peer(context: &EngineContext, other: &str) -> Option<Vec<
         .collect()
 }
 
-fn injected_files(context: &EngineContext, record: &Record, setup: &NetworkSetup) -> Vec<InjectedFile> {
+fn injected_files(context: &EngineContext, record: &Record, setup: &NetworkSetup) -> Vec<HostFile> {
     let container = &record.spec.container;
     let hostname = setup.hostname.as_str();
     let attachment = setup.attachment.as_ref();

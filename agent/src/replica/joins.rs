@@ -12,7 +12,7 @@ use gantry_model::spec::{Container, Join, JoinKind, JoinSource, NamespaceMode};
 use gantry_model::{ApiError, DurationMs, Name};
 
 use crate::data_dir::Record;
-use crate::drivers::{FileKind, LaunchSpec, StandaloneContainers};
+use crate::drivers::{LaunchSpec, StandaloneContainers};
 use crate::host::blocking;
 use crate::node::context::Shared;
 
@@ -111,8 +111,7 @@ async fn add_namespace(
         launch.network = joined.network;
         launch.hostname = joined.hostname;
         if let Some(files) = joined.files {
-            launch.files.retain(|file| file.kind != FileKind::NameResolution);
-            launch.files.extend(files);
+            launch.host_files = files;
         }
         return Ok(());
     }

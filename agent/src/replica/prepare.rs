@@ -12,18 +12,16 @@ use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
 use gantry_model::spec::{Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, anonymous_prefix};
 use gantry_model::{DurationMs, Name};
-use gantry_runtime::LaunchOptions;
+use gantry_runtime::{HostFile, LaunchOptions};
 
 use super::error::PrepareError;
 use super::template::TemplateContext;
 use super::values::{Values, resolve_user};
 use super::volumes::{MountSteps, check_host_paths, prepare_shared};
 use super::{joins, project_files};
-use crate::container::files::{self, DataError, HostInfo};
+use crate::container::files::{self, HostInfo};
 use crate::data_dir::Record;
-use crate::drivers::{
-    InjectedFile, LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes,
-};
+use crate::drivers::{LaunchNetwork, LaunchSpec, ReadyImage, ReadyMount, ReadySource, VolumeOwner, volumes};
 use crate::host::blocking;
 use crate::host::capacity::host_name;
 use crate::host::resolv_conf::ResolvConf;
@@ -86,7 +84,8 @@ pub(super) async fn prepare_container(
     }
     let network = attach(shared, item).await?;
     let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(item));
-    let files = files(shared, item, &container, &node, &hostname)?;
+    let host_files = host_files(item, &container, &node, &hostname);
+    let data_files = files::data(&container, &shared.cluster_view.load().data)?;
     Ok(LaunchSpec {
         id,
         name,
@@ -96,7 +95,8 @@ pub(super) async fn prepare_container(
         hostname,
         network,
         mounts,
-        files,
+        host_files,
+        data_files,
         options: LaunchOptions {
             lease: shared.lease.plan(&item.spec),
             ..LaunchOptions::default()
@@ -509,13 +509,12 @@ async fn attach(shared: &Shared, item: &ReplicaAssignment) -> Result<LaunchNetwo
     })
 }
 
-fn files(
-    shared: &Shared,
+fn host_files(
     item: &ReplicaAssignment,
     container: &ContainerSpec,
     node: &NodeAssignment,
     hostname: &str,
-) -> Result<Vec<InjectedFile>, Failure> {
+) -> Vec<HostFile> {
     // The subdomain appears only in `/etc/hosts`, where `hostname -f` finds it.
     let mut container = Cow::Borrowed(container);
     if let Some(subdomain) = &item.spec.template.identity.subdomain {
@@ -528,19 +527,13 @@ fn files(
         gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
     };
     let resolv_conf = resolv_conf(item, container, host_info.gateway).to_string();
-    let mut files = match item.spec.host_network {
+    match item.spec.host_network {
         true => {
             let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
             files::resolution_of_node(container, hostname, &hosts, resolv_conf)
         }
         false => files::resolution(container, host_info, resolv_conf),
-    };
-    let data = files::data(container, &shared.cluster_view.load().data).map_err(|error| Failure {
-        reason: error.to_string(),
-        retryable: matches!(error, DataError::NotReceived { .. }),
-    })?;
-    files.extend(data);
-    Ok(files)
+    }
 }
 
 fn resolv_conf(item: &ReplicaAssignment, container: &ContainerSpec, gateway: Ipv4Addr) -> ResolvConf {

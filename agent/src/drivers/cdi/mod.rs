@@ -196,7 +196,6 @@ impl Edits {
             read_only: mount.options.iter().any(|option| option == "ro"),
             kind: ResolvedMountKind::Bind {
                 source: PathBuf::from(&mount.host_path),
-                create_host_path: false,
                 propagation: Propagation::default(),
             },
         }));

@@ -4,8 +4,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use gantry_model::ByteSize;
-use gantry_model::spec::{ContainerSpec, DeviceSpec, HealthCheck, Propagation, Resources};
-use gantry_shim::plan::{HooksPlan, LeasePlan, MountPlan};
+use gantry_model::spec::{ContainerSpec, DeviceSpec, Propagation, Resources};
+use gantry_shim::plan::{HooksPlan, LeasePlan};
+
+/// The first lines of `/etc/hosts`, as Docker writes them (libnetwork, etchosts.go).
+pub const LOOPBACK_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\n\
+    ff00::\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 
 /// A container to launch.
 #[derive(Debug, Clone)]
@@ -96,12 +100,6 @@ pub struct ImageDefaults {
     pub user: String,
     /// The working directory, empty for `/`.
     pub working_dir: String,
-    /// The stop signal.
-    pub stop_signal: Option<String>,
-    /// The health check.
-    pub healthcheck: Option<HealthCheck>,
-    /// Targets of anonymous volumes.
-    pub volumes: Vec<String>,
 }
 
 /// The network namespace of a container.
@@ -131,10 +129,8 @@ pub struct ResolvedMount {
 pub enum ResolvedMountKind {
     /// A host path.
     Bind {
-        /// Absolute path.
+        /// Absolute path; must exist.
         source: PathBuf,
-        /// Whether to create a directory if the path is missing.
-        create_host_path: bool,
         /// The mount propagation mode.
         propagation: Propagation,
     },
@@ -153,8 +149,6 @@ pub enum ResolvedMountKind {
         /// memory and mode 1777.
         options: Vec<String>,
     },
-    /// A ready-made mount plan, used with this mount's target.
-    Plan(Box<MountPlan>),
 }
 
 /// A file provided by the node, bind-mounted read-write over the image's.
@@ -170,10 +164,7 @@ impl HostFile {
     /// Builds `/etc/hosts` with the standard loopback entries, the container's addresses and extra hosts.
     #[must_use]
     pub fn hosts(hostname: &str, addresses: &[IpAddr], extra: &[(String, IpAddr)]) -> Self {
-        let mut text = String::from(
-            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\
-             ff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
-        );
+        let mut text = LOOPBACK_HOSTS.to_string();
         for (name, address) in extra {
             text.push_str(&format!("{address}\t{name}\n"));
         }

@@ -43,8 +43,8 @@ pub use gantry_shim::plan::{self, LaunchPlan};
 pub use gantry_shim::{Failure, LeaseRecord, since_boot_ms};
 pub use handle::{Handle, State};
 pub use input::{
-    DataFile, HostFile, ImageDefaults, LaunchInput, LaunchOptions, LogSettings, NamespacePeers, Network, ResolvedMount,
-    ResolvedMountKind, UserIds,
+    DataFile, HostFile, ImageDefaults, LOOPBACK_HOSTS, LaunchInput, LaunchOptions, LogSettings, NamespacePeers,
+    Network, ResolvedMount, ResolvedMountKind, UserIds,
 };
 pub use launch::{Launched, PassedFds, SPARE_SHIM_ARG, Shim, exec_shimless, launch, run_hooks};
 pub use live::AttachedStreams;

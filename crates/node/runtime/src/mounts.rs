@@ -37,12 +37,8 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
     check_target(&mount.target)?;
     let read_only = if mount.read_only { READ_ONLY } else { 0 };
     let mut plan = match &mount.kind {
-        ResolvedMountKind::Bind {
-            source,
-            create_host_path,
-            propagation,
-        } => {
-            require_source(source, *create_host_path)?;
+        ResolvedMountKind::Bind { source, propagation } => {
+            require_source(source)?;
             bind(source, &mount.target, propagation_mode(*propagation))
         }
         ResolvedMountKind::Volume {
@@ -50,7 +46,7 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
             subpath,
             copy_up,
         } => {
-            require_source(source, false)?;
+            require_source(source)?;
             MountPlan {
                 source: MountSource::Bind {
                     path: source.clone(),
@@ -63,10 +59,6 @@ pub(crate) fn plan(mount: &ResolvedMount) -> Result<MountPlan, LaunchError> {
             }
         }
         ResolvedMountKind::Tmpfs { options } => tmpfs(&mount.target, options.iter().map(String::as_str)),
-        ResolvedMountKind::Plan(plan) => MountPlan {
-            target: mount.target.clone(),
-            ..plan.as_ref().clone()
-        },
     };
     // Also applies to submounts of a bind, as in Docker since Engine 25.
     plan.recursive_attributes.set |= read_only;
@@ -135,16 +127,9 @@ fn check_target(target: &Path) -> Result<(), LaunchError> {
     Err(LaunchError::Invalid(error))
 }
 
-fn require_source(source: &Path, create: bool) -> Result<(), LaunchError> {
+fn require_source(source: &Path) -> Result<(), LaunchError> {
     if source.exists() {
         return Ok(());
-    }
-    if create {
-        return fs::create_dir_all(source).map_err(|error| LaunchError::Io {
-            action: "create bind source",
-            path: source.to_path_buf(),
-            source: error,
-        });
     }
     let error = ApiError::new(
         ErrorCode::Invalid,

@@ -173,7 +173,7 @@ fn image(run: &Run, prepared: &PreparedMounts<'_>) -> ImageDefaults {
         env: env.chain(prepared.variables.iter().cloned()).collect(),
         user: run.user.clone(),
         working_dir: run.working_dir.clone(),
-        ..ImageDefaults::default()
+        entrypoint: Vec::new(),
     }
 }
 

@@ -92,7 +92,6 @@ impl<'a> PreparedMounts<'a> {
             read_only,
             kind: ResolvedMountKind::Bind {
                 source,
-                create_host_path: false,
                 propagation: Propagation::Private,
             },
         });

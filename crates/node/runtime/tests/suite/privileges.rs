@@ -89,7 +89,6 @@ fn system_calls_are_filtered() {
         read_only: true,
         kind: ResolvedMountKind::Bind {
             source: PathBuf::from("/"),
-            create_host_path: false,
             propagation: Propagation::Rprivate,
         },
     });

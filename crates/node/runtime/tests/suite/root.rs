@@ -14,7 +14,6 @@ use crate::support::{Lab, can_run, eventually};
 fn bind(source: PathBuf, target: &str, read_only: bool) -> ResolvedMount {
     let kind = ResolvedMountKind::Bind {
         source,
-        create_host_path: false,
         propagation: Propagation::Rprivate,
     };
     ResolvedMount {
@@ -358,7 +357,6 @@ fn host_mounts_propagate_only_on_request() {
         read_only: false,
         kind: ResolvedMountKind::Bind {
             source: shared.0.clone(),
-            create_host_path: false,
             propagation,
         },
     };

@@ -95,7 +95,6 @@ fn user_namespace_alone_protects_the_host() {
         read_only: false,
         kind: ResolvedMountKind::Bind {
             source: host.clone(),
-            create_host_path: false,
             propagation: Propagation::Rprivate,
         },
     };
@@ -165,7 +164,6 @@ fn mounts_and_files_have_container_ids() {
             "/bind",
             ResolvedMountKind::Bind {
                 source: bind.clone(),
-                create_host_path: false,
                 propagation: Propagation::Rprivate,
             },
         ),

@@ -11,7 +11,7 @@ use gantry_model::object::Role;
 use gantry_model::resource::{API_GROUP, AccessTokenSpec, Kind};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_pki::{AccessSecret, CertificateAuthority, Token};
-use gantry_proto::api;
+use gantry_proto::{Convert, api};
 use gantry_state::State;
 
 use super::messages::{invalid_page_token, page_size};
@@ -227,7 +227,8 @@ fn select_records(
             && record.at.millis() >= request.since_ms
             && (request.namespace.is_empty() || record.namespace == request.namespace)
             && (request.user.is_empty() || record.user == request.user)
-            && (outcome == api::AuditOutcome::Unspecified || outcome == api::AuditOutcome::from(record.outcome))
+            && (outcome == api::AuditOutcome::Unspecified
+                || request.outcome == Convert::<i32>::to_proto(&record.outcome))
             && matches(&[
                 &record.user,
                 &record.source,
@@ -239,7 +240,7 @@ fn select_records(
             ])
     });
     let page = selected.by_ref().take(page_size(request.page_size));
-    let records: Vec<api::AuditRecord> = page.map(|record| AuditRecord::clone(record).into()).collect();
+    let records: Vec<api::AuditRecord> = page.map(AuditRecord::to_proto).collect();
     let next_page_token = match (records.last(), selected.next()) {
         (Some(last), Some(_)) => last.sequence.to_string(),
         _ => String::new(),

@@ -37,12 +37,33 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(out.join("descriptors.bin"), embedded.encode_to_vec())?;
     std::fs::write(out.join("method_paths.rs"), format!("&{paths:?}"))?;
 
+    std::fs::write(out.join("message_fields.rs"), message_fields(&descriptors))?;
+
     let builder = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
         .skip_debug([".gantry.api.v1.Secret", ".gantry.internal.v1.RepositoryCredentials"]);
     builder.compile_fds(with_lazy_fields_as_bytes(descriptors))?;
     Ok(())
+}
+
+/// Returns a macro that calls `message!` with the fields of a top-level message. The model names a field without its unit.
+fn message_fields(descriptors: &FileDescriptorSet) -> String {
+    let field = |name: &str| match name.rsplit_once('_') {
+        Some((stem, "ms" | "bytes" | "millis")) => format!("{stem} as {name}"),
+        Some(_) | None => name.to_string(),
+    };
+    let mut rules = Vec::new();
+    for file in &descriptors.file {
+        let package = file.package().split('.').nth(1).unwrap_or_default();
+        for message in &file.message_type {
+            let name = message.name();
+            let fields: Vec<String> = message.field.iter().map(|wire| field(wire.name())).collect();
+            let call = format!("message! {{ $model => {package}::{name} {{ {} }} }}", fields.join(", "));
+            rules.push(format!("    ({package} {name} $model:ty) => {{ {call} }};\n"));
+        }
+    }
+    format!("macro_rules! message_with_all_fields {{\n{}}}\n", rules.concat())
 }
 
 /// Gives the `lazy` fields of top-level messages the type `bytes`, which has the same encoding, because prost ignores that option.

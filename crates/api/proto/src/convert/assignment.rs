@@ -13,54 +13,43 @@ oneof! { assignment::AssignmentKey => internal::AssignmentKey, kind: internal::a
     Node, Replica(replica), Frontend(frontend), Peer(peer), Data(data),
 } }
 
-message! { assignment::NodeAssignment => internal::NodeAssignment {
-    id, name, subnet, replica_pools, service_pools, encryption, key_epoch, labels, attached, user_defined, internal,
-    static_addresses, refused_addresses, volume_moves, recovery as recovery_ms, unverified_volumes, allowed_addresses,
-} }
+message! { assignment::NodeAssignment => internal::NodeAssignment }
 
-message! { KeyEpoch => internal::KeyEpoch { number, is_settled } }
+message! { KeyEpoch => internal::KeyEpoch }
 
-message! { assignment::PeerAssignment => internal::PeerAssignment {
-    id, name, subnet, address, port, tunnel_key, second_tunnel_key, zone, attached, runs_ingress, has_kernel_wireguard,
-} }
+message! { assignment::PeerAssignment => internal::PeerAssignment }
 
 list!(assignment::PeerAssignment => internal::PeerList);
 
 oneof! { object::Slot => internal::Slot, kind: internal::slot::Kind { Index(index), Node(node) } }
 
-message! { assignment::FrontendAssignment => internal::FrontendAssignment {
-    id, namespace, name, endpoint_mode, balance, networks, ports, endpoints, members, ingress, vip_ports,
-    has_selector, hosts, one_off_of, target_overrides, external_name, policies, node_access,
-} }
+message! { assignment::FrontendAssignment => internal::FrontendAssignment }
 
-message! { assignment::NodeAccess => internal::NodeAccess { published_targets, is_routed, allows_link_local, loopback_ports } }
+message! { assignment::NodeAccess => internal::NodeAccess }
 
-message! { assignment::TargetOverride => internal::TargetOverride { replica, protocol, name, port } }
+message! { assignment::TargetOverride => internal::TargetOverride }
 
-message! { assignment::ReplicaPolicy => internal::ReplicaPolicy { addresses, ingress, egress } }
+message! { assignment::ReplicaPolicy => internal::ReplicaPolicy }
 
-message! { assignment::ReplicaHost => internal::ReplicaHost { replica, address, slot, hostname } }
+message! { assignment::ReplicaHost => internal::ReplicaHost }
 
-message! { assignment::Endpoint => internal::Endpoint { replica, node, address, slot, earlier_ports } }
+message! { assignment::Endpoint => internal::Endpoint }
 
 list!(Ipv4Addr => internal::AddressList);
 
-message! { assignment::FrontendIngress => internal::FrontendIngress { rules, split, is_counted, challenges, earlier } }
+message! { assignment::FrontendIngress => internal::FrontendIngress }
 
-message! { assignment::TrafficSplit => internal::TrafficSplit { percent, replicas } }
+message! { assignment::TrafficSplit => internal::TrafficSplit }
 
-message! { assignment::FrontendDelta => internal::FrontendDelta { id, endpoints, members, hosts } }
+message! { assignment::FrontendDelta => internal::FrontendDelta }
 
-message! { assignment::ListDelta<assignment::ReplicaHost> => internal::ReplicaHostDelta { removed, added } }
+message! { assignment::ListDelta<assignment::ReplicaHost> => internal::ReplicaHostDelta }
 
-message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta { removed, added } }
+message! { assignment::ListDelta<assignment::Endpoint> => internal::EndpointDelta }
 
-message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta { removed, added } }
+message! { assignment::ListDelta<Ipv4Addr> => internal::AddressDelta }
 
-message! { assignment::PodAssignment => internal::PodAssignment {
-    host_ip, node_cpu as node_cpu_millis, node_memory as node_memory_bytes, node_disk as node_disk_bytes, ca_certificate,
-    labels, annotations,
-} }
+message! { assignment::PodAssignment => internal::PodAssignment }
 
 /// Not declared with `message!`, because the name may be longer than others.
 impl Convert<internal::DataRecord> for object::DataRecord {
@@ -95,9 +84,9 @@ nested!(object::DataRecord => internal::DataRecord);
 
 enumeration! { spec::DataKind => internal::DataKind { Config, Secret } }
 
-message! { object::RevocationList => internal::RevocationList { revision, entries } }
+message! { object::RevocationList => internal::RevocationList }
 
-message! { object::Revocation => internal::Revocation { revision, expires_at as expires_at_ms } }
+message! { object::Revocation => internal::Revocation }
 
 impl Convert<internal::PreviousRoute> for assignment::PreviousRoute {
     fn to_proto(&self) -> internal::PreviousRoute {

@@ -8,19 +8,15 @@ message! { build::BuildRequest => api::BuildRequest {
     spec, dockerfile, dockerfile_name, tags, annotations, source_date_epoch, contexts, push, output, registry_auth,
 } except { is_local: false } }
 
-message! { spec::BuildSpec => api::BuildSpec {
-    context, dockerfile, dockerfile_inline, target, args, labels, tags, platforms, network, pull, no_cache,
-    no_cache_filter, cache_from, cache_to, additional_contexts, secrets, ssh, extra_hosts, shm_size as shm_size_bytes,
-    ulimits, privileged, host_network, provenance,
-} }
+message! { spec::BuildSpec => api::BuildSpec }
 
 enumeration! { build::BuildOutputKind => api::BuildOutputKind { Image, Tar, Oci, Docker, Discard } default Image }
 
-message! { spec::BuildSecret => api::BuildSecret { id, file, environment } }
+message! { spec::BuildSecret => api::BuildSecret }
 
 enumeration! { spec::Provenance => api::Provenance { None, Min, Max } default None }
 
-message! { build::ContextEntry => api::ContextEntry { path, mode, uid, gid, mtime_ns, inode, kind } }
+message! { build::ContextEntry => api::ContextEntry }
 
 oneof! { build::ContextEntryKind => api::ContextEntryKind, kind: api::context_entry_kind::Kind {
     Dir,

@@ -5,9 +5,9 @@ use gantry_model::spec::{self, DataKind};
 use super::{Convert, DecodeError};
 use crate::api;
 
-message! { spec::EnvFrom => api::EnvFrom { source, prefix } }
+message! { spec::EnvFrom => api::EnvFrom }
 
-message! { spec::EnvVar => api::EnvVar { name, value } }
+message! { spec::EnvVar => api::EnvVar }
 
 oneof! { spec::EnvValue => api::EnvValue, kind: api::env_value::Kind { Text(text), Unset, Source(source) } default Self::Unset }
 
@@ -25,15 +25,15 @@ oneof! { spec::PodField => api::PodField, kind: api::pod_field::Kind {
     Annotation { key, initial } in api::AnnotationField, Annotations { initial } in api::AnnotationsField,
 } }
 
-message! { spec::Projection => api::Projection { files } }
+message! { spec::Projection => api::Projection }
 
-message! { spec::ProjectedFile => api::ProjectedFile { path, mode, source } }
+message! { spec::ProjectedFile => api::ProjectedFile }
 
 oneof! { spec::FileSource => api::FileSource, kind: api::file_source::Kind {
     AllKeys(all_keys), Key { source, key } in api::DataKeyReference, Field(field), Token(token), CaCertificate,
 } }
 
-message! { spec::TokenProjection => api::TokenProjection { audience, lifetime as lifetime_ms } }
+message! { spec::TokenProjection => api::TokenProjection }
 
 impl Convert<Vec<api::EnvVar>> for spec::Environment {
     fn to_proto(&self) -> Vec<api::EnvVar> {

@@ -1,7 +1,7 @@
 //! Conversions between messages and model types, which are also the stored format.
 //!
-//! Most conversions are declared with [`message!`], [`enumeration!`] and [`oneof!`]. They list every field or variant of both
-//! types, so adding one to either side does not compile until it is converted. `values.rs` converts scalars and collections.
+//! Most conversions are declared with [`message!`], [`enumeration!`] and [`oneof!`]. They cover every field or variant of both
+//! types, so adding one to only one side does not compile. `values.rs` converts scalars and collections.
 //!
 //! **Invariant:** an unknown enum value or a number out of range is an error, never a default.
 //! Out of scope: rules beyond the syntax of single values (`gantry_model::validate`).

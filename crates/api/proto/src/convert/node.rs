@@ -14,21 +14,15 @@ enumeration! { object::Availability => api::Availability { Active, Pause, Drain 
 
 enumeration! { object::NodeStatus => api::NodeStatus { Ready, Down } }
 
-message! { object::NodeFacts => api::NodeFacts {
-    os, arch, kernel, version, cluster_versions, cpu as cpu_millis, memory as memory_bytes, generic, devices, labels,
-    volume_backups as volume_backups_ms, runs_server, instance, refused_networks, tunnel_key, second_tunnel_key, tunnel_renewed_in, attached,
-    volumes as volumes_ms, conditions, ingress, listen_port, fences, refused_addresses,
-    volume_sizes as volume_sizes_bytes, volume_moves, copies, reclaimed_copies, unverified_copies, is_outdated,
-    has_kernel_wireguard, routed_networks,
-} }
+message! { object::NodeFacts => api::NodeFacts }
 
-message! { container::AttachedContainer => api::AttachedContainer { name, aliases, network, address, static_address } }
+message! { container::AttachedContainer => api::AttachedContainer }
 
 oneof! { object::NodeCondition => api::NodeCondition, kind: api::node_condition::Kind {
     DiskPressure, MemoryPressure, PidPressure, NetworkUnavailable, PortInUse(port_in_use),
 } }
 
-message! { object::PortConflict => api::PortConflict { service, port, protocol, address } }
+message! { object::PortConflict => api::PortConflict }
 
 impl Convert<bytes::Bytes> for TunnelKey {
     fn to_proto(&self) -> bytes::Bytes {

@@ -14,12 +14,12 @@ use super::{Convert, DecodeError, field};
 use crate::api;
 
 message! { DataObject => api::Config { data } except { data_type: String::new(), version: None } }
-message! { ClusterNetwork => api::ClusterNetwork { internal, subnet, status } }
-message! { NetworkStatus => api::NetworkStatus { user_defined, attachable, ipv6, services, containers } }
-message! { ClusterVolume => api::ClusterVolume { name_on_node, status } }
-message! { VolumeStatus => api::VolumeStatus { node, service, pinned, used, lost } }
-message! { GenericObject => api::GenericObject { generic_type, body } }
-message! { GenericType => api::GenericType { group, kind } }
+message! { ClusterNetwork => api::ClusterNetwork }
+message! { NetworkStatus => api::NetworkStatus }
+message! { ClusterVolume => api::ClusterVolume }
+message! { VolumeStatus => api::VolumeStatus }
+message! { GenericObject => api::GenericObject }
+message! { GenericType => api::GenericType }
 
 /// The message of a service has only the generation. The rest is in the metadata of its resource.
 impl Convert<u64> for RecordMeta {

@@ -39,8 +39,8 @@ impl Convert<api::Event> for Event {
     }
 }
 
-message! { ObjectRef => api::ObjectReference { kind, namespace, name, replica } }
-message! { ReplicaRef => api::ReplicaReference { slot, id } }
+message! { ObjectRef => api::ObjectReference }
+message! { ReplicaRef => api::ReplicaReference }
 
 impl Convert<String> for ObjectKind {
     fn to_proto(&self) -> String {
@@ -52,19 +52,14 @@ impl Convert<String> for ObjectKind {
     }
 }
 
-message! { ImageRecord => api::ImageRecord {
-    digest, config_digest, size as size_bytes, platform, created_at as created_at_ms, nodes, pinned_on,
-    removing_since as removing_since_ms, manifest,
-} }
-message! { ManifestMetadata => api::ManifestMetadata {
-    media_type, size as size_bytes, kind, blobs, volumes, manifests, subject, artifact_type,
-} }
+message! { ImageRecord => api::ImageRecord }
+message! { ManifestMetadata => api::ManifestMetadata }
 enumeration! { ManifestKind => api::ManifestKind { Image, Index, Artifact } default Image }
-message! { BlobRef => api::BlobRef { digest, size as size_bytes } }
-message! { TagRecord => api::TagRecord { reference, digest, updated_at as updated_at_ms } }
+message! { BlobRef => api::BlobRef }
+message! { TagRecord => api::TagRecord }
 
 enumeration! { Role => api::MemberRole { Server, Agent, Admin, User } }
-message! { UserRef => api::UserRef { name, uid } }
+message! { UserRef => api::UserRef }
 message! { TokenRecord => api::TokenRecord {
     id, role, created_at as created_at_ms, expires_at as expires_at_ms, user, single_use, used_by,
 } except { secret_sha256: String::new(), retry_sha256: None } }
@@ -77,13 +72,7 @@ message! { RegistryToken => api::RegistryToken {
     id, name, actions, repositories, created_at as created_at_ms, expires_at as expires_at_ms,
 } except { secret_sha256: String::new() } }
 
-message! { ClusterConfig => api::ClusterConfig {
-    version, replica_pools, node_prefix, service_pools, heartbeat as heartbeat_ms, lease as lease_ms,
-    max_token_ttl as max_token_ttl_ms,
-    certificate_lifetime as certificate_lifetime_ms, placement, rebalance, image_copies, ingress_nodes, encryption,
-    tunnel_key_lifetime as tunnel_key_lifetime_ms, election_timeout as election_timeout_ms, previous_lease as previous_lease_ms,
-    allowed_addresses,
-} }
+message! { ClusterConfig => api::ClusterConfig }
 enumeration! { IngressNodes => api::IngressNodes { Auto, All, Labeled } }
 enumeration! { Encryption => api::Encryption { Auto, CrossSubnet, Always, Never } }
 

@@ -12,10 +12,31 @@ use gantry_model::resource::{
     AccessTokenSpec, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota, Resource,
     RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, Name, Timestamp, Uid};
+use gantry_model::{ApiError, ErrorCode, Name, Timestamp, Uid};
 
-use super::{Convert, field};
+use super::{Convert, DecodeError, field};
 use crate::api;
+
+enumeration! { AuditOutcome => api::AuditOutcome { Allowed, Failed, Denied } }
+enumeration! { PodSecurityLevel => api::PodSecurityLevel { Privileged, Baseline, Restricted } }
+
+message! { AuditRecord => api::AuditRecord }
+message! { NamespaceSpec => api::Namespace }
+message! { Quota => api::Quota }
+message! { RoleSpec => api::Role }
+message! { Rule => api::Rule }
+message! { UserSpec => api::User }
+
+/// A namespace without a level of its own has the cluster's.
+impl Convert<i32> for Option<PodSecurityLevel> {
+    fn to_proto(&self) -> i32 {
+        self.as_ref().map_or(0, Convert::<i32>::to_proto)
+    }
+
+    fn from_proto(number: i32) -> Result<Self, DecodeError> {
+        (number != 0).then(|| PodSecurityLevel::from_proto(number)).transpose()
+    }
+}
 
 impl api::Resource {
     /// Encodes a resource with its version, which is 0 if it is not stored or an update is unconditional.
@@ -72,62 +93,6 @@ impl TryFrom<api::Kind> for Kind {
     fn try_from(kind: api::Kind) -> Result<Self, ApiError> {
         let known = Self::ALL.into_iter().find(|known| api::Kind::from(*known) == kind);
         known.ok_or_else(|| invalid("kind", "is missing or unknown"))
-    }
-}
-
-impl From<AuditOutcome> for api::AuditOutcome {
-    fn from(outcome: AuditOutcome) -> Self {
-        match outcome {
-            AuditOutcome::Allowed => Self::Allowed,
-            AuditOutcome::Failed => Self::Failed,
-            AuditOutcome::Denied => Self::Denied,
-        }
-    }
-}
-
-impl From<AuditRecord> for api::AuditRecord {
-    fn from(record: AuditRecord) -> Self {
-        Self {
-            sequence: record.sequence,
-            at_ms: record.at.0,
-            user: record.user,
-            credential: record.credential,
-            source: record.source,
-            method: record.method,
-            verb: record.verb,
-            resource: record.resource,
-            namespace: record.namespace,
-            name: record.name,
-            outcome: api::AuditOutcome::from(record.outcome).into(),
-            suppressed: record.suppressed,
-        }
-    }
-}
-
-impl TryFrom<api::AuditRecord> for AuditRecord {
-    type Error = ApiError;
-
-    fn try_from(message: api::AuditRecord) -> Result<Self, ApiError> {
-        let outcome = match message.outcome() {
-            api::AuditOutcome::Allowed => AuditOutcome::Allowed,
-            api::AuditOutcome::Failed => AuditOutcome::Failed,
-            api::AuditOutcome::Denied => AuditOutcome::Denied,
-            api::AuditOutcome::Unspecified => return Err(invalid("outcome", "is missing or unknown")),
-        };
-        Ok(Self {
-            sequence: message.sequence,
-            at: Timestamp(message.at_ms),
-            user: message.user,
-            credential: message.credential,
-            source: message.source,
-            method: message.method,
-            verb: message.verb,
-            resource: message.resource,
-            namespace: message.namespace,
-            name: message.name,
-            outcome,
-            suppressed: message.suppressed,
-        })
     }
 }
 
@@ -207,24 +172,14 @@ fn long_name(field: &str, text: &str) -> Result<Name, ApiError> {
 
 fn encode_spec(spec: &Spec) -> api::resource::Spec {
     match spec {
-        Spec::Namespace(namespace) => api::resource::Spec::Namespace(encode_namespace(namespace)),
-        Spec::User(user) => api::resource::Spec::User(api::User {
-            groups: user.groups.iter().map(Name::to_string).collect(),
-        }),
+        Spec::Namespace(namespace) => api::resource::Spec::Namespace(Convert::to_proto(namespace)),
+        Spec::User(user) => api::resource::Spec::User(Convert::to_proto(user)),
         Spec::AccessToken(token) => api::resource::Spec::AccessToken(api::AccessToken {
             user: token.user.name.to_string(),
             user_uid: token.user.uid.to_string(),
             expires_at_ms: token.expires_at.0,
         }),
-        Spec::Role(role) => {
-            let rules = role.rules.iter().cloned().map(|rule| api::Rule {
-                api_groups: rule.api_groups,
-                resources: rule.resources,
-                verbs: rule.verbs,
-                resource_names: rule.resource_names,
-            });
-            api::resource::Spec::Role(api::Role { rules: rules.collect() })
-        }
+        Spec::Role(role) => api::resource::Spec::Role(Convert::to_proto(role)),
         Spec::RoleBinding(binding) => api::resource::Spec::RoleBinding(encode_binding(binding)),
         Spec::Config(config) => api::resource::Spec::Config(Convert::to_proto(config)),
         Spec::Secret(secret) => api::resource::Spec::Secret(Convert::to_proto(secret)),
@@ -238,12 +193,8 @@ fn encode_spec(spec: &Spec) -> api::resource::Spec {
 
 fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
     Ok(match message {
-        api::resource::Spec::Namespace(namespace) => Spec::Namespace(decode_namespace(namespace)?),
-        api::resource::Spec::User(user) => {
-            let groups = user.groups.iter().map(|group| parse::<Name>("user.groups", group));
-            let groups = groups.collect::<Result<Vec<Name>, ApiError>>()?;
-            Spec::User(UserSpec { groups })
-        }
+        api::resource::Spec::Namespace(namespace) => Spec::Namespace(field("namespace", namespace)?),
+        api::resource::Spec::User(user) => Spec::User(field("user", user)?),
         api::resource::Spec::AccessToken(token) => Spec::AccessToken(AccessTokenSpec {
             user: UserRef {
                 name: parse("access_token.user", &token.user)?,
@@ -253,15 +204,7 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
             expires_at: Timestamp(token.expires_at_ms),
             logouts: Default::default(),
         }),
-        api::resource::Spec::Role(role) => {
-            let rules = role.rules.into_iter().map(|rule| Rule {
-                api_groups: rule.api_groups,
-                resources: rule.resources,
-                verbs: rule.verbs,
-                resource_names: rule.resource_names,
-            });
-            Spec::Role(RoleSpec { rules: rules.collect() })
-        }
+        api::resource::Spec::Role(role) => Spec::Role(field("role", role)?),
         api::resource::Spec::RoleBinding(binding) => Spec::RoleBinding(decode_binding(binding)?),
         api::resource::Spec::Service(_)
         | api::resource::Spec::Replica(_)
@@ -274,46 +217,6 @@ fn decode_spec(message: api::resource::Spec) -> Result<Spec, ApiError> {
         api::resource::Spec::Generic(generic) => Spec::Generic(field("generic", generic)?),
         api::resource::Spec::Frontend(frontend) => Spec::Frontend(Box::new(field("frontend", frontend)?)),
         api::resource::Spec::Route(route) => Spec::Route(Box::new(field("route", route)?)),
-    })
-}
-
-fn encode_namespace(namespace: &NamespaceSpec) -> api::Namespace {
-    let level = match namespace.pod_security {
-        None => api::PodSecurityLevel::Unspecified,
-        Some(PodSecurityLevel::Privileged) => api::PodSecurityLevel::Privileged,
-        Some(PodSecurityLevel::Baseline) => api::PodSecurityLevel::Baseline,
-        Some(PodSecurityLevel::Restricted) => api::PodSecurityLevel::Restricted,
-    };
-    api::Namespace {
-        allows_link_local: namespace.allows_link_local,
-        pod_security: level.into(),
-        quota: Some(api::Quota {
-            services: namespace.quota.services,
-            replicas: namespace.quota.replicas,
-            cpu_millis: namespace.quota.cpu.map(|cpu| cpu.0),
-            memory_bytes: namespace.quota.memory.map(|memory| memory.0),
-        }),
-    }
-}
-
-fn decode_namespace(message: api::Namespace) -> Result<NamespaceSpec, ApiError> {
-    let pod_security = match api::PodSecurityLevel::try_from(message.pod_security) {
-        Ok(api::PodSecurityLevel::Unspecified) => None,
-        Ok(api::PodSecurityLevel::Privileged) => Some(PodSecurityLevel::Privileged),
-        Ok(api::PodSecurityLevel::Baseline) => Some(PodSecurityLevel::Baseline),
-        Ok(api::PodSecurityLevel::Restricted) => Some(PodSecurityLevel::Restricted),
-        Err(error) => return Err(invalid("namespace.pod_security", error)),
-    };
-    let quota = message.quota.unwrap_or_default();
-    Ok(NamespaceSpec {
-        allows_link_local: message.allows_link_local,
-        pod_security,
-        quota: Quota {
-            services: quota.services,
-            replicas: quota.replicas,
-            cpu: quota.cpu_millis.map(MilliCpu),
-            memory: quota.memory_bytes.map(ByteSize),
-        },
     })
 }
 
@@ -369,6 +272,8 @@ fn invalid(field: &str, reason: impl Display) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::MilliCpu;
+
     use super::*;
 
     fn name(text: &str) -> Name {
@@ -429,7 +334,7 @@ mod tests {
     #[test]
     fn an_unknown_security_level_is_rejected() {
         assert!(
-            decode_namespace(api::Namespace {
+            NamespaceSpec::from_proto(api::Namespace {
                 pod_security: 9,
                 ..api::Namespace::default()
             })

@@ -5,18 +5,9 @@ use gantry_model::{ByteSize, MilliCpu, Name, spec};
 use super::{Convert, DecodeError};
 use crate::api;
 
-message! { spec::ServiceSpec => api::ServiceSpec {
-    mode, template, image_pull, placement, restart, update, rollback, endpoint_mode, balance, ports, expose, external_volumes,
-    networks, host_network, policy, depends_on, labels, restart_generation, revisions_kept, job, cron, autoscale,
-    stateful, ingress, volume_policies, behavior, source,
-} }
+message! { spec::ServiceSpec => api::ServiceSpec }
 
-message! { spec::Behavior => api::Behavior {
-    outside_project, pod_network_member, claimed_volumes, temporary_anonymous_volumes,
-    unique_slots, evicts_pinned_replicas, zero_surge_stops_first, scale_in_waits_for_readiness,
-    retries_rejected_pulls, retries_starts_in_place, sidecars_stop_in_turn, interruptions_count_as_failures,
-    resume_restarts_deadline, ended_job_releases_quota,
-} }
+message! { spec::Behavior => api::Behavior }
 
 oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {
     Replicated { replicas } in api::mode::Replicated,
@@ -25,16 +16,13 @@ oneof! { spec::Mode => api::Mode, kind: api::mode::Kind {
     GlobalJob,
 } default Self::default() }
 
-message! { spec::Placement => api::Placement {
-    constraints, preferences, max_replicas_per_node, strategy, rebalance, affinities, service_affinity, tolerations,
-    priority, volumes, image_volumes, max_unavailable, alternatives, label_affinity, shared_budgets,
-} }
+message! { spec::Placement => api::Placement }
 
-message! { spec::SharedBudget => api::SharedBudget { name, selector, min_available, max_unavailable } }
+message! { spec::SharedBudget => api::SharedBudget }
 
-message! { spec::ConstraintSet => api::ConstraintSet { constraints } }
+message! { spec::ConstraintSet => api::ConstraintSet }
 
-message! { spec::LabelAffinity => api::LabelAffinity { selector, within, rule } }
+message! { spec::LabelAffinity => api::LabelAffinity }
 
 message! { spec::UpdateConfig => api::UpdateConfig {
     parallelism = Self::default().parallelism,
@@ -49,25 +37,23 @@ message! { spec::UpdateConfig => api::UpdateConfig {
     strategy, limits,
 } }
 
-message! { spec::RolloutLimits => api::RolloutLimits { replacement, max_surge, max_unavailable, partition } }
+message! { spec::RolloutLimits => api::RolloutLimits }
 
 enumeration! { spec::Replacement => api::Replacement { Rolling, Recreate, OnDelete } default Rolling }
 
 enumeration! { spec::EndpointMode => api::EndpointMode { Vip, Dnsrr, None } default Vip }
 
-message! { spec::Balance => api::Balance { sticky, near, near_zone } }
+message! { spec::Balance => api::Balance }
 
-message! { spec::NetworkAttachment => api::NetworkAttachment {
-    aliases, links, network, internal, ipv6, attachable, ipv4_address, subnet, ipv6_address, policy,
-} }
+message! { spec::NetworkAttachment => api::NetworkAttachment }
 
-message! { spec::PolicyRule => api::PolicyRule { from, ports } }
+message! { spec::PolicyRule => api::PolicyRule }
 
 message! { spec::Dependency => api::Dependency { condition, restart, required = true } }
 
-message! { spec::JobSpec => api::JobSpec { backoff_limit, deadline as deadline_ms, ttl as ttl_ms, one_off } }
+message! { spec::JobSpec => api::JobSpec }
 
-message! { spec::OneOff => api::OneOff { service, attached } }
+message! { spec::OneOff => api::OneOff }
 
 message! { spec::CronSpec => api::CronSpec {
     schedule,
@@ -78,9 +64,9 @@ message! { spec::CronSpec => api::CronSpec {
     suspend,
 } }
 
-message! { spec::Autoscale => api::Autoscale { min, max, cpu, memory, requests_per_second, schedule } }
+message! { spec::Autoscale => api::Autoscale }
 
-message! { spec::Stateful => api::Stateful { start, exclusive } }
+message! { spec::Stateful => api::Stateful }
 
 message! { spec::IngressRule => api::IngressRule {
     host,
@@ -100,11 +86,11 @@ enumeration! { spec::Strategy => api::Strategy { Binpack, Spread } default Binpa
 
 enumeration! { spec::Rebalance => api::Rebalance { Off, Conservative, Aggressive } default Conservative }
 
-message! { spec::Affinity => api::Affinity { constraint, weight } }
+message! { spec::Affinity => api::Affinity }
 
-message! { spec::ServiceAffinity => api::ServiceAffinity { service, within, rule } }
+message! { spec::ServiceAffinity => api::ServiceAffinity }
 
-message! { spec::Toleration => api::Toleration { key, value, effect } }
+message! { spec::Toleration => api::Toleration }
 
 enumeration! { spec::VolumeRule => api::VolumeRule { Prefer, Stay, Ignore } default Stay }
 
@@ -134,13 +120,13 @@ oneof! { spec::ScaleTarget<ByteSize> => api::ScaleTarget, kind: api::scale_targe
     Percent(percent), Each(each),
 } }
 
-message! { spec::ScheduledBounds => api::ScheduledBounds { from, time_zone, min, max } }
+message! { spec::ScheduledBounds => api::ScheduledBounds }
 
 enumeration! { spec::StartOrder => api::StartOrder { Ordered, Parallel } default Ordered }
 
 enumeration! { spec::UpstreamProtocol => api::UpstreamProtocol { Http, H2c } default Http }
 
-message! { spec::IngressTls => api::IngressTls { secret, key, acme } }
+message! { spec::IngressTls => api::IngressTls }
 
 oneof! { spec::IngressRedirect => api::IngressRedirect, kind: api::ingress_redirect::Kind { Https, To(to) } }
 
@@ -150,21 +136,19 @@ oneof! { spec::ServiceAffinityRule => api::ServiceAffinityRule, kind: api::servi
 
 enumeration! { spec::TaintEffect => api::TaintEffect { PreferNoSchedule, NoSchedule, NoExecute } }
 
-message! { spec::CanaryStep => api::CanaryStep { percent, hold as hold_ms } }
+message! { spec::CanaryStep => api::CanaryStep }
 
-message! { spec::SecretRef => api::SecretRef { source, id } }
+message! { spec::SecretRef => api::SecretRef }
 
-message! { spec::Acme => api::Acme { directory, email } }
+message! { spec::Acme => api::Acme }
 
-message! { spec::Application => api::Application {
-    namespace, services, networks, volumes, configs, secrets, keep_replicas, unselected,
-} }
+message! { spec::Application => api::Application }
 
-message! { spec::NetworkSpec => api::NetworkSpec { shared_name, external, internal, ipv6, attachable, policy, labels } }
+message! { spec::NetworkSpec => api::NetworkSpec }
 
-message! { spec::VolumeSpec => api::VolumeSpec { shared_name, external, per_slot, device, labels } }
+message! { spec::VolumeSpec => api::VolumeSpec }
 
-message! { spec::DataSpec => api::DataSpec { content, shared_name, labels } }
+message! { spec::DataSpec => api::DataSpec }
 
 list!(spec::PolicyRule => api::PolicyRuleList);
 

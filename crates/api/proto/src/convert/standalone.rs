@@ -4,24 +4,15 @@ use gantry_model::{EngineEvent, Subject, build, container, object};
 
 use crate::api;
 
-message! { container::Container => api::StandaloneContainer {
-    id, name, node, service, spec, image_digest, image_pulled, command, created_at as created_at_ms, address,
-    addresses, ports, state, written as written_bytes, anonymous_volumes,
-} }
+message! { container::Container => api::StandaloneContainer }
 
-message! { container::RunSpec => api::RunSpec {
-    name, container, resources, restart, unless_stopped, volumes_from, network, ports, publish_all, auto_remove, pull,
-    platform,
-} }
+message! { container::RunSpec => api::RunSpec }
 
-message! { container::ContainerState => api::ContainerState {
-    status, pid, started_at as started_at_ms, finished_at as finished_at_ms, exit_code, oom_killed, error, health,
-    checks, failing_streak, restarts,
-} }
+message! { container::ContainerState => api::ContainerState }
 
-message! { container::AnonymousVolume => api::AnonymousVolume { target, path, name } }
+message! { container::AnonymousVolume => api::AnonymousVolume }
 
-message! { container::VolumesFrom => api::VolumesFrom { container, read_only } }
+message! { container::VolumesFrom => api::VolumesFrom }
 
 oneof! { container::NetworkMode => api::NetworkMode, kind: api::network_mode::Kind {
     Own(own), Host, Container(container),
@@ -35,32 +26,25 @@ enumeration! { container::ContainerStatus => api::ContainerStatus {
     Created, Running, Paused, Restarting, Exited, Removing,
 } default Created }
 
-message! { container::HealthResult => api::HealthResult {
-    started_at as started_at_ms, finished_at as finished_at_ms, exit_code, output,
-} }
+message! { container::HealthResult => api::HealthResult }
 
-message! { container::NetworkMembership => api::NetworkMembership { network, aliases, static_address } }
+message! { container::NetworkMembership => api::NetworkMembership }
 
 message! { container::Volume => api::LocalVolume {
     name, node, path, created_at as created_at_ms, size as size_bytes, labels, device, anonymous, users, containers,
 } }
 
-message! { container::ContainerStats => api::ContainerStats {
-    id, name, at as at_ms, cpu_usage_us, cpu_throttled_us, cpu_limit_milli, memory_usage, memory_limit, network_rx,
-    network_tx, block_read, block_write, pids,
-} }
+message! { container::ContainerStats => api::ContainerStats }
 
-message! { container::FileChange => api::FileChange { path, kind } }
+message! { container::FileChange => api::FileChange }
 
 enumeration! { container::FileChangeKind => api::FileChangeKind { Changed, Added, Deleted } }
 
-message! { EngineEvent => api::EngineEvent { at as at_ms, node, subject, action, id, attributes } }
+message! { EngineEvent => api::EngineEvent }
 
 enumeration! { Subject => api::EventSubject { Container, Image, Volume, Network } }
 
-message! { object::LocalImage => api::LocalImage {
-    digest, config_digest, references, platform, size as size_bytes, created_at as created_at_ms, users,
-} }
+message! { object::LocalImage => api::LocalImage }
 
 oneof! { build::RegistryAuth => api::RegistryAuth, kind: api::registry_auth::Kind {
     Basic { user, password } in api::registry_auth::Basic,

@@ -7,13 +7,11 @@ use gantry_model::spec::{ImagePullSpec, PullOptions};
 
 use crate::api;
 
-message! { ServiceStatus => api::ServiceStatus {
-    service, observed_generation, observed_revision, replicas, summary, conditions, monitor_until as monitor_until_ms,
-} }
+message! { ServiceStatus => api::ServiceStatus }
 
-message! { ReplicaCounts => api::ReplicaCounts { desired, active, ready, updated, completed, failed } }
+message! { ReplicaCounts => api::ReplicaCounts }
 
-message! { ServiceCondition => api::ServiceCondition { kind, holds, reason, message, since as since_ms } }
+message! { ServiceCondition => api::ServiceCondition }
 
 enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack } }
 
@@ -23,10 +21,10 @@ enumeration! { ConditionReason => api::ConditionReason {
     ProgressDeadlineExceeded, UpdateFailed, RollbackRequested, Stopped,
 } }
 
-message! { ImagePullSpec => api::ImagePullSpec { images, secrets, pending } }
+message! { ImagePullSpec => api::ImagePullSpec }
 
-message! { PullOptions => api::PullOptions { policy, platform } }
+message! { PullOptions => api::PullOptions }
 
-message! { PullStatus => api::PullStatus { images, attempts, error, retry_at as retry_at_ms, failed } }
+message! { PullStatus => api::PullStatus }
 
-message! { PendingImage => api::PendingImage { image, refresh, digest } }
+message! { PendingImage => api::PendingImage }

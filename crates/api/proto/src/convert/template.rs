@@ -4,11 +4,9 @@ use gantry_model::{DurationMs, spec};
 
 use crate::api;
 
-message! { spec::ReplicaTemplate => api::ReplicaTemplate {
-    labels, init_containers, containers, volumes, drain_timeout as drain_timeout_ms, fs_group, identity,
-} }
+message! { spec::ReplicaTemplate => api::ReplicaTemplate }
 
-message! { spec::Identity => api::ReplicaIdentity { naming, hostname, subdomain, service_account } }
+message! { spec::Identity => api::ReplicaIdentity }
 
 oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
     Generated { prefix } in api::pod_naming::Generated,
@@ -16,14 +14,14 @@ oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
     Fixed(fixed),
 } }
 
-message! { spec::ContainerPort => api::ContainerPort { name, port, protocol } }
+message! { spec::ContainerPort => api::ContainerPort }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,
     spec, resources, sidecar, start_after, probes, hooks, shared_mounts, joins, ports,
 } }
 
-message! { spec::Join => api::Join { source, kind } }
+message! { spec::Join => api::Join }
 
 oneof! { spec::JoinSource => api::JoinSource, kind: api::join_source::Kind {
     Container(container),
@@ -33,13 +31,13 @@ oneof! { spec::JoinSource => api::JoinSource, kind: api::join_source::Kind {
 
 enumeration! { spec::JoinKind => api::JoinKind { Volumes, ReadOnlyVolumes, Network, Pid, Ipc } }
 
-message! { spec::SharedVolume => api::SharedVolume { name, memory, size as size_bytes, projection } }
+message! { spec::SharedVolume => api::SharedVolume }
 
-message! { spec::Probes => api::Probes { startup, readiness, liveness } }
+message! { spec::Probes => api::Probes }
 
-message! { spec::Hooks => api::Hooks { post_start, pre_stop } }
+message! { spec::Hooks => api::Hooks }
 
-message! { spec::SharedMount => api::SharedMount { volume, target, read_only, subpath } }
+message! { spec::SharedMount => api::SharedMount }
 
 message! { spec::Probe => api::Probe {
     action, initial_delay as initial_delay_ms,
@@ -57,6 +55,6 @@ oneof! { spec::ProbeAction => api::ProbeAction, kind: api::probe_action::Kind {
     Grpc { port, service } in api::probe_action::Grpc,
 } }
 
-message! { spec::ExecHook => api::ExecHook { command, user, privileged, working_dir, environment } }
+message! { spec::ExecHook => api::ExecHook }
 
 message! { spec::HttpGet => api::HttpGet { port, path = "/".to_string(), tls, headers } }

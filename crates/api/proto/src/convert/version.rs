@@ -15,4 +15,4 @@ impl Convert<u32> for ClusterVersion {
     }
 }
 
-message! { VersionRange => api::VersionRange { min, max } }
+message! { VersionRange => api::VersionRange }

@@ -9,15 +9,15 @@ use gantry_model::volume_move::{
 
 use crate::{api, internal};
 
-message! { Lineage => api::Lineage { uid, generation, step, ancestors, recovery as recovery_ms } }
+message! { Lineage => api::Lineage }
 
 enumeration! { CopyKind => api::CopyKind { Current, Deleted, Old, Standby } }
 
-message! { VolumeCopy => api::VolumeCopy { volume, kind, lineage, at as at_ms, user } }
+message! { VolumeCopy => api::VolumeCopy }
 
-message! { ReplacedCopy => api::ReplacedCopy { volume, lineage } }
+message! { ReplacedCopy => api::ReplacedCopy }
 
-message! { Transfer => api::Transfer { id, source, target, names, prefixes, origin, adopted } }
+message! { Transfer => api::Transfer }
 
 enumeration! { Origin => api::MoveOrigin { Source, Standby, Backup, Adopted } }
 
@@ -25,31 +25,23 @@ enumeration! { MovePhase => api::MovePhase {
     Copying, Stopping, Finalizing, Activating, Retiring, Done, Aborted, Recovering, Standby,
 } }
 
-message! { VolumeMove => api::VolumeMove {
-    transfer, keys, namespace, phase, started_at as started_at_ms, phase_since as phase_since_ms, is_drain,
-    rate_limit as rate_limit_bytes, size as size_bytes, failure, interval as interval_ms, is_forced,
-    taken_at as taken_at_ms, replaced,
-} }
+message! { VolumeMove => api::VolumeMove }
 
 enumeration! { CopyState => api::CopyState { Idle, Offered, Sealed, Copying, Synced, Staged, Activating, Activated } }
 
-message! { MoveReport => api::MoveReport {
-    transfer, state, total as total_bytes, copied as copied_bytes, error, taken_at as taken_at_ms, is_original_lost,
-} }
+message! { MoveReport => api::MoveReport }
 
-message! { MoveAssignment => internal::MoveAssignment {
-    transfer, phase, rate_limit as rate_limit_bytes, interval as interval_ms, images, replaced,
-} }
+message! { MoveAssignment => internal::MoveAssignment }
 
-message! { VolumePolicy => api::VolumePolicy { volume, size as size_bytes, backup, standby } }
+message! { VolumePolicy => api::VolumePolicy }
 
-message! { BackupPolicy => api::BackupPolicy { to, secret, schedule, keep, before, after } }
+message! { BackupPolicy => api::BackupPolicy }
 
 enumeration! { BackupObstacle => api::BackupObstacle { NewVolume, MissingRepository, OtherRepository } }
 
-message! { Retention => api::Retention { last, hourly, daily, weekly, monthly, yearly } }
+message! { Retention => api::Retention }
 
-message! { StandbyPolicy => api::StandbyPolicy { every as every_ms, promote_max_age as promote_max_age_ms } }
+message! { StandbyPolicy => api::StandbyPolicy }
 
 impl std::fmt::Debug for internal::RepositoryCredentials {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

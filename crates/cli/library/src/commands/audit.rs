@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use gantry_client::Client;
 use gantry_model::audit::AuditRecord;
 use gantry_model::{ApiError, ErrorCode, Timestamp, plural};
+use gantry_proto::Convert;
 use gantry_proto::api::{AuditOutcome, ListAuditRecordsRequest};
 use serde_json::{Value, json};
 
@@ -76,7 +77,7 @@ async fn list(client: &Client, mut request: ListAuditRecordsRequest) -> Result<(
     loop {
         let page = client.access().list_audit_records(&request).await?;
         for message in page.records {
-            records.push(AuditRecord::try_from(message)?);
+            records.push(AuditRecord::from_proto(message)?);
         }
         if page.next_page_token.is_empty() {
             return Ok((records, page.last_sequence));

@@ -32,12 +32,7 @@ impl Lints {
 
     /// Records a warning if its rule is enabled.
     pub fn add(&mut self, options: &CheckOptions, rule: Rule, span: Span, message: impl Into<String>) {
-        if options.is_enabled(rule) && self.found.len() < DIAGNOSTICS_MAX {
-            let warning = Diagnostic::warning(rule, span, message);
-            if !self.found.contains(&warning) {
-                self.found.push(warning);
-            }
-        }
+        self.add_with_help(options, Diagnostic::warning(rule, span, message));
     }
 
     /// Records a prebuilt warning, which may carry a hint, if its rule is enabled.

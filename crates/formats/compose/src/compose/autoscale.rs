@@ -72,10 +72,7 @@ pub(crate) fn check_requests(service: &Cursor<'_>, spec: &ServiceSpec) {
 
 /// Reads `min` (default 1) and `max`.
 fn bounds(at: &Cursor<'_>) -> Option<(u32, u32)> {
-    let Some(max_at) = at.get("max") else {
-        at.error("'max' is missing");
-        return None;
-    };
+    let max_at = at.require("max")?;
     let max = count(&max_at)?;
     let min = at.read("min", count).unwrap_or(1);
     if min > max {
@@ -103,10 +100,7 @@ where
 
 fn scheduled(at: &Cursor<'_>) -> Option<ScheduledBounds> {
     at.check_keys(keys::AUTOSCALE_SCHEDULE);
-    let Some(from) = at.get("from") else {
-        at.error("'from' is missing");
-        return None;
-    };
+    let from = at.require("from")?;
     let (min, max) = bounds(at)?;
     Some(ScheduledBounds {
         from: parsed(&from)?,

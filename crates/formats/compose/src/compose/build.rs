@@ -26,10 +26,7 @@ pub(crate) fn build(at: &Cursor<'_>, context: &Context<'_>) -> Option<BuildSpec>
     let dir = at.read("context", non_empty_text).unwrap_or_else(|| ".".to_string());
     let dir = resolve_location(&dir, &context.options.base_dir);
     let list = |key: &str| at.read(key, texts).unwrap_or_default();
-    let locations = |key: &str| {
-        at.read(key, |at| Some(caches(at, &context.options.base_dir)))
-            .unwrap_or_default()
-    };
+    let locations = |key: &str| at.read_or_default(key, |at| caches(at, &context.options.base_dir));
     let flag = |key: &str| at.read(key, boolean).unwrap_or(false);
     let dockerfile = at.read("dockerfile", non_empty_text);
     let inline = at.read("dockerfile_inline", text);
@@ -48,7 +45,7 @@ pub(crate) fn build(at: &Cursor<'_>, context: &Context<'_>) -> Option<BuildSpec>
         }),
         dockerfile_inline: inline,
         target: at.read("target", non_empty_text),
-        args: at.read("args", |at| Some(arguments(at, context))).unwrap_or_default(),
+        args: at.read_or_default("args", |at| arguments(at, context)),
         labels: at.read("labels", labels).unwrap_or_default(),
         tags: list("tags"),
         platforms: list("platforms"),
@@ -62,16 +59,12 @@ pub(crate) fn build(at: &Cursor<'_>, context: &Context<'_>) -> Option<BuildSpec>
             .unwrap_or_default(),
         cache_from: locations("cache_from"),
         cache_to: locations("cache_to"),
-        additional_contexts: at
-            .read("additional_contexts", |at| Some(additional_contexts(at, context)))
-            .unwrap_or_default(),
-        secrets: at.read("secrets", |at| Some(secrets(at, context))).unwrap_or_default(),
-        ssh: at.read("ssh", |at| Some(ssh(at))).unwrap_or_default(),
-        extra_hosts: at
-            .read("extra_hosts", |at| Some(resolver::extra_hosts(at)))
-            .unwrap_or_default(),
+        additional_contexts: at.read_or_default("additional_contexts", |at| additional_contexts(at, context)),
+        secrets: at.read_or_default("secrets", |at| secrets(at, context)),
+        ssh: at.read_or_default("ssh", ssh),
+        extra_hosts: at.read_or_default("extra_hosts", resolver::extra_hosts),
         shm_size: at.read("shm_size", parsed),
-        ulimits: at.read("ulimits", |at| Some(process::ulimits(at))).unwrap_or_default(),
+        ulimits: at.read_or_default("ulimits", process::ulimits),
         privileged: flag("privileged") | entitlements.contains(&ENTITLEMENT_INSECURE),
         host_network: entitlements.contains(&ENTITLEMENT_NETWORK),
         provenance: at.read("provenance", parsed).unwrap_or_default(),

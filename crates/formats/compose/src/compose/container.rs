@@ -159,10 +159,7 @@ fn capabilities(at: &Cursor<'_>) -> Option<Vec<String>> {
 }
 
 fn kernel(service: &Cursor<'_>, container: &mut ContainerSpec) {
-    container.ulimits = service
-        .read("ulimits", |at| Some(ulimits(at)))
-        .unwrap_or_default()
-        .into();
+    container.ulimits = service.read_or_default("ulimits", ulimits).into();
     container.shm_size = service.read("shm_size", size);
     container.writable_layer_limit = service.read("storage_opt", |at| {
         at.check_options(keys::STORAGE_OPT);

@@ -193,10 +193,7 @@ fn short(at: &Cursor<'_>, kind: Kind) -> Option<(DataMount, &'static str)> {
 
 fn long(at: &Cursor<'_>, kind: Kind) -> Option<(DataMount, &'static str)> {
     at.check_keys(keys::DATA_MOUNT);
-    let Some(source_at) = at.get("source") else {
-        at.error("'source' is missing");
-        return None;
-    };
+    let source_at = at.require("source")?;
     let source = name(&source_at)?;
     let given = at.read("target", non_empty_text).or_else(|| text(&source_at))?;
     let mut mount = mount(source, target(kind, &given));

@@ -119,10 +119,7 @@ pub(crate) fn placement(service: &Cursor<'_>, mode: Mode) -> Placement {
 
 fn preference(at: &Cursor<'_>) -> Option<Preference> {
     at.check_keys(keys::PREFERENCE);
-    let Some(spread) = at.get("spread") else {
-        at.error("'spread' is missing");
-        return None;
-    };
+    let spread = at.require("spread")?;
     parsed::<ConstraintKey>(&spread).map(Preference::Spread)
 }
 
@@ -169,8 +166,7 @@ fn platform_constraints(platform: &str) -> Vec<Constraint> {
 
 /// `deploy.update_config`.
 pub(crate) fn update(deploy: &Cursor<'_>) -> UpdateConfig {
-    let config = deploy.read("update_config", |at| Some(rollout(at)));
-    config.unwrap_or_default()
+    deploy.read_or_default("update_config", rollout)
 }
 
 /// `deploy.rollback_config`.

@@ -104,10 +104,7 @@ fn env_file_item(at: &Cursor<'_>, context: &Context<'_>) -> Option<EnvFile> {
     if !required && at.node.get("path").is_some_and(|path| path.text() == Some("")) {
         return None;
     }
-    let Some(path) = at.get("path") else {
-        at.error("'path' is missing");
-        return None;
-    };
+    let path = at.require("path")?;
     Some(EnvFile {
         format,
         required,

@@ -76,14 +76,10 @@ pub(crate) fn extend(service: &Cursor<'_>, service_name: &Name, spec: &mut Servi
 fn placement(at: &Cursor<'_>, service_name: &Name, placement: &mut Placement, context: &Context<'_>) {
     placement.strategy = at.read("strategy", parsed);
     placement.rebalance = at.read("rebalance", parsed);
-    if let Some(list) = at.get("constraints") {
-        placement
-            .constraints
-            .extend(list.items().iter().filter_map(parsed::<Constraint>));
-    }
-    if let Some(list) = at.get("affinities") {
-        placement.affinities = list.items().iter().filter_map(affinity).collect();
-    }
+    placement
+        .constraints
+        .extend(at.read_list("constraints", parsed::<Constraint>));
+    placement.affinities = at.read_list("affinities", affinity);
     if let Some(list) = at.get("spread") {
         placement.preferences.extend(list.items().iter().filter_map(spread));
         if placement.preferences.len() > PREFERENCES_MAX {
@@ -93,16 +89,8 @@ fn placement(at: &Cursor<'_>, service_name: &Name, placement: &mut Placement, co
             );
         }
     }
-    if let Some(list) = at.get("service_affinity") {
-        let items = list.items();
-        let read = items
-            .iter()
-            .filter_map(|item| service_affinity(item, service_name, context));
-        placement.service_affinity = read.collect();
-    }
-    if let Some(list) = at.get("tolerations") {
-        placement.tolerations = list.items().iter().filter_map(toleration).collect();
-    }
+    placement.service_affinity = at.read_list("service_affinity", |item| service_affinity(item, service_name, context));
+    placement.tolerations = at.read_list("tolerations", toleration);
     placement.priority = at.read("priority", |at| bounded(at, PRIORITY_MAX)).unwrap_or(0);
     placement.volumes = at.read("volumes", |at| choice(at, VOLUME_RULES)).unwrap_or_default();
 }
@@ -127,10 +115,7 @@ fn affinity(at: &Cursor<'_>) -> Option<Affinity> {
 
 fn spread(at: &Cursor<'_>) -> Option<Preference> {
     at.check_keys(keys::SPREAD);
-    let Some(by) = at.get("by") else {
-        at.error("'by' is missing");
-        return None;
-    };
+    let by = at.require("by")?;
     let by = parsed(&by)?;
     match at.get("max_skew") {
         None => Some(Preference::Spread(by)),

@@ -205,20 +205,14 @@ pub(crate) fn application(
 fn declare(root: &Cursor<'_>, context: &mut Context<'_>) {
     let namespace = context.namespace.clone();
     mounts::declare_project_paths(root, context);
-    context.networks = root
-        .read("networks", |at| Some(network::networks(at, &namespace)))
-        .unwrap_or_default();
-    context.subnets = root.read("networks", |at| Some(ipam::subnets(at))).unwrap_or_default();
-    context.volumes = root
-        .read("volumes", |at| Some(mounts::volumes(at, &namespace)))
-        .unwrap_or_default();
-    context.configs = root.read("configs", |at| Some(data::names(at))).unwrap_or_default();
-    context.secrets = root.read("secrets", |at| Some(data::names(at))).unwrap_or_default();
-    let names = root.get("services").map(|at| service_names(&at));
-    context.service_names = names.unwrap_or_default();
+    context.networks = root.read_or_default("networks", |at| network::networks(at, &namespace));
+    context.subnets = root.read_or_default("networks", ipam::subnets);
+    context.volumes = root.read_or_default("volumes", |at| mounts::volumes(at, &namespace));
+    context.configs = root.read_or_default("configs", data::names);
+    context.secrets = root.read_or_default("secrets", data::names);
+    context.service_names = root.read_or_default("services", service_names);
     let base = &context.options.base_dir;
-    let sources = root.read("secrets", |at| Some(build::secret_sources(at, base)));
-    context.secret_sources = sources.unwrap_or_default();
+    context.secret_sources = root.read_or_default("secrets", |at| build::secret_sources(at, base));
     if let Ok(name) = Name::new(NETWORK_DEFAULT) {
         context.networks.entry(name).or_default();
     }

@@ -60,16 +60,12 @@ fn device(options: &Cursor<'_>) -> Result<Option<VolumeDevice>, (String, &'stati
 /// Rejects a mounted volume whose storage cannot be provided, because its data would end up on a node's disk.
 pub(crate) fn check_storage(root: &Cursor<'_>, services: &BTreeMap<Name, ServiceSpec>) {
     let Some(declared) = root.get("volumes") else { return };
-    let templates = services.values().map(|service| &service.template);
-    let used: BTreeSet<&Name> = templates
-        .flat_map(|template| template.containers.iter().chain(template.init_containers.iter()))
-        .flat_map(|container| &container.spec.mounts)
-        .filter_map(|mount| {
-            if let MountKind::Volume { name, .. } = &mount.kind {
-                name.as_ref()
-            } else {
-                None
-            }
+    let containers = services.values().flat_map(ServiceSpec::containers);
+    let used: BTreeSet<&Name> = containers
+        .flat_map(|container| &container.mounts)
+        .filter_map(|mount| match &mount.kind {
+            MountKind::Volume { name, .. } => name.as_ref(),
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
         })
         .collect();
     for entry in declared.all_entries() {

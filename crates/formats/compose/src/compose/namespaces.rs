@@ -5,30 +5,19 @@ use gantry_model::spec::{ContainerSpec, NamespaceMode, UserNamespace};
 use super::scalar::{choice, non_empty_text};
 use crate::yaml::cursor::Cursor;
 
-#[derive(Debug, Clone, Copy)]
-enum ModeName {
-    Private,
-    Shareable,
-    Host,
-    None,
-}
-
 /// Reads the namespace modes.
 pub(crate) fn namespaces(service: &Cursor<'_>, container: &mut ContainerSpec) {
-    const HOST: (&str, ModeName) = ("host", ModeName::Host);
-    const PRIVATE: (&str, ModeName) = ("private", ModeName::Private);
-    let read = |key, words: &[(&str, ModeName)]| service.read(key, |at| mode(at, key, words)).unwrap_or_default();
+    const HOST: (&str, NamespaceMode) = ("host", NamespaceMode::Host);
+    const PRIVATE: (&str, NamespaceMode) = ("private", NamespaceMode::Private);
+    let read = |key, words: &[(&str, NamespaceMode)]| service.read(key, |at| mode(at, key, words)).unwrap_or_default();
     container.pid = read("pid", &[HOST, PRIVATE]).into();
-    container.ipc = read(
-        "ipc",
-        &[
-            PRIVATE,
-            ("shareable", ModeName::Shareable),
-            ("none", ModeName::None),
-            HOST,
-        ],
-    )
-    .into();
+    let ipc_modes = [
+        PRIVATE,
+        ("shareable", NamespaceMode::Shareable),
+        ("none", NamespaceMode::None),
+        HOST,
+    ];
+    container.ipc = read("ipc", &ipc_modes).into();
     container.uts = read("uts", &[HOST, PRIVATE]).into();
     container.cgroup = read("cgroup", &[HOST, PRIVATE]).into();
     container.userns = service.read("userns_mode", user_namespace).unwrap_or_default();
@@ -41,16 +30,11 @@ pub(crate) fn namespaces(service: &Cursor<'_>, container: &mut ContainerSpec) {
 }
 
 /// Returns `None` for the namespace of another container, which `joins` reads.
-fn mode(at: &Cursor<'_>, key: &str, words: &[(&str, ModeName)]) -> Option<NamespaceMode> {
+fn mode(at: &Cursor<'_>, key: &str, words: &[(&str, NamespaceMode)]) -> Option<NamespaceMode> {
     if matches!(key, "pid" | "ipc") && super::joins::is_reference(&non_empty_text(at)?) {
         return None;
     }
-    Some(match choice(at, words)? {
-        ModeName::Private => NamespaceMode::Private,
-        ModeName::Shareable => NamespaceMode::Shareable,
-        ModeName::Host => NamespaceMode::Host,
-        ModeName::None => NamespaceMode::None,
-    })
+    choice(at, words)
 }
 
 /// `host`, `auto` or `auto:size=COUNT`.

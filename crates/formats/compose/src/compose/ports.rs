@@ -190,10 +190,7 @@ fn paired(
 
 fn long(at: &Cursor<'_>) -> Option<Vec<PortSpec>> {
     at.check_keys(keys::PORT);
-    let Some(target) = at.get("target") else {
-        at.error("'target' is missing");
-        return None;
-    };
+    let target = at.require("target")?;
     let target = port_range(&target)?;
     let protocol = match at.get("protocol") {
         Some(given) if skip_sctp(&given, &scalar(&given)?.text) => return None,

@@ -271,10 +271,7 @@ fn base_of(at: &Cursor<'_>) -> Option<Base> {
         return non_empty_text(at).map(Base::SameFile);
     }
     at.check_keys(keys::EXTENDS);
-    let Some(service) = at.get("service") else {
-        at.error("'service' is missing");
-        return None;
-    };
+    let service = at.require("service")?;
     let service = non_empty_text(&service)?;
     match at.get("file") {
         Some(file) => Some(Base::OtherFile {

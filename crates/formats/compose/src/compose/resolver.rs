@@ -19,9 +19,7 @@ pub(crate) fn resolver(service: &Cursor<'_>, container: &mut ContainerSpec) {
     }
     container.dns_search = service.read("dns_search", texts).unwrap_or_default();
     container.dns_opt = service.read("dns_opt", texts).unwrap_or_default().into();
-    container.extra_hosts = service
-        .read("extra_hosts", |at| Some(extra_hosts(at)))
-        .unwrap_or_default();
+    container.extra_hosts = service.read_or_default("extra_hosts", extra_hosts);
 }
 
 /// Reads `- NAME:ADDRESS`, `- NAME=ADDRESS` or `NAME: ADDRESS`. Both forms may list several addresses.

@@ -36,9 +36,7 @@ pub(crate) fn resources(service: &Cursor<'_>) -> Resources {
             let mut memory_reservation = non_zero(resources.memory_reservation);
             merge_value(&reservations, "memory", memory, &mut memory_reservation);
             resources.memory_reservation = memory_reservation.unwrap_or_default();
-            resources.generic_reservations = reservations
-                .read("generic_resources", |at| Some(generic(at)))
-                .unwrap_or_default();
+            resources.generic_reservations = reservations.read_or_default("generic_resources", generic);
         }
     }
     if let Some(gpus) = devices::gpu_reservation(service) {
@@ -89,10 +87,7 @@ fn legacy(service: &Cursor<'_>) -> Resources {
         memory_swap_limit: service.read("memswap_limit", swap),
         memory_swappiness: swappiness.and_then(|value| u8::try_from(value).ok()),
         oom_kill_disable: service.read("oom_kill_disable", boolean).unwrap_or(false),
-        block_io: service
-            .read("blkio_config", |at| Some(block_io::block_io(at)))
-            .unwrap_or_default()
-            .into(),
+        block_io: service.read_or_default("blkio_config", block_io::block_io).into(),
         ..Resources::default()
     }
 }
@@ -174,10 +169,7 @@ fn pids(at: &Cursor<'_>) -> Option<Option<u32>> {
 fn generic(at: &Cursor<'_>) -> Vec<GenericResource> {
     let resource = |item: &Cursor<'_>| {
         item.check_keys(keys::GENERIC_RESOURCE);
-        let Some(spec) = item.get("discrete_resource_spec") else {
-            item.error("'discrete_resource_spec' is missing");
-            return None;
-        };
+        let spec = item.require("discrete_resource_spec")?;
         spec.check_keys(keys::DISCRETE_RESOURCE);
         let (Some(kind), Some(value)) = (spec.get("kind"), spec.get("value")) else {
             spec.error("'kind' and 'value' are required");

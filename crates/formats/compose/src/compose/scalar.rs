@@ -179,10 +179,10 @@ pub(crate) fn file_mode(at: &Cursor<'_>) -> Option<u32> {
 }
 
 /// Reads one of a fixed set of words.
-pub(crate) fn choice<T: Copy>(at: &Cursor<'_>, words: &[(&str, T)]) -> Option<T> {
+pub(crate) fn choice<T: Clone>(at: &Cursor<'_>, words: &[(&str, T)]) -> Option<T> {
     let text = &scalar(at)?.text;
     if let Some((_, value)) = words.iter().find(|(word, _)| word == text) {
-        return Some(*value);
+        return Some(value.clone());
     }
     let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
     let help = match at.suggest(text, known.iter().copied()) {

@@ -117,17 +117,14 @@ fn service(at: &Cursor<'_>, name: Name, context: &Context<'_>) -> ParsedService 
     let (depends_on, dependency_sites) = dependencies(at);
     let restart = restart::restart(at, mode);
     let has_restart = restart.is_some();
-    let from_deploy = |read: fn(&Cursor<'_>) -> _| at.read("deploy", |deploy| Some(read(deploy))).unwrap_or_default();
     let mut spec = ServiceSpec {
         mode,
         template: template::template(at, &name, context),
         placement: deploy::placement(at, mode).into(),
         restart: restart.unwrap_or_default().into(),
-        update: from_deploy(deploy::update).into(),
-        rollback: from_deploy(deploy::rollback).into(),
-        endpoint_mode: at
-            .read("deploy", |deploy| Some(deploy::endpoint_mode(deploy)))
-            .unwrap_or_default(),
+        update: at.read_or_default("deploy", deploy::update).into(),
+        rollback: at.read_or_default("deploy", deploy::rollback).into(),
+        endpoint_mode: at.read_or_default("deploy", deploy::endpoint_mode),
         ports: port_specs,
         expose: ports::expose(at).into(),
         networks: network::attachments(at, context),

@@ -58,9 +58,7 @@ fn extend(at: &Cursor<'_>, container: &mut Container) {
     if let Some(at) = at.get("probes") {
         container.probes = probes::probes(&at).into();
     }
-    if let Some(list) = at.get("shared_mounts") {
-        *container.shared_mounts = list.items().iter().filter_map(shared_mount).collect();
-    }
+    container.shared_mounts = at.read_list("shared_mounts", shared_mount).into();
 }
 
 fn shared_volume(at: &Cursor<'_>) -> Option<SharedVolume> {

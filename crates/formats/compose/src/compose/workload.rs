@@ -59,11 +59,9 @@ fn rollout(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     spec.revisions_kept = at.read("history", |at| {
         u8::try_from(integer(at, 1, u8::MAX.into())?).ok()?.try_into().ok()
     });
-    if let Some(list) = at.get("canary") {
-        let steps: Vec<CanaryStep> = list.items().iter().filter_map(canary_step).collect();
-        if !steps.is_empty() {
-            spec.update.strategy = RolloutStrategy::Canary { steps };
-        }
+    let steps = at.read_list("canary", canary_step);
+    if !steps.is_empty() {
+        spec.update.strategy = RolloutStrategy::Canary { steps };
     }
     if let Some(blue_green) = at.get("blue_green") {
         blue_green.check_keys(keys::BLUE_GREEN);
@@ -99,10 +97,7 @@ fn percent_or_count(at: &Cursor<'_>) -> Option<Batch> {
 
 fn canary_step(at: &Cursor<'_>) -> Option<CanaryStep> {
     at.check_keys(keys::CANARY_STEP);
-    let Some(percent) = at.get("percent") else {
-        at.error("'percent' is missing");
-        return None;
-    };
+    let percent = at.require("percent")?;
     Some(CanaryStep {
         percent: u32::try_from(integer(&percent, 1, 100)?).ok()?,
         hold: at.read("hold", parsed),

@@ -56,6 +56,25 @@ impl<'a> Cursor<'a> {
         reader(&child)
     }
 
+    /// Like [`Self::read`], for a reader that always has a result. An absent key has the default.
+    pub fn read_or_default<T: Default>(&self, key: &str, reader: impl FnOnce(&Cursor<'_>) -> T) -> T {
+        self.read(key, |at| Some(reader(at))).unwrap_or_default()
+    }
+
+    /// Reads the valid items of the list at a key.
+    pub fn read_list<T>(&self, key: &str, reader: impl FnMut(&Cursor<'_>) -> Option<T>) -> Vec<T> {
+        self.read_or_default(key, |list| list.items().iter().filter_map(reader).collect())
+    }
+
+    /// Like [`Self::get`], and reports a key that is absent.
+    pub fn require(&'a self, key: &str) -> Option<Cursor<'a>> {
+        let child = self.get(key);
+        if child.is_none() {
+            self.error(format!("'{key}' is missing"));
+        }
+        child
+    }
+
     /// Returns the entries of a mapping without extension fields. Reports any other kind of node.
     pub fn entries(&'a self) -> Vec<Cursor<'a>> {
         let mut entries = self.all_entries();

@@ -17,6 +17,20 @@ use crate::net::Ipv4Net;
 use crate::{BoxedOrDefault, ByteSize, MilliCpu, Name, SmallMap, Text};
 
 /// The desired configuration of a service.
+///
+/// ```
+/// use gantry_model::spec::{ContainerSpec, Mode, ServiceSpec};
+///
+/// let container = ContainerSpec { image: "nginx:1.27".into(), ..ContainerSpec::default() };
+/// let spec = ServiceSpec { template: container.into(), ..ServiceSpec::default() };
+/// assert!(spec.validate().is_ok());
+///
+/// // Scaling keeps the replicas, and any change of the template replaces them.
+/// let mut changed = ServiceSpec { mode: Mode::Replicated { replicas: 3 }, ..spec.clone() };
+/// assert!(!spec.replaces_replicas(&changed));
+/// changed.template.first_mut().spec.read_only = true;
+/// assert!(spec.replaces_replicas(&changed));
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {

@@ -18,7 +18,7 @@ use crate::failure::Outcome;
 use crate::filter::Filters;
 use crate::operations::batch::inspect_each;
 use crate::operations::names;
-use crate::operations::resources::{namespace_of, parse_name};
+use crate::operations::resources::{self, namespace_of, parse_name};
 use crate::output::{self, Format, InspectedObject, Table, age};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 use crate::values::labels;
@@ -142,7 +142,8 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
             Ok(output::emit(&format!("{}\n", args.name))?)
         }
         Command::Update(args) => {
-            let (mut resource, version) = get(global, &client, kind.into(), &args.name).await?;
+            let (mut resource, version) =
+                resources::get(&client, kind.into(), qualified(global, kind.into(), &args.name)?).await?;
             edit(&mut resource, kind, args)?;
             client.update_resource(&resource, version).await?;
             Ok(output::emit(&format!("{}\n", args.name))?)
@@ -294,15 +295,8 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
     Ok(())
 }
 
-async fn get(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<(Resource, u64), ApiError> {
-    let (namespace, name) = qualified(global, kind, text)?;
-    let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
-    let not_found = || ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found");
-    found.ok_or_else(not_found)
-}
-
 async fn details(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<Vec<InspectedObject>, ApiError> {
-    let (resource, _) = get(global, client, kind, text).await?;
+    let (resource, _) = resources::get(client, kind, qualified(global, kind, text)?).await?;
     Ok(vec![InspectedObject {
         name: resource.metadata.name.to_string(),
         json: to_json(&resource),

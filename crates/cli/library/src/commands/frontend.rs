@@ -9,9 +9,9 @@ use gantry_model::spec::{Balance, EndpointMode, PortMapping, PortMode, PortSpec,
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::endpoints::{
-    cell, create, get, inspect, owner, qualified, ready, remove, show_stored, to_json, warn,
+    cell, create, inspect, owner, qualified, ready, remove, show_stored, to_json, warn,
 };
-use crate::operations::resources::namespace_of;
+use crate::operations::resources::{self, namespace_of};
 use crate::output::Table;
 
 #[derive(Debug, Subcommand)]
@@ -77,7 +77,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
             create(global, &client, Resource::new(Some(namespace), name, spec)).await
         }
         Command::Update { name, selector } => {
-            let (mut resource, version) = get(global, &client, Kind::Frontend, &name).await?;
+            let (mut resource, version) =
+                resources::get(&client, Kind::Frontend, qualified(global, Kind::Frontend, &name)?).await?;
             if let Spec::Frontend(spec) = &mut resource.spec {
                 spec.selector = selector.into_iter().collect();
             }

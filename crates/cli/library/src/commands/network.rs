@@ -194,7 +194,7 @@ async fn disconnect(global: &Global, args: &DisconnectArgs) -> Outcome {
 async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     if confirm("remove all unused user-defined networks?", args.force)? {
         let removed = remove_unused(global).await?;
-        output::emit(&removed.iter().map(|name| format!("{name}\n")).collect::<String>())?;
+        output::emit(&output::lines(removed))?;
     }
     Ok(())
 }

@@ -13,7 +13,8 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::output::{self, Format, Table, age};
+use crate::operations::tokens;
+use crate::output::{self, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -102,23 +103,20 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
     client.cluster().create_registry_token(&request).await
 }
 
-/// Prints only the token to stdout, so that scripts can capture it.
 fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome {
     let expires_at = (reply.expires_at_ms > 0).then_some(reply.expires_at_ms);
     let json = json!({ "token": reply.token, "repositories": args.repository, "expires_at": expires_at });
-    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
-    if matches!(global.output, Format::Table | Format::Wide) {
-        let allowed = action_list(&actions(args));
-        let expiry = match expires_at {
-            Some(at) => format!("expires {}", age::until(System.now(), Timestamp(at))),
-            None => "is valid until revoked".to_string(),
-        };
-        let repositories = &args.repository;
-        output::note(&format!(
-            "The token allows {allowed} on {repositories} and {expiry}. Log in with any username and the token as the password."
-        ));
-    }
-    Ok(())
+
+    let allowed = action_list(&actions(args));
+    let expiry = match expires_at {
+        Some(at) => format!("expires {}", age::until(System.now(), Timestamp(at))),
+        None => "is valid until revoked".to_string(),
+    };
+    let repositories = &args.repository;
+    let description = format!(
+        "The token allows {allowed} on {repositories} and {expiry}. Log in with any username and the token as the password."
+    );
+    tokens::print(global, &reply.token, &json, &description)
 }
 
 fn action_list(actions: &BTreeSet<RegistryAction>) -> String {

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::{access, resources};
-use crate::output::{self, Format, Table, age};
+use crate::operations::{access, resources, tokens};
+use crate::output::{self, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -119,7 +119,6 @@ async fn create_token(client: &Client, args: &TokenArgs) -> Result<CreateTokenRe
     client.access().create_token(&request).await
 }
 
-/// Prints only the token to stdout, so that scripts can capture it.
 fn show_token(global: &Global, args: &TokenArgs, reply: &CreateTokenResponse) -> Outcome {
     let (token_type, usage) = match args.join {
         true => (
@@ -131,12 +130,10 @@ fn show_token(global: &Global, args: &TokenArgs, reply: &CreateTokenResponse) ->
     let json = json!({
         "user": args.name, "token": reply.token, "id": reply.id, "type": token_type, "expires_at": reply.expires_at_ms,
     });
-    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
-    if matches!(global.output, Format::Table | Format::Wide) {
-        let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
-        output::note(&format!("The token of user {} expires {expires}. {usage}.", args.name));
-    }
-    Ok(())
+
+    let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
+    let description = format!("The token of user {} expires {expires}. {usage}.", args.name);
+    tokens::print(global, &reply.token, &json, &description)
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {

@@ -40,20 +40,12 @@ const FORWARDED_SIGNALS: [SignalKind; 6] = [
 pub struct AttachOptions {
     /// Whether the container has a TTY.
     pub tty: bool,
-    /// Whether to forward stdin.
-    pub input: bool,
     /// Whether to forward received signals.
     pub forward_signals: bool,
     /// The detach key sequence.
     pub keys: DetachKeys,
     /// Whether to suppress pull progress.
     pub quiet: bool,
-}
-
-impl AttachOptions {
-    fn is_raw(&self) -> bool {
-        self.tty && self.input && terminal::stdin_is_tty()
-    }
 }
 
 /// How an attach session ended.
@@ -81,18 +73,20 @@ impl AttachOutcome {
 /// Fails if the container cannot be created, found or started, or if the connection breaks.
 pub async fn attach(
     engine: &Engine,
-    start: AttachStart,
+    mut start: AttachStart,
     options: AttachOptions,
     on_created: impl AsyncFnOnce(&Container) -> Result<(), Failure>,
 ) -> Result<AttachOutcome, Failure> {
+    start.size = terminal::size().filter(|_| options.tty);
+    let has_input = start.stdin;
     let (inputs, messages) = open(AttachInput {
         input: Some(attach_input::Input::Start(start)),
     });
     let mut outputs = reply_of(engine.client().attach(engine.request(messages)).await)?;
     on_created(&wait_for_container(&mut outputs, options.quiet).await?).await?;
-    let forwards = options.forward_signals && !options.is_raw();
+    let forwards = options.forward_signals && !(options.tty && has_input && terminal::stdin_is_tty());
     let signals = if forwards { &FORWARDED_SIGNALS[..] } else { &[] };
-    relay(inputs, outputs, options, signals).await
+    relay(inputs, outputs, options, has_input, signals).await
 }
 
 /// Waits for the container message, showing progress if the image is pulled first.
@@ -128,9 +122,9 @@ pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecSt
     start.tty &= !start.detached;
     start.stdin &= !start.detached;
     let tty = start.tty;
+    let has_input = start.stdin;
     let options = AttachOptions {
         tty,
-        input: start.stdin,
         forward_signals: true,
         keys,
         quiet: true,
@@ -142,7 +136,7 @@ pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecSt
         Some(engine) => engine.client().exec(engine.request(messages)).await,
         None => Client::open(global).await?.connect().await?.exec(messages).await,
     };
-    match relay(inputs, reply_of(response)?, options, &FORWARDED_SIGNALS[..2]).await? {
+    match relay(inputs, reply_of(response)?, options, has_input, &FORWARDED_SIGNALS[..2]).await? {
         // A detach requires a TTY.
         AttachOutcome::Detached if !tty => {
             let reason = "the connection closed before the command exited";
@@ -230,18 +224,16 @@ async fn relay<P: Protocol>(
     inputs: mpsc::Sender<P>,
     mut outputs: Streaming<P::Reply>,
     options: AttachOptions,
+    has_input: bool,
     forwarded: &[SignalKind],
 ) -> Result<AttachOutcome, Failure> {
     // Raw mode begins only once the process exists, so that earlier errors print normally and Ctrl-C works until then.
-    let raw = options.is_raw().then(RawMode::enter).transpose()?;
+    let is_raw = options.tty && has_input && terminal::stdin_is_tty();
+    let _raw = is_raw.then(RawMode::enter).transpose()?;
     // Sending ignores a closed queue: the call has ended, and its output stream has the better error.
-    if options.input {
+    if has_input {
         let inputs = inputs.clone();
-        let keys = if raw.is_some() {
-            options.keys
-        } else {
-            DetachKeys::none()
-        };
+        let keys = if is_raw { options.keys } else { DetachKeys::none() };
         std::thread::spawn(move || input::forward_stdin(keys, |event| inputs.blocking_send(P::encode(event)).is_ok()));
     } else {
         let _ = inputs.send(P::encode(InputEvent::End)).await;

@@ -14,14 +14,24 @@ pub fn proxies() -> BTreeMap<String, String> {
     config.and_then(|config| config.proxies().ok()).unwrap_or_default()
 }
 
-/// Returns the `docker login` credentials for an image's registry. Read errors are ignored, because most images need no
-/// credentials and the registry reports missing ones.
-pub async fn registry_auth(image: &str) -> BTreeMap<String, gantry_proto::api::RegistryAuth> {
-    let mut known: BTreeMap<String, RegistryAuth> = BTreeMap::new();
-    if let (Ok(reference), Some(config)) = (image.parse::<ImageReference>(), DockerConfig::for_user())
-        && let Ok(Some(auth)) = config.credential(reference.registry()).await
-    {
-        known.insert(reference.registry().to_string(), auth);
+/// Returns the `docker login` credentials for registries. Read errors are ignored, because most images need no credentials and the
+/// registry reports missing ones.
+pub async fn logins(registries: impl IntoIterator<Item = String>) -> BTreeMap<String, RegistryAuth> {
+    let mut known = BTreeMap::new();
+    let Some(config) = DockerConfig::for_user() else {
+        return known;
+    };
+    for registry in registries {
+        if let Ok(Some(auth)) = config.credential(&registry).await {
+            known.insert(registry, auth);
+        }
     }
-    known.to_proto()
+    known
+}
+
+/// Returns the [`logins`] for an image's registry, as a request carries them.
+pub async fn registry_auth(image: &str) -> BTreeMap<String, gantry_proto::api::RegistryAuth> {
+    let reference = image.parse::<ImageReference>().ok();
+    let registry = reference.map(|reference| reference.registry().to_string());
+    logins(registry).await.to_proto()
 }

@@ -9,7 +9,7 @@ use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_proto::api::EndpointStatus;
 use serde_json::{Value, json};
 
-use super::resources::{namespace_of, parse_name, show};
+use super::resources::{namespace_of, not_found, parse_name, show};
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, InspectedObject};
@@ -77,16 +77,6 @@ pub fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name)
         parse_name("namespace", &namespace)?,
         parse_name(&kind.to_string(), &name)?,
     ))
-}
-
-pub async fn get(global: &Global, client: &Client, kind: Kind, text: &str) -> Result<(Resource, u64), ApiError> {
-    let (namespace, name) = qualified(global, kind, text)?;
-    let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
-    found.ok_or_else(|| not_found(kind, &namespace, &name))
-}
-
-fn not_found(kind: Kind, namespace: &Name, name: &Name) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found")
 }
 
 /// Creates a frontend or route and prints it as stored.

@@ -12,9 +12,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
 
 use crate::failure::{self, Failure, Outcome};
-use crate::output;
-use crate::output::screen::Screen;
-use crate::terminal;
+use crate::output::progress::StatusLines;
 
 /// Delay before the watch is retried while no server is available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -121,7 +119,7 @@ struct Follower {
     expected: BTreeMap<ServiceId, u32>,
     /// The last error of the watch, unless an update has arrived since.
     watch_error: Option<ApiError>,
-    progress: Progress,
+    progress: StatusLines,
 }
 
 struct Followed {
@@ -163,7 +161,7 @@ impl Follower {
             services: BTreeMap::new(),
             expected: BTreeMap::new(),
             watch_error: None,
-            progress: Progress::new(),
+            progress: StatusLines::live(),
         }
     }
 
@@ -367,37 +365,6 @@ pub fn failure(service: &Service, reason: &str) -> ApiError {
         )
     };
     ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint)
-}
-
-/// Status lines that are redrawn in place on a terminal, and otherwise printed when they change.
-struct Progress {
-    screen: Option<Screen>,
-    shown: Vec<String>,
-    is_quiet: bool,
-}
-
-impl Progress {
-    fn new() -> Self {
-        Self {
-            screen: terminal::stderr_is_tty().then(Screen::default),
-            shown: Vec::new(),
-            is_quiet: false,
-        }
-    }
-
-    fn show(&mut self, lines: &[String]) {
-        if self.is_quiet || lines == self.shown {
-            return;
-        }
-        if let Some(screen) = &mut self.screen {
-            screen.draw(&[], lines);
-        } else {
-            for line in lines.iter().filter(|line| !self.shown.contains(line)) {
-                output::note(line);
-            }
-        }
-        self.shown = lines.to_vec();
-    }
 }
 
 pub async fn wait_for(client: &Client, args: &WaitArgs, services: &[Service]) -> Outcome {

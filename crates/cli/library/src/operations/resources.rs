@@ -33,3 +33,13 @@ pub fn namespace_of(resource: &Resource) -> &str {
 pub fn parse_name(object: &str, text: &str) -> Result<Name, ApiError> {
     Name::new(text).map_err(|error| ApiError::new(ErrorCode::Invalid, object, error.to_string()))
 }
+
+/// Returns a resource of a namespace with its version.
+pub async fn get(client: &Client, kind: Kind, (namespace, name): (Name, Name)) -> Result<(Resource, u64), ApiError> {
+    let found = client.get_resource(kind, namespace.as_str(), name.as_str()).await?;
+    found.ok_or_else(|| not_found(kind, &namespace, &name))
+}
+
+pub fn not_found(kind: Kind, namespace: &Name, name: &Name) -> ApiError {
+    ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found")
+}

@@ -258,6 +258,24 @@ fn pretty(json: &Value) -> String {
     format!("{json:#}\n")
 }
 
+/// Like [`list`], but an empty table has its header, as in Docker and Compose.
+pub fn list_with_header(format: Format, table: &Table) -> io::Result<()> {
+    emit(&render_list(format, table)?)
+}
+
+/// Returns each item on a line of its own.
+pub fn lines(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    items.into_iter().map(|item| format!("{item}\n")).collect()
+}
+
+/// Shortens a text that has more than `characters_max` characters, ending it with an ellipsis.
+pub fn truncate(text: &str, characters_max: usize) -> String {
+    match text.chars().count() <= characters_max {
+        true => text.to_string(),
+        false => text.chars().take(characters_max - 1).chain(['…']).collect(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

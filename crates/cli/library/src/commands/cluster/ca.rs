@@ -15,6 +15,7 @@ use serde_json::json;
 use super::encryption;
 use crate::args::Global;
 use crate::failure::Outcome;
+use crate::output::progress::StatusLines;
 use crate::output::{self, Table, age};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -80,7 +81,7 @@ async fn rotate(global: &Global, client: &Client, args: &RotateArgs) -> Outcome 
 
 /// Returns the first status in which the old root can be retired.
 async fn wait_for_renewals(client: &Client, args: &RotateArgs, deadline: DurationMs) -> Result<CaStatus, ApiError> {
-    let mut printed = String::new();
+    let mut lines = StatusLines::default();
     loop {
         let status = client.keys().get_ca(&Empty {}).await?;
         let blocking = status
@@ -101,10 +102,7 @@ async fn wait_for_renewals(client: &Client, args: &RotateArgs, deadline: Duratio
             return Err(ApiError::new(ErrorCode::Timeout, "CA rotation", reason)
                 .hint("`gantry cluster ca status` shows the remedy for each; then run this command again"));
         }
-        if line != printed {
-            output::note(&line);
-            printed = line;
-        }
+        lines.show(&[line]);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

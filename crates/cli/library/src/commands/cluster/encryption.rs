@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
+use crate::output::progress::StatusLines;
 use crate::output::{self, Table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -120,7 +121,7 @@ pub async fn wait_for_servers(
     deadline: DurationMs,
     unfinished: impl Fn(&ServerKeys) -> Option<String>,
 ) -> Result<ListServerKeysReply, ApiError> {
-    let mut printed = String::new();
+    let mut lines = StatusLines::default();
     loop {
         let reply = client.keys().list_server_keys(&Empty {}).await?;
         let describe = |server: &ServerKeys| {
@@ -141,10 +142,7 @@ pub async fn wait_for_servers(
                  unlock key that it had",
             ));
         }
-        if line != printed {
-            output::note(&line);
-            printed = line;
-        }
+        lines.show(&[line]);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

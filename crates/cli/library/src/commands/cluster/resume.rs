@@ -10,6 +10,7 @@ use gantry_proto::api::backups_client::BackupsClient;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output;
+use crate::output::progress::StatusLines;
 
 /// Interval between checks of a paused cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -26,17 +27,14 @@ pub async fn resume(global: &Global) -> Outcome {
     }
     let confirmed = BackupsClient::new(client.channel().await?).resume(Empty {}).await;
     confirmed.map_err(|status| stream_problem(&status))?;
-    let mut shown = String::new();
+    let mut lines = StatusLines::default();
     loop {
         let hold = client.status().await?.recovery_hold;
         if hold.is_empty() {
             output::emit("The cluster is scheduling.\n")?;
             return report_disputes(&client).await;
         }
-        if hold != shown {
-            output::note(&hold);
-            shown = hold;
-        }
+        lines.show(&[hold]);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -11,8 +11,8 @@ use serde_json::json;
 
 use crate::args::Global;
 use crate::failure::Outcome;
-use crate::operations::tokens::revoke;
-use crate::output::{self, Format, Table, age};
+use crate::operations::tokens::{self, revoke};
+use crate::output::{self, Table, age};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -77,15 +77,12 @@ async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, 
     client.cluster().create_token(&request).await
 }
 
-/// Prints only the token to stdout, so that scripts can capture it.
 fn show(global: &Global, args: &CreateArgs, reply: &CreateTokenReply) -> Outcome {
     let json = json!({ "token": reply.token, "role": args.role, "expires_at": reply.expires_at_ms });
-    global.print(&reply.token, &json, || format!("{}\n", reply.token))?;
-    if matches!(global.output, Format::Table | Format::Wide) {
-        let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
-        output::note(&format!("The token grants role {} and expires {expires}.", args.role));
-    }
-    Ok(())
+
+    let expires = age::until(System.now(), Timestamp(reply.expires_at_ms));
+    let description = format!("The token grants role {} and expires {expires}.", args.role);
+    tokens::print(global, &reply.token, &json, &description)
 }
 
 async fn list(global: &Global, client: &Client) -> Outcome {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::args::Global;
 use crate::failure::{Failure, Outcome, file_error};
 use crate::operations::manifest::{self, DiskFiles, ManifestArgs};
-use crate::output::{self, Format, yaml};
+use crate::output::{self, Format, lines, yaml};
 use crate::unsupported_flags::{UnsupportedFlags, UnsupportedSet};
 
 // Arguments of `gantry compose config`.
@@ -184,10 +184,6 @@ fn text(model: &Model, listing: &Listing, format: Format) -> String {
     } else {
         document(&model.document, format)
     }
-}
-
-fn lines(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
-    items.into_iter().map(|item| format!("{item}\n")).collect()
 }
 
 fn document(value: &Value, format: Format) -> String {

@@ -18,7 +18,7 @@ use super::project::Project;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::project::selection::{self, Services};
-use crate::output::{self, Format, Table, age};
+use crate::output::{self, Table, age, lines};
 
 /// The states that Compose can filter by.
 const STATES: [&str; 7] = [
@@ -146,22 +146,10 @@ pub async fn ps(global: &Global, options: &ProjectOptions, args: &PsArgs) -> Out
         .map(|row| row.docker["ID"].as_str().unwrap_or_default());
     match global.output {
         _ if args.quiet => output::emit(&lines(ids))?,
-        _ if args.services => output::emit(&lines(shown.into_iter()))?,
-        format => print(format, &table)?,
+        _ if args.services => output::emit(&lines(shown))?,
+        format => output::list_with_header(format, &table)?,
     }
     Ok(())
-}
-
-fn lines<'a>(words: impl Iterator<Item = &'a str>) -> String {
-    words.map(|word| format!("{word}\n")).collect()
-}
-
-/// As in Compose, an empty table has its header.
-fn print(format: Format, table: &Table) -> std::io::Result<()> {
-    match format {
-        Format::Table | Format::Wide => output::emit(&table.render(format == Format::Wide)),
-        Format::Json | Format::Yaml | Format::Name | Format::Template(_) => output::list(format, table, ""),
-    }
 }
 
 /// A replica, as Compose describes a container.
@@ -236,8 +224,8 @@ impl Row<'_> {
         };
         let words = container.entrypoint.iter().chain(&container.command).flatten();
         let mut command = words.map(String::as_str).collect::<Vec<_>>().join(" ");
-        if !no_trunc && command.chars().count() > COMMAND_LENGTH_MAX {
-            command = command.chars().take(COMMAND_LENGTH_MAX - 1).chain(['…']).collect();
+        if !no_trunc {
+            command = output::truncate(&command, COMMAND_LENGTH_MAX);
         }
         let command = format!("{command:?}");
         let published = self.service.ports.iter().filter(|_| replica.holds_resources());
@@ -312,7 +300,7 @@ pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
     match global.output {
         _ if args.quiet => output::emit(&table.first_column())?,
         format if format.is_docker_json() => output::emit(&format!("{}\n", rows()))?,
-        format => print(format, &table)?,
+        format => output::list_with_header(format, &table)?,
     }
     Ok(())
 }

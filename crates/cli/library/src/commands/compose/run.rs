@@ -33,7 +33,6 @@ use crate::operations::deploy::ensure_images::ImageArgs;
 use crate::operations::manifest::{self, ManifestArgs};
 use crate::operations::project::selection::Services;
 use crate::output::{self, progress};
-use crate::terminal;
 use crate::values::{labels, variables};
 
 /// How long the cluster keeps a finished command with `--rm`, for its client to see the result.
@@ -379,19 +378,16 @@ async fn execute(
     }
     let (engine, container) = Engine::of_replica(client, &replica).await?;
     let tty = args.terminal.tty();
-    let input = args.terminal.interactive;
     let start = AttachStart {
         container,
         start_existing: true,
-        stdin: input,
+        stdin: args.terminal.interactive,
         stdout: true,
         stderr: true,
-        size: terminal::size().filter(|_| tty),
         ..AttachStart::default()
     };
     let options = AttachOptions {
         tty,
-        input,
         forward_signals: true,
         keys: DetachKeys::parse(if args.rm { "" } else { DEFAULT_DETACH_KEYS })?,
         quiet: true,

@@ -52,9 +52,7 @@ pub async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         filters: args.filter.clone(),
     };
     let reply = engine.prune_containers(request).await?;
-    for removed in &reply.removed {
-        output::emit(&format!("{removed}\n"))?;
-    }
+    output::emit(&output::lines(&reply.removed))?;
     output::note(&format!("{} freed", ByteSize(reply.freed_bytes)));
     Ok(())
 }

@@ -12,6 +12,8 @@ mod verbs;
 
 use clap::Subcommand;
 
+use self::replicas::Action;
+use self::verbs::RemoveArgs;
 use crate::args::Global;
 use crate::failure::Outcome;
 
@@ -51,7 +53,7 @@ pub enum Verb {
     /// Block until one or more containers stop, then print their exit codes
     Wait(verbs::WaitArgs),
     /// Remove one or more containers
-    Rm(verbs::RemoveArgs),
+    Rm(RemoveArgs),
     /// Rename a container
     Rename(verbs::RenameArgs),
     /// Update the resource limits and restart policy of one or more containers
@@ -98,14 +100,14 @@ pub async fn verb(global: &Global, verb: Verb) -> Outcome {
         Verb::Run(args) => run::run(global, *args).await,
         Verb::Create(args) => run::create_only(global, &args).await,
         Verb::Start(args) => run::start(global, &args).await,
-        Verb::Stop(args) => verbs::stop(global, &args).await,
-        Verb::Restart(args) => verbs::restart(global, &args).await,
-        Verb::Kill(args) => verbs::kill(global, &args).await,
-        Verb::Pause(args) => verbs::pause(global, &args).await,
-        Verb::Unpause(args) => verbs::unpause(global, &args).await,
-        Verb::Wait(args) => verbs::wait(global, &args).await,
-        Verb::Rm(args) => verbs::remove(global, &args).await,
-        Verb::Rename(args) => verbs::rename(global, &args).await,
+        Verb::Stop(args) => args.named.each(global, Action::Stop(args.request())).await,
+        Verb::Restart(args) => args.named.each(global, Action::Restart(args.request())).await,
+        Verb::Kill(args) => args.named.each(global, Action::Kill(args.signal)).await,
+        Verb::Pause(args) => args.each(global, Action::Pause).await,
+        Verb::Unpause(args) => args.each(global, Action::Unpause).await,
+        Verb::Wait(args) => args.named.each(global, Action::Wait(args.until)).await,
+        Verb::Rm(RemoveArgs { named, force, volumes }) => named.each(global, Action::Remove { force, volumes }).await,
+        Verb::Rename(args) => verbs::rename(global, args).await,
         Verb::Update(args) => verbs::update(global, &args).await,
         Verb::Inspect(args) => inspect::run(global, &args).await,
         Verb::Top(args) => verbs::top(global, &args).await,

@@ -14,9 +14,12 @@ use gantry_model::phase::Phase;
 use gantry_model::spec::Mode;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::wait_container_request::Until;
-use gantry_proto::api::{KillContainerRequest, StopContainerRequest};
+use gantry_proto::api::{
+    CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
+    StopContainerRequest, UpdateContainerRequest, WaitContainerRequest,
+};
 
-use crate::args::Global;
+use crate::args::{Global, NodeArgs};
 use crate::failure::{Failure, Outcome};
 use crate::operations::batch;
 use crate::operations::names::{self, Target};
@@ -30,11 +33,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command that changes or awaits a container.
+#[derive(Clone)]
 pub enum Action {
     Start,
     Stop(StopContainerRequest),
-    /// Pauses or unpauses.
     Pause,
+    Unpause,
     Restart(StopContainerRequest),
     /// With the signal, which is empty for `SIGKILL`.
     Kill(String),
@@ -42,38 +46,86 @@ pub enum Action {
     /// With `force`, a missing container is not an error.
     Remove {
         force: bool,
+        volumes: bool,
     },
-    /// Changes the name or the settings.
-    Edit,
-    Commit,
+    Rename(String),
+    Update(Box<UpdateContainerRequest>),
+    Commit(CommitContainerRequest),
 }
 
-/// Makes the call for each container and prints its result or error. Fails if any call failed.
-pub async fn for_each<T>(
-    (global, engine): (&Global, &Engine),
-    action: Action,
-    containers: &[String],
-    call: impl AsyncFn(String) -> Result<T, ApiError>,
-    show: impl Fn(&str, T) -> String,
-) -> Outcome {
-    batch::for_each(containers, async |container: &str| {
-        let reply = match require_unqualified(global, container) {
-            Ok(()) => call(container.to_string()).await,
-            Err(error) => Err(error),
+impl Action {
+    /// Makes the call for one container of a node, and returns the text to print.
+    async fn call(&self, engine: &Engine, name: &str) -> Result<String, ApiError> {
+        let container = name.to_string();
+        match self.clone() {
+            Self::Start => drop(engine.start_container(ContainerRequest { container }).await?),
+            Self::Pause => drop(engine.pause_container(ContainerRequest { container }).await?),
+            Self::Unpause => drop(engine.unpause_container(ContainerRequest { container }).await?),
+            Self::Stop(request) => {
+                let request = StopContainerRequest { container, ..request };
+                engine.stop_container(request).await?;
+            }
+            Self::Restart(request) => {
+                let request = StopContainerRequest { container, ..request };
+                engine.restart_container(request).await?;
+            }
+            Self::Kill(signal) => {
+                let request = KillContainerRequest { container, signal };
+                engine.kill_container(request).await?;
+            }
+            Self::Wait(until) => {
+                let reply = engine.wait_container(WaitContainerRequest { container, until }).await?;
+                return Ok(format!("{}\n", reply.exit_code));
+            }
+            Self::Remove { force, volumes } => {
+                let request = RemoveContainerRequest {
+                    container,
+                    force,
+                    volumes,
+                };
+                engine.remove_container(request).await?;
+            }
+            Self::Rename(name) => {
+                let request = RenameContainerRequest { container, name };
+                return engine.rename_container(request).await.map(|_| String::new());
+            }
+            Self::Update(request) => {
+                let request = UpdateContainerRequest { container, ..*request };
+                engine.update_container(request).await?;
+            }
+            Self::Commit(request) => {
+                let request = CommitContainerRequest { container, ..request };
+                let images = engine.commit_container(request).await?.images;
+                return Ok(output::lines(images.iter().map(|image| &image.digest)));
+            }
+        }
+        Ok(format!("{name}\n"))
+    }
+
+    /// Like [`Self::call`], for a name that may also be that of a service or replica.
+    pub async fn perform(&self, global: &Global, engine: &Engine, name: &str) -> Result<String, ApiError> {
+        let direct = async {
+            require_unqualified(global, name)?;
+            self.call(engine, name).await
         };
-        let shown = match reply {
-            Ok(reply) => Ok(show(container, reply)),
-            Err(error) => instead((global, engine), &action, container, error).await,
+        let shown = match direct.await {
+            Err(error) => instead((global, engine), self, name, error).await,
+            shown => shown,
         };
         match shown {
-            Err(error) if matches!(action, Action::Remove { force: true }) && error.code == ErrorCode::NotFound => {
+            Err(error) if matches!(self, Self::Remove { force: true, .. }) && error.code == ErrorCode::NotFound => {
                 output::note(&format!("note: {error}"));
                 Ok(String::new())
             }
             shown => shown,
         }
-    })
-    .await
+    }
+
+    /// Acts on each container and prints the result or error. Fails if any call failed.
+    pub async fn for_each(self, global: &Global, node: &NodeArgs, names: &[String]) -> Outcome {
+        let engine = Engine::open(global, node.name()).await?;
+        batch::for_each(names, async |name: &str| self.perform(global, &engine, name).await).await
+    }
 }
 
 /// Checks that a name may be sent to a node. A node could match `shop/web.1` with an earlier replica of that slot, and its standalone
@@ -92,7 +144,7 @@ pub fn require_unqualified(global: &Global, name: &str) -> Result<(), ApiError> 
 ///
 /// # Errors
 /// Returns `problem` unless the name is that of a service or replica.
-pub async fn instead(
+async fn instead(
     (global, engine): (&Global, &Engine),
     action: &Action,
     text: &str,
@@ -121,7 +173,8 @@ pub async fn instead(
         Action::Restart(_) => replica.is_active() && replica.observed.phase == Phase::Running,
         Action::Stop(request) => request.signal.is_empty() && replica.is_active() && is_alone(&client, replica).await?,
         Action::Start => is_alone(&client, replica).await?,
-        Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => false,
+        Action::Pause | Action::Unpause | Action::Wait(_) | Action::Remove { .. } => false,
+        Action::Rename(_) | Action::Update(_) | Action::Commit(_) => false,
     };
     if !is_possible {
         return Err(refusal(action, text, &found, error.code));
@@ -146,32 +199,19 @@ async fn is_alone(client: &Client, replica: &Replica) -> Result<bool, ApiError> 
     Ok(service.is_some_and(|service| service.spec.mode == Mode::Replicated { replicas: 1 }))
 }
 
+/// Makes a change that is possible for a replica.
 async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome {
     let namespace = replica.namespace.as_str();
     let service = &replica.service_name;
+    if matches!(action, Action::Start) {
+        return start_quietly(client, namespace, service).await;
+    }
+    if let Action::Stop(request) = action {
+        let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
+        return stop_quietly(client, namespace, service, seconds).await;
+    }
     let (engine, container) = Engine::of_replica(client, replica).await?;
-    match action {
-        Action::Start => return start_quietly(client, namespace, service).await,
-        Action::Stop(request) => {
-            let seconds = request.grace_ms.map(|ms| u32::try_from(ms / 1000).unwrap_or(u32::MAX));
-            return stop_quietly(client, namespace, service, seconds).await;
-        }
-        Action::Restart(request) => {
-            let request = StopContainerRequest {
-                container,
-                ..request.clone()
-            };
-            engine.restart_container(request).await?
-        }
-        Action::Kill(signal) => {
-            let signal = signal.clone();
-            let request = KillContainerRequest { container, signal };
-            engine.kill_container(request).await?
-        }
-        Action::Pause | Action::Wait(_) | Action::Remove { .. } | Action::Edit | Action::Commit => {
-            return Err(ApiError::new(ErrorCode::Internal, replica.object(), "cannot be changed in this way").into());
-        }
-    };
+    action.call(&engine, &container).await?;
     Ok(())
 }
 
@@ -206,7 +246,7 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
     let compose = |command: &str| format!("`gantry compose -p {} {command} {}`", found.namespace, found.service);
     let hint = match action {
         Action::Start => format!("start the service with {}", compose("start")),
-        Action::Pause => format!("use {} and {}", compose("stop"), compose("start")),
+        Action::Pause | Action::Unpause => format!("use {} and {}", compose("stop"), compose("start")),
         Action::Stop(_) => format!("stop all replicas of the service with {}", compose("stop")),
         Action::Restart(_) => format!("replace all replicas of the service with `gantry service restart {service}`"),
         Action::Kill(_) => format!(
@@ -218,8 +258,8 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
             compose("start --wait")
         ),
         Action::Remove { .. } => format!("remove the service with all its replicas with `gantry service rm {service}`"),
-        Action::Edit => format!("change the manifest of {service}, and apply it"),
-        Action::Commit => format!("use `gantry export {text} | gantry image import - IMAGE`"),
+        Action::Rename(_) | Action::Update(_) => format!("change the manifest of {service}, and apply it"),
+        Action::Commit(_) => format!("use `gantry export {text} | gantry image import - IMAGE`"),
     };
     let error = match found.replica {
         Some(_) => {
@@ -234,9 +274,4 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
         ),
     };
     error.hint(hint)
-}
-
-/// Formats a result as the container's name.
-pub fn name_line<T>(container: &str, _: T) -> String {
-    format!("{container}\n")
 }

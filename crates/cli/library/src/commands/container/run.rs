@@ -2,14 +2,14 @@
 
 use clap::Args;
 use gantry_client::Engine;
-use gantry_model::container::{Container, RunSpec};
+use gantry_model::container::Container;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
 use super::locate::locate;
 use super::options::{ContainerOptions, Program};
-use super::replicas::{Action, for_each, name_line, require_unqualified};
+use super::replicas::{Action, require_unqualified};
 use crate::args::{Global, NodeArgs};
 use crate::failure::{self, Failure, Outcome, file_error};
 use crate::input::{self, DetachKeys};
@@ -18,6 +18,7 @@ use crate::operations::docker_config::{self, registry_auth};
 use crate::operations::images::publish::publish_pulled;
 use crate::output;
 use crate::terminal;
+use crate::values::invalid;
 
 /// Exit code when gantry itself fails to run the container, as in Docker.
 pub const EXIT_NOT_RUN: u8 = 125;
@@ -122,53 +123,138 @@ pub async fn run(global: &Global, args: RunArgs) -> Outcome {
 }
 
 async fn start_new(global: &Global, args: &RunArgs) -> Outcome {
-    let tty = args.options.tty;
-    let input = args.options.interactive;
-    terminal::require_stdin(tty && input && !args.detach)?;
-    let (image, command) = args.program.parts();
-    let spec = with_proxies(args.options.spec(image, command)?);
+    let options = &args.options;
+    terminal::require_stdin(options.tty && options.interactive && !args.detach)?;
     let keys = DetachKeys::parse(&args.detach_keys)?;
-    let streams = Streams::parse(&args.attach, input)?;
-    let cidfile = CidFile::claim(args.options.cidfile.as_deref())?;
+    let mut start = streams(&args.attach, options.interactive)?;
+    let mut request = creation(options, &args.program).await?;
     let engine = Engine::open(global, args.node.name()).await?;
-    let encoded = spec.to_proto();
-    let auth = registry_auth(image).await;
+    let on_created = async |container: &Container| created(global, options, &args.program, container).await;
     if args.detach {
-        let container_info = create(&engine, encoded, auth, true).await?;
-        publish_pulled(global, image, spec.pull, &container_info).await;
-        cidfile.write(&container_info)?;
-        output::emit(&format!("{}\n", container_info.id))?;
-        return check_started(&container_info);
+        request.start = true;
+        let container = Container::from_proto(engine.create_container(request).await?)?;
+        on_created(&container).await?;
+        output::emit(&format!("{}\n", container.id))?;
+        return check_started(&container);
     }
-    let start = AttachStart {
-        run: Some(encoded),
-        registry_auth: auth,
-        stdin: streams.stdin,
-        stdout: streams.stdout,
-        stderr: streams.stderr,
-        size: if tty { terminal::size() } else { None },
-        ..AttachStart::default()
-    };
+    start.run = request.spec;
+    start.registry_auth = request.registry_auth;
     let attach_options = AttachOptions {
-        tty,
-        input: streams.stdin,
+        tty: options.tty,
         forward_signals: !args.no_sig_proxy && args.sig_proxy.unwrap_or(true),
         keys,
-        quiet: args.options.quiet,
-    };
-    let on_created = async |container_info: &Container| {
-        publish_pulled(global, image, spec.pull, container_info).await;
-        cidfile.write(container_info)
+        quiet: options.quiet,
     };
     attach(&engine, start, attach_options, on_created).await?.exit()
 }
 
-/// Adds the proxy variables from the Docker config. Variables on the command line take precedence.
-fn with_proxies(mut spec: RunSpec) -> RunSpec {
+/// Creates a container and prints its ID.
+pub async fn create_only(global: &Global, args: &CreateArgs) -> Outcome {
+    streams(&args.attach, false)?;
+    let request = creation(&args.options, &args.program).await?;
+    let engine = Engine::open(global, args.node.name()).await?;
+    let container = Container::from_proto(engine.create_container(request).await?)?;
+    created(global, &args.options, &args.program, &container).await?;
+    Ok(output::emit(&format!("{}\n", container.id))?)
+}
+
+/// Checks the options, and returns the request that creates the container.
+async fn creation(options: &ContainerOptions, program: &Program) -> Result<CreateContainerRequest, ApiError> {
+    let (image, command) = program.parts();
+    let mut spec = options.spec(image, command)?;
+    // Variables on the command line take precedence.
     for (name, value) in docker_config::proxies() {
         spec.container.environment.or_insert(name, Some(value));
     }
-    spec
+    if let Some(path) = options.cidfile.as_ref().filter(|path| path.exists()) {
+        let reason = "already exists, so its container may still be running";
+        let error = ApiError::new(ErrorCode::Conflict, path.display().to_string(), reason);
+        return Err(error.hint("remove the file, or use a different path"));
+    }
+    Ok(CreateContainerRequest {
+        spec: Some(spec.to_proto()),
+        registry_auth: registry_auth(image).await,
+        start: false,
+    })
+}
+
+/// Tags the image that was pulled for a new container, and writes the `--cidfile`.
+async fn created(global: &Global, options: &ContainerOptions, program: &Program, container: &Container) -> Outcome {
+    publish_pulled(global, program.parts().0, options.pull, container).await;
+    let Some(path) = &options.cidfile else { return Ok(()) };
+    std::fs::write(path, container.id.to_string()).map_err(|error| file_error("write", path, &error).into())
+}
+
+/// Starts created or stopped containers.
+pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
+    if !args.attach && !args.interactive {
+        return Action::Start.for_each(global, &args.node, &args.containers).await;
+    }
+    let engine = Engine::open(global, args.node.name()).await?;
+    let [container] = args.containers.as_slice() else {
+        let error = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
+        return Err(error.hint("remove -a and -i, or specify a single container").into());
+    };
+    let hint =
+        "-a and -i apply only to standalone containers, which have no namespace; use `gantry compose up SERVICE`";
+    require_unqualified(global, container).map_err(|error| error.hint(hint))?;
+    let start = AttachStart {
+        container: container.clone(),
+        start_existing: true,
+        ..streams(&[], args.interactive)?
+    };
+    attach_existing(&engine, start, &args.detach_keys, true).await
+}
+
+/// Attaches to a running container.
+pub async fn attach_running(global: &Global, args: &AttachArgs) -> Outcome {
+    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
+    let start = AttachStart {
+        container,
+        ..streams(&[], !args.no_stdin)?
+    };
+    attach_existing(&engine, start, &args.detach_keys, !args.no_sig_proxy).await
+}
+
+async fn attach_existing(engine: &Engine, mut start: AttachStart, keys: &str, forward_signals: bool) -> Outcome {
+    let keys = DetachKeys::parse(keys)?;
+    let container = start.container.clone();
+    let found = Container::from_proto(engine.inspect_container(ContainerRequest { container }).await?)?;
+    start.container = found.id.to_string();
+    start.stdin &= found.spec.container.stdin_open;
+    let options = AttachOptions {
+        tty: found.spec.container.tty,
+        forward_signals,
+        keys,
+        quiet: true,
+    };
+    attach(engine, start, options, async |_| Ok(())).await?.exit()
+}
+
+/// Returns a request for the named streams, or else for the output and, with `stdin`, the input.
+fn streams(names: &[String], stdin: bool) -> Result<AttachStart, ApiError> {
+    let mut start = AttachStart {
+        stdin: names.is_empty() && stdin,
+        stdout: names.is_empty(),
+        stderr: names.is_empty(),
+        ..AttachStart::default()
+    };
+    for name in names {
+        match name.to_ascii_lowercase().as_str() {
+            "stdin" => start.stdin = true,
+            "stdout" => start.stdout = true,
+            "stderr" => start.stderr = true,
+            _ => {
+                return Err(invalid(
+                    "--attach",
+                    name,
+                    "invalid stream",
+                    "use stdin, stdout or stderr",
+                ));
+            }
+        }
+    }
+    Ok(start)
 }
 
 /// Checks that the container started. As in Docker, the exit code is 127 if the program was not found, 126 if it is not
@@ -185,161 +271,4 @@ fn check_started(container_info: &Container) -> Outcome {
     );
     failure::print(&error);
     Err(Failure::Exit(u8::try_from(code).unwrap_or(EXIT_NOT_RUN)))
-}
-
-async fn create(
-    engine: &Engine,
-    spec: gantry_proto::api::RunSpec,
-    auth: std::collections::BTreeMap<String, gantry_proto::api::RegistryAuth>,
-    start: bool,
-) -> Result<Container, ApiError> {
-    let request = CreateContainerRequest {
-        spec: Some(spec),
-        registry_auth: auth,
-        start,
-    };
-    let reply = engine.create_container(request).await?;
-    Ok(Container::from_proto(reply)?)
-}
-
-/// Creates a container and prints its id.
-pub async fn create_only(global: &Global, args: &CreateArgs) -> Outcome {
-    Streams::parse(&args.attach, false)?;
-    let (image, command) = args.program.parts();
-    let spec = with_proxies(args.options.spec(image, command)?);
-    let cidfile = CidFile::claim(args.options.cidfile.as_deref())?;
-    let engine = Engine::open(global, args.node.name()).await?;
-    let encoded = spec.to_proto();
-    let container_info = create(&engine, encoded, registry_auth(image).await, false).await?;
-    publish_pulled(global, image, spec.pull, &container_info).await;
-    cidfile.write(&container_info)?;
-    Ok(output::emit(&format!("{}\n", container_info.id))?)
-}
-
-/// Starts created or stopped containers.
-pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    if args.attach || args.interactive {
-        let [container] = args.containers.as_slice() else {
-            let error = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
-            return Err(error.hint("remove -a and -i, or specify a single container").into());
-        };
-        let hint =
-            "-a and -i apply only to standalone containers, which have no namespace; use `gantry compose up SERVICE`";
-        require_unqualified(global, container).map_err(|error| error.hint(hint))?;
-        let attach_options = ExistingAttach {
-            start: true,
-            input: args.interactive,
-            pass_signals: true,
-        };
-        return attach_existing(&engine, container, attach_options, &args.detach_keys).await;
-    }
-    let call = async |container| engine.start_container(ContainerRequest { container }).await;
-    for_each((global, &engine), Action::Start, &args.containers, call, name_line).await
-}
-
-/// Attaches to a running container.
-pub async fn attach_running(global: &Global, args: &AttachArgs) -> Outcome {
-    let (engine, container) = locate(global, args.node.name(), &args.container).await?;
-    let attach_options = ExistingAttach {
-        start: false,
-        input: !args.no_stdin,
-        pass_signals: !args.no_sig_proxy,
-    };
-    attach_existing(&engine, &container, attach_options, &args.detach_keys).await
-}
-
-/// Options for attaching to an existing container.
-struct ExistingAttach {
-    start: bool,
-    input: bool,
-    pass_signals: bool,
-}
-
-async fn attach_existing(engine: &Engine, container: &str, attach_options: ExistingAttach, keys: &str) -> Outcome {
-    let keys = DetachKeys::parse(keys)?;
-    let request = ContainerRequest {
-        container: container.to_string(),
-    };
-    let reply = engine.inspect_container(request).await?;
-    let found = Container::from_proto(reply)?;
-    let tty = found.spec.container.tty;
-    let input = attach_options.input && found.spec.container.stdin_open;
-    let request = AttachStart {
-        container: found.id.to_string(),
-        start_existing: attach_options.start,
-        stdin: input,
-        stdout: true,
-        stderr: true,
-        size: if tty { terminal::size() } else { None },
-        ..AttachStart::default()
-    };
-    let attach_options = AttachOptions {
-        tty,
-        input,
-        forward_signals: attach_options.pass_signals,
-        keys,
-        quiet: true,
-    };
-    attach(engine, request, attach_options, async |_| Ok(())).await?.exit()
-}
-
-/// The streams to attach.
-struct Streams {
-    stdin: bool,
-    stdout: bool,
-    stderr: bool,
-}
-
-impl Streams {
-    fn parse(names: &[String], input: bool) -> Result<Self, ApiError> {
-        if names.is_empty() {
-            return Ok(Self {
-                stdin: input,
-                stdout: true,
-                stderr: true,
-            });
-        }
-        let mut streams = Self {
-            stdin: false,
-            stdout: false,
-            stderr: false,
-        };
-        for name in names {
-            match name.to_ascii_lowercase().as_str() {
-                "stdin" => streams.stdin = true,
-                "stdout" => streams.stdout = true,
-                "stderr" => streams.stderr = true,
-                _ => {
-                    return Err(
-                        ApiError::new(ErrorCode::Invalid, format!("--attach {name}"), "invalid stream")
-                            .hint("use stdin, stdout or stderr"),
-                    );
-                }
-            }
-        }
-        Ok(streams)
-    }
-}
-
-/// The `--cidfile`, which must not exist yet.
-struct CidFile(Option<std::path::PathBuf>);
-
-impl CidFile {
-    fn claim(path: Option<&std::path::Path>) -> Result<Self, ApiError> {
-        match path {
-            Some(path) if path.exists() => Err(ApiError::new(
-                ErrorCode::Conflict,
-                path.display().to_string(),
-                "already exists, so its container may still be running",
-            )
-            .hint("remove the file, or use a different path")),
-            path => Ok(Self(path.map(std::path::Path::to_path_buf))),
-        }
-    }
-
-    fn write(&self, container_info: &Container) -> Result<(), Failure> {
-        let Some(path) = &self.0 else { return Ok(()) };
-        std::fs::write(path, container_info.id.to_string()).map_err(|error| file_error("write", path, &error).into())
-    }
 }

@@ -9,15 +9,14 @@ use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Convert;
 use gantry_proto::api::wait_container_request::Until;
 use gantry_proto::api::{
-    CommitContainerRequest, ContainerRequest, KillContainerRequest, RemoveContainerRequest, RenameContainerRequest,
-    StopContainerRequest, TopContainerRequest, UpdateContainerRequest, WaitContainerReply, WaitContainerRequest,
+    CommitContainerRequest, ContainerRequest, StopContainerRequest, TopContainerRequest, UpdateContainerRequest,
 };
 use serde_json::Value;
 
 use super::locate::locate;
 use super::options::resources::ResourceOptions;
 use super::options::restart as restart_policy;
-use super::replicas::{Action, for_each, instead, name_line, require_unqualified};
+use super::replicas::Action;
 use crate::args::{Global, NodeArgs};
 use crate::failure::Outcome;
 use crate::operations::images::publish::publish;
@@ -69,58 +68,46 @@ pub struct SingleArgs {
 #[derive(Debug, Args)]
 pub struct StopArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    pub named: NamesArgs,
     /// Seconds to wait before killing the container [default: its stop timeout, or 10]
     #[arg(short, long, visible_alias = "timeout", value_name = "SECONDS")]
     time: Option<u64>,
     /// Signal to send to the container [default: its stop signal]
     #[arg(short, long, value_name = "SIGNAL", default_value = "", hide_default_value = true)]
     signal: String,
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
 }
 
 // Arguments of `gantry kill`.
 #[derive(Debug, Args)]
 pub struct KillArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    pub named: NamesArgs,
     /// Signal to send to the container (name or number)
     #[arg(short, long, value_name = "SIGNAL", default_value = "SIGKILL")]
-    signal: String,
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
+    pub signal: String,
 }
 
 // Arguments of `gantry wait`.
 #[derive(Debug, Args)]
 pub struct WaitArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    pub named: NamesArgs,
     /// Condition to wait for: not-running, next-exit, removed or healthy
     #[arg(long, value_name = "CONDITION", default_value = "not-running", value_parser = until)]
-    until: i32,
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
+    pub until: i32,
 }
 
 // Arguments of `gantry rm`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    pub named: NamesArgs,
     /// Force removal of running containers
     #[arg(short, long)]
-    force: bool,
+    pub force: bool,
     /// Remove anonymous volumes associated with the containers
     #[arg(short, long)]
-    volumes: bool,
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
+    pub volumes: bool,
 }
 
 // Arguments of `gantry rename`.
@@ -138,15 +125,12 @@ pub struct RenameArgs {
 #[derive(Debug, Args)]
 pub struct UpdateArgs {
     #[command(flatten)]
-    node: NodeArgs,
+    pub named: NamesArgs,
     #[command(flatten)]
     resources: ResourceOptions,
     /// Restart policy: no, on-failure, on-failure:MAX, always or unless-stopped
     #[arg(long, value_name = "POLICY")]
     restart: Option<String>,
-    /// Container names or IDs
-    #[arg(required = true)]
-    containers: Vec<String>,
 }
 
 // Arguments of `gantry commit`.
@@ -187,100 +171,28 @@ fn until(text: &str) -> Result<i32, String> {
     Ok(until.into())
 }
 
-/// Stops containers.
-pub async fn stop(global: &Global, args: &StopArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| engine.stop_container(stop_request(args, container)).await;
-    let action = Action::Stop(stop_request(args, String::new()));
-    for_each((global, &engine), action, &args.containers, call, name_line).await
-}
-
-/// Restarts containers.
-pub async fn restart(global: &Global, args: &StopArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| engine.restart_container(stop_request(args, container)).await;
-    let action = Action::Restart(stop_request(args, String::new()));
-    for_each((global, &engine), action, &args.containers, call, name_line).await
-}
-
-fn stop_request(args: &StopArgs, container: String) -> StopContainerRequest {
-    StopContainerRequest {
-        container,
-        grace_ms: args.time.map(|seconds| DurationMs::secs(seconds).0),
-        signal: args.signal.clone(),
+impl NamesArgs {
+    /// Acts on each of the containers.
+    pub async fn each(&self, global: &Global, action: Action) -> Outcome {
+        action.for_each(global, &self.node, &self.containers).await
     }
 }
 
-/// Sends a signal to containers.
-pub async fn kill(global: &Global, args: &KillArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| {
-        let signal = args.signal.clone();
-        engine.kill_container(KillContainerRequest { container, signal }).await
-    };
-    let action = Action::Kill(args.signal.clone());
-    for_each((global, &engine), action, &args.containers, call, name_line).await
-}
-
-/// Pauses containers.
-pub async fn pause(global: &Global, args: &NamesArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| engine.pause_container(ContainerRequest { container }).await;
-    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
-}
-
-/// Unpauses containers.
-pub async fn unpause(global: &Global, args: &NamesArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| engine.unpause_container(ContainerRequest { container }).await;
-    for_each((global, &engine), Action::Pause, &args.containers, call, name_line).await
-}
-
-/// Waits for containers and prints their exit codes.
-pub async fn wait(global: &Global, args: &WaitArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| {
-        let until = args.until;
-        engine.wait_container(WaitContainerRequest { container, until }).await
-    };
-    let show = |_: &str, reply: WaitContainerReply| format!("{}\n", reply.exit_code);
-    for_each(
-        (global, &engine),
-        Action::Wait(args.until),
-        &args.containers,
-        call,
-        show,
-    )
-    .await
-}
-
-/// Removes containers.
-pub async fn remove(global: &Global, args: &RemoveArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| {
-        engine
-            .remove_container(RemoveContainerRequest {
-                container,
-                force: args.force,
-                volumes: args.volumes,
-            })
-            .await
-    };
-    let action = Action::Remove { force: args.force };
-    for_each((global, &engine), action, &args.containers, call, name_line).await
+impl StopArgs {
+    /// Returns the request for any of the containers.
+    pub fn request(&self) -> StopContainerRequest {
+        StopContainerRequest {
+            container: String::new(),
+            grace_ms: self.time.map(|seconds| DurationMs::secs(seconds).0),
+            signal: self.signal.clone(),
+        }
+    }
 }
 
 /// Renames a container.
-pub async fn rename(global: &Global, args: &RenameArgs) -> Outcome {
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| {
-        let name = args.name.clone();
-        engine
-            .rename_container(RenameContainerRequest { container, name })
-            .await
-    };
-    let containers = std::slice::from_ref(&args.container);
-    for_each((global, &engine), Action::Edit, containers, call, |_, _| String::new()).await
+pub async fn rename(global: &Global, args: RenameArgs) -> Outcome {
+    let action = Action::Rename(args.name);
+    action.for_each(global, &args.node, &[args.container]).await
 }
 
 /// Updates resource limits and restart policies.
@@ -294,18 +206,13 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
         let error = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
         return Err(error.hint("provide at least one option, such as --memory 512m").into());
     }
-    let engine = Engine::open(global, args.node.name()).await?;
-    let call = async |container| {
-        engine
-            .update_container(UpdateContainerRequest {
-                container,
-                resources: resources.clone(),
-                restart,
-                unless_stopped,
-            })
-            .await
+    let request = UpdateContainerRequest {
+        container: String::new(),
+        resources,
+        restart,
+        unless_stopped,
     };
-    for_each((global, &engine), Action::Edit, &args.containers, call, name_line).await
+    args.named.each(global, Action::Update(Box::new(request))).await
 }
 
 /// Lists a container's processes.
@@ -392,29 +299,17 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
 pub async fn commit(global: &Global, args: &CommitArgs) -> Outcome {
     let engine = Engine::open(global, args.node.name()).await?;
     let request = CommitContainerRequest {
-        container: args.container.clone(),
+        container: String::new(),
         reference: args.reference.clone(),
         message: args.message.clone(),
         author: args.author.clone(),
         changes: args.change.clone(),
         pause: args.pause.unwrap_or(!args.no_pause),
     };
-    let reply = match require_unqualified(global, &args.container) {
-        Ok(()) => engine.commit_container(request).await,
-        Err(error) => Err(error),
-    };
-    let reply = match reply {
-        Ok(reply) => reply,
-        Err(error) => {
-            let text = instead((global, &engine), &Action::Commit, &args.container, error).await?;
-            return Ok(output::emit(&text)?);
-        }
-    };
+    let action = Action::Commit(request);
+    let digests = action.perform(global, &engine, &args.container).await?;
     if !args.reference.is_empty() {
         publish(global, &engine, std::slice::from_ref(&args.reference)).await?;
     }
-    for image in reply.images {
-        output::emit(&format!("{}\n", image.digest))?;
-    }
-    Ok(())
+    Ok(output::emit(&digests)?)
 }

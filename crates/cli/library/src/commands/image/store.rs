@@ -111,7 +111,7 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
     let now = System.now();
     for step in reply.items {
         let by = step.created_by.clone();
-        let shown = if args.no_trunc { by.clone() } else { shorten(&by) };
+        let shown = output::truncate(&by, if args.no_trunc { usize::MAX } else { COMMAND_WIDTH });
         let created = step.created.clone().unwrap_or_default();
         let cells = [
             age::parse_time(&created, now).map_or_else(|_| created.clone(), |at| age::ago(now, at)),
@@ -136,14 +136,6 @@ pub async fn history(global: &Global, args: &HistoryArgs) -> Outcome {
         table.add_docker(fields);
     }
     global.print_list(&table, "the image has no history")
-}
-
-fn shorten(text: &str) -> String {
-    if text.chars().count() <= COMMAND_WIDTH {
-        return text.to_string();
-    }
-    let prefix: String = text.chars().take(COMMAND_WIDTH - 1).collect();
-    format!("{prefix}…")
 }
 
 /// Tags an image.

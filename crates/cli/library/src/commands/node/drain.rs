@@ -8,6 +8,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, plural};
 use gantry_proto::api::{ExplainReply, ExplainRequest};
 
 use crate::failure::{self, Failure, Outcome};
+use crate::output::progress::StatusLines;
 use crate::output::{self, style};
 
 /// Interval between polls of a node.
@@ -56,17 +57,18 @@ pub async fn wait(client: &Client, args: &WaitArgs, nodes: &[String]) -> Outcome
 
 /// Polls until all nodes are empty. `last` receives the most recent replies.
 async fn poll_until_drained(client: &Client, nodes: &[String], last: &mut Vec<ExplainReply>) -> Outcome {
-    let mut printed: Vec<String> = Vec::new();
+    let mut lines = StatusLines::default();
     loop {
         let mut seen = Vec::new();
         for node in nodes {
-            seen.push(explain_node(client, node).await?);
+            let request = ExplainRequest {
+                node: node.clone(),
+                ..ExplainRequest::default()
+            };
+            seen.push(client.cluster().explain(&request).await?);
         }
         let remaining: Vec<String> = seen.iter().flat_map(|reply| &reply.reasons).cloned().collect();
-        for line in remaining.iter().filter(|line| !printed.contains(line)) {
-            output::note(line);
-        }
-        printed = remaining;
+        lines.show(&remaining);
         *last = seen;
         if last.iter().all(is_drained) {
             for reply in last.iter().filter(|reply| !reply.reasons.is_empty()) {
@@ -80,14 +82,6 @@ async fn poll_until_drained(client: &Client, nodes: &[String], last: &mut Vec<Ex
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-async fn explain_node(client: &Client, node: &str) -> Result<ExplainReply, ApiError> {
-    let request = ExplainRequest {
-        node: node.to_string(),
-        ..ExplainRequest::default()
-    };
-    client.cluster().explain(&request).await
 }
 
 fn is_drained(reply: &ExplainReply) -> bool {

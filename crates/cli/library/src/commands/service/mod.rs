@@ -167,11 +167,8 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
 async fn list(global: &Global, client: &Client, args: &ListArgs) -> Outcome {
     let services = select(client, &global.namespace(), args).await?;
     if args.quiet {
-        let ids: String = services
-            .iter()
-            .map(|(service, _)| format!("{}\n", service.id))
-            .collect();
-        return Ok(output::emit(&ids)?);
+        let ids = services.iter().map(|(service, _)| service.id);
+        return Ok(output::emit(&output::lines(ids))?);
     }
     let table = table(services, System.now());
     global.print_list(&table, "no services found; create one with `gantry apply`")

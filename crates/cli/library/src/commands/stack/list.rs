@@ -18,7 +18,7 @@ use crate::failure::Outcome;
 use crate::filter::Filters;
 use crate::operations::replicas;
 use crate::operations::services::{self, ListArgs};
-use crate::output::{self, Format, Table, age};
+use crate::output::{self, Table, age};
 
 // Arguments of `gantry stack ps`.
 #[derive(Debug, Args)]
@@ -238,8 +238,7 @@ fn push(table: &mut Table, name: &str, fields: &[(&str, String)], json: Value) {
 fn show(global: &Global, table: &Table, is_quiet: bool) -> Outcome {
     match global.output {
         _ if is_quiet => output::emit(&table.first_column())?,
-        Format::Table | Format::Wide => output::emit(&table.render(false))?,
-        format => output::list(format, table, "")?,
+        format => output::list_with_header(format, table)?,
     }
     Ok(())
 }

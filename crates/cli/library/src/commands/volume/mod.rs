@@ -186,9 +186,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
         now: args.now,
     };
     let reply = engine.prune_volumes(request).await?;
-    for removed in &reply.removed {
-        output::emit(&format!("{removed}\n"))?;
-    }
+    output::emit(&output::lines(&reply.removed))?;
     note_unverified(&reply.unverified);
     output::note(&match args.now || reply.removed.is_empty() {
         true => format!("{} freed", ByteSize(reply.freed_bytes)),

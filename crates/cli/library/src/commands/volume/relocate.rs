@@ -15,9 +15,7 @@ use crate::args::Global;
 use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::names;
-use crate::output;
-use crate::output::screen::Screen;
-use crate::terminal;
+use crate::output::progress::StatusLines;
 
 /// Interval between polls of a move.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,8 +65,7 @@ pub async fn run(global: &Global, args: &MoveArgs) -> Outcome {
 
 /// Shows the progress until the target has the volumes.
 pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<VolumeMoveReply, ApiError> {
-    let mut screen = Screen::default();
-    let mut shown = String::new();
+    let mut status = StatusLines::live();
     let mut retiring_polls = 0;
     loop {
         let current = VolumeMove::from_proto(reply.volume_move.clone())?;
@@ -79,7 +76,7 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
             RETIRING_POLLS_MAX
         };
         if !current.phase.is_running() || retiring_polls > polls_max {
-            screen.draw(&[], &[]);
+            status.show(&[]);
             if has_moved(current.phase) {
                 return Ok(reply);
             }
@@ -92,13 +89,7 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
             };
             return Err(ApiError::new(ErrorCode::Conflict, current.transfer.to_string(), reason));
         }
-        if shown != reply.description {
-            shown.clone_from(&reply.description);
-            match terminal::stderr_is_tty() {
-                true => screen.draw(&[], std::slice::from_ref(&shown)),
-                false => output::note(&shown),
-            }
-        }
+        status.show(std::slice::from_ref(&reply.description));
         tokio::time::sleep(POLL_INTERVAL).await;
         reply = client.volume_move(current.id()).await?;
     }

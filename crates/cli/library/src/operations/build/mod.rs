@@ -18,15 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_client::Engine;
-use gantry_model::build::{BuildOutputKind, BuildRequest, BuildResult, RegistryAuth};
+use gantry_model::build::{BuildOutputKind, BuildRequest, BuildResult};
 use gantry_model::spec::{BuildCache, BuildSpec};
 use gantry_model::{ApiError, ErrorCode, ImageReference};
-use gantry_registry_client::DockerConfig;
 
 use self::context::Contexts;
 use self::dockerfile::DockerfileSource;
 use self::progress::Progress;
-use super::docker_config::proxies;
+use super::docker_config::{self, proxies};
 use super::images::publish::{named, publish_reported};
 use crate::args::Global;
 use crate::failure::Failure;
@@ -128,23 +127,9 @@ async fn request(
         contexts: contexts.additional_names(),
         push: job.push,
         output: job.target.kind(),
-        registry_auth: registry_auth(&hosts).await,
+        registry_auth: docker_config::logins(hosts).await,
         is_local: false,
     })
-}
-
-/// Returns the credentials saved by `docker login`. Missing credentials are left for the registry to report.
-async fn registry_auth(hosts: &BTreeSet<String>) -> BTreeMap<String, RegistryAuth> {
-    let mut known = BTreeMap::new();
-    let Some(config) = DockerConfig::for_user() else {
-        return known;
-    };
-    for host in hosts {
-        if let Ok(Some(auth)) = config.credential(host).await {
-            known.insert(host.clone(), auth);
-        }
-    }
-    known
 }
 
 fn source_date_epoch() -> Result<Option<u64>, ApiError> {

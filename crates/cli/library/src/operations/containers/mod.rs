@@ -132,12 +132,7 @@ fn command(words: &[String]) -> String {
 
 /// Returns the first line, truncated to `characters_max`.
 fn truncate(text: &str, characters_max: usize) -> String {
-    let line = text.lines().next().unwrap_or_default();
-    if line.chars().count() <= characters_max {
-        return line.to_string();
-    }
-    let truncate: String = line.chars().take(characters_max - 1).collect();
-    format!("{truncate}…")
+    output::truncate(text.lines().next().unwrap_or_default(), characters_max)
 }
 
 /// `running 3m (healthy)`, `exited (1) 2h ago`, `created (127): /no/such/program: not found`.

@@ -122,10 +122,7 @@ pub async fn publish_loaded(
                 other.escape_debug()
             ));
         }
-        tags.extend(image.references.iter().map(|reference| NamedImage {
-            reference: reference.clone(),
-            digest: image.digest.clone(),
-        }));
+        tags.extend(named(&image.references, &image.digest));
     }
     set_tags(global, tags, false).await
 }
@@ -140,26 +137,23 @@ async fn resolve(engine: &Engine, references: &[String]) -> Result<Vec<NamedImag
     let requested = normalize(references);
     let mut tags = Vec::new();
     for image in engine.list_images(Empty {}).await?.items {
-        let gantry_proto::api::LocalImage { digest, references, .. } = image;
-        let named = references.into_iter().filter(|reference| requested.contains(reference));
-        tags.extend(named.map(|reference| NamedImage {
-            reference,
-            digest: digest.clone(),
-        }));
+        tags.extend(named(&image.references, &image.digest));
     }
+    tags.retain(|tag| requested.contains(&tag.reference));
     Ok(tags)
 }
 
 async fn set_tags(global: &Global, tags: Vec<NamedImage>, only_new: bool) -> Result<(), ApiError> {
-    send(
-        global,
-        SetTagsRequest {
-            tags,
-            only_new,
-            pulled: None,
-        },
-    )
-    .await
+    let request = SetTagsRequest {
+        tags,
+        only_new,
+        pulled: None,
+    };
+    send(global, &request).await
+}
+
+async fn send(global: &Global, request: &SetTagsRequest) -> Result<(), ApiError> {
+    Client::open(global).await?.cluster().set_tags(request).await.map(drop)
 }
 
 /// Sets the tags among `references` that a node has reported for a pull. A server selected the node, and confirms them.
@@ -174,18 +168,10 @@ pub async fn publish_unconfirmed(
 ) -> Result<(), ApiError> {
     let requested = normalize(references);
     tags.retain(|tag| requested.contains(&tag.reference));
-    send(
-        global,
-        SetTagsRequest {
-            tags,
-            only_new: false,
-            pulled: Some(pulled),
-        },
-    )
-    .await
-}
-
-async fn send(global: &Global, request: SetTagsRequest) -> Result<(), ApiError> {
-    let client = Client::open(global).await?;
-    client.cluster().set_tags(&request).await.map(drop)
+    let request = SetTagsRequest {
+        tags,
+        only_new: false,
+        pulled: Some(pulled),
+    };
+    send(global, &request).await
 }

@@ -63,7 +63,7 @@ pub struct ContainerOptions {
     restart: String,
     /// Pull the image before running
     #[arg(long, value_parser = pull_policy(), default_value = "missing")]
-    pull: PullPolicy,
+    pub pull: PullPolicy,
     /// Set the image platform, such as linux/arm64
     #[arg(long, value_name = "OS/ARCH")]
     platform: Option<String>,

@@ -628,7 +628,7 @@ impl NodeDatapath {
     /// Fails if the namespace cannot be unmounted or the link cannot be removed.
     pub async fn disconnect(&self, replica: ReplicaId) -> Result<(), NetworkError> {
         let _shared = self.replicas.read().await;
-        endpoint::disconnect(&self.links, &self.names, replica).await
+        node::disconnect(&self.links, &self.names, replica).await
     }
 
     /// Returns the replica's inbound connections, or `None` if it has no namespace on this node.
@@ -671,15 +671,8 @@ impl NodeDatapath {
         self.watch.tracked(self.tunnels.teardown(&self.links)).await?;
         self.firewall.remove_rules().await?;
         self.anchor.remove().await;
-        for subnet in self.links.own_routes().await?.into_keys() {
-            self.links.delete_route(subnet).await?;
-        }
-        for replica in self.names.replicas()? {
-            self.detach(replica).await?;
-            self.links.delete(&self.names.replica_link(replica)).await?;
-        }
-        self.links.delete(&self.names.link).await?;
-        node::restore(&self.names)
+        let _shared = self.replicas.read().await;
+        node::teardown(&self.links, &self.names).await
     }
 }
 

@@ -100,10 +100,10 @@ pub(crate) async fn attach_namespace(
     }
     configure_inside(&inside.links, &inner, endpoint).await?;
     // The route is set last. It takes the address over from its previous owner, whose link may still exist.
-    let link = existing(links, endpoint.name).await?;
+    let link = links.existing(endpoint.name).await?;
     node::ensure_replica(links, &link, address, gateway.address).await?;
     if endpoint.ipv6 {
-        let inner = existing(&inside.links, veth.inner).await?;
+        let inner = inside.links.existing(veth.inner).await?;
         return ipv6::ensure_replica(links, (&inside.links, &inner), &link, (address, gateway)).await;
     }
     sysctl::set_if_present(&format!("ipv6/conf/{}/disable_ipv6", link.name), "1")
@@ -146,9 +146,9 @@ async fn add_fresh(links: &Links, veth: &Veth<'_>) -> Result<(), NetworkError> {
 async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint<'_>) -> Result<(), NetworkError> {
     let address = endpoint.address;
     let gateway = endpoint.gateway;
-    let loopback = existing(inside, "lo").await?;
+    let loopback = inside.existing("lo").await?;
     inside.set_up(&loopback).await?;
-    let link = existing(inside, REPLICA_LINKS[inner.index]).await?;
+    let link = inside.existing(REPLICA_LINKS[inner.index]).await?;
     inside.set_up(&link).await?;
     // Suppress the subnet route, because the link only reaches the gateway.
     let prefix = gateway.subnet.prefix();
@@ -170,11 +170,6 @@ async fn configure_inside(inside: &Links, inner: &InnerLink, endpoint: &Endpoint
     inside.set_default_route(gateway.address, inner.index).await
 }
 
-async fn existing(links: &Links, name: &str) -> Result<Link, NetworkError> {
-    let missing = || NetworkError::LinkMissing { name: name.to_string() };
-    links.find(name).await?.ok_or_else(missing)
-}
-
 /// Makes the namespace at `from` the replica's namespace. Call this before attaching.
 pub(crate) async fn share_namespace(
     links: &Links,
@@ -190,13 +185,4 @@ pub(crate) async fn share_namespace(
     let from = from.to_path_buf();
     let shared = tokio::task::spawn_blocking(move || namespace::share(&from, &path)).await;
     shared.unwrap_or(Ok(()))
-}
-
-/// Disconnects a replica from this network while its namespace stays in use.
-pub(crate) async fn disconnect(links: &Links, names: &Names, replica: ReplicaId) -> Result<(), NetworkError> {
-    // Release the namespace first. Otherwise the missing link would be treated as drift and recreated.
-    let path = names.namespace(replica);
-    let released = tokio::task::spawn_blocking(move || namespace::release(&path)).await;
-    released.unwrap_or(Ok(()))?;
-    links.delete(&names.replica_link(replica)).await
 }

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures::TryStreamExt;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{Gateway, Plan, TunnelEnd, mapped_ipv6, mapped_ipv6_net, unmapped_ipv4};
 use nix::errno::Errno;
@@ -45,8 +44,7 @@ pub(crate) fn enable_forwarding() -> Result<(), NetworkError> {
 /// Configures the gateway's IPv6 address and the route for VIPs.
 pub(crate) async fn ensure_gateway(links: &Links, plan: &Plan, name: &str) -> Result<(), NetworkError> {
     enable_forwarding()?;
-    let missing = || NetworkError::LinkMissing { name: name.to_string() };
-    let link = links.find(name).await?.ok_or_else(missing)?;
+    let link = links.existing(name).await?;
     enable(name)?;
     links.add_mapped_address(&link, plan.gateway.address).await?;
     let present = links.ipv6_routes().await?;
@@ -178,8 +176,7 @@ impl Links {
     /// Lists Gantry's routes in all tables.
     pub(crate) async fn ipv6_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
         let request = RouteMessageBuilder::<Ipv6Addr>::new().protocol(PROTOCOL).build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let mut routes = routes.context(|| "list IPv6 routes".to_string())?;
+        let mut routes = self.list_routes(request).await?;
         routes.retain(|route| route.header.protocol == PROTOCOL);
         Ok(routes)
     }

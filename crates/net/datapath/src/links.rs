@@ -97,6 +97,12 @@ impl Links {
         }
     }
 
+    /// Looks up a link that must exist.
+    pub(crate) async fn existing(&self, name: &str) -> Result<Link, NetworkError> {
+        let missing = || NetworkError::LinkMissing { name: name.to_string() };
+        self.find(name).await?.ok_or_else(missing)
+    }
+
     /// Looks up a link by index.
     pub(crate) async fn by_index(&self, index: u32) -> Result<Option<Link>, NetworkError> {
         let request = self.handle.link().get().match_index(index);
@@ -113,8 +119,7 @@ impl Links {
             let added = self.handle.link().add(message).execute().await;
             added.context(|| format!("create link {name}"))?;
         }
-        let missing = || NetworkError::LinkMissing { name: name.to_string() };
-        let link = self.find(name).await?.ok_or_else(missing)?;
+        let link = self.existing(name).await?;
         self.set_up(&link).await?;
         self.ensure_address(&link, address, 32, AddressFlags::empty()).await?;
         Ok(link)

@@ -1,7 +1,7 @@
 //! Commits nftables transactions by running `nft`. Each run takes 2.5 ms, or longer with many rules. Small transactions
 //! avoid that cost (`nft_netlink`).
 
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
@@ -82,30 +82,23 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
 
 /// Returns the output of `nft list`, numeric and without counters. Empty if the object no longer exists.
 pub(crate) async fn list_with_elements(object: &[&str]) -> Result<String, NetworkError> {
+    let output = run(&[&["-n", "-s", "list"][..], object].concat()).await?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+async fn exists(arguments: &[&str]) -> Result<bool, NetworkError> {
+    Ok(run(arguments).await?.status.success())
+}
+
+async fn run(arguments: &[&str]) -> Result<Output, NetworkError> {
     let listed = Command::new("nft")
-        .args(["-n", "-s", "list"])
-        .args(object)
+        .args(arguments)
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
     let output = timeout(PROGRAM_TIMEOUT, listed).await;
     let output = output.map_err(|_| NetworkError::ProgramTimeout { program: "nft" })?;
-    let output = output.map_err(|source| NetworkError::Program { program: "nft", source })?;
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-async fn exists(arguments: &[&str]) -> Result<bool, NetworkError> {
-    let program = |source| NetworkError::Program { program: "nft", source };
-    let listed = Command::new("nft")
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .kill_on_drop(true)
-        .status();
-    let status = timeout(PROGRAM_TIMEOUT, listed).await;
-    let status = status.map_err(|_| NetworkError::ProgramTimeout { program: "nft" })?;
-    Ok(status.map_err(program)?.success())
+    output.map_err(|source| NetworkError::Program { program: "nft", source })
 }
 
 /// Removes the table and its temporary table, if they exist, in one transaction.

@@ -15,7 +15,7 @@ use gantry_netplan::{Plan, TunnelLinks};
 
 use crate::links::{Link, Links};
 use crate::routes::Target;
-use crate::{Config, NetworkError, ipv6, sysctl};
+use crate::{Config, NetworkError, ipv6, namespace, sysctl};
 
 /// Maximum link name length (`IFNAMSIZ` without the trailing NUL, linux/if.h).
 const LINK_NAME_LENGTH_MAX: usize = 15;
@@ -198,10 +198,13 @@ async fn underlays(links: &Links, plan: &Plan) -> Result<BTreeSet<u32>, NetworkE
 /// Returns the smallest MTU among the links to other nodes and the links of default routes.
 async fn underlay_mtu(links: &Links, names: &Names, plan: &Plan) -> Result<u32, NetworkError> {
     if let Some(name) = &names.underlay {
-        let missing = || NetworkError::LinkMissing { name: name.clone() };
-        return Ok(links.find(name).await?.ok_or_else(missing)?.mtu);
+        return Ok(links.existing(name).await?.mtu);
     }
-    let mut indexes = underlays(links, plan).await?;
+    smallest_mtu(links, underlays(links, plan).await?).await
+}
+
+/// Returns the smallest MTU among these links and the links of default routes.
+pub(crate) async fn smallest_mtu(links: &Links, mut indexes: BTreeSet<u32>) -> Result<u32, NetworkError> {
     indexes.extend(links.default_links().await?);
     let mut smallest = None;
     for index in indexes {
@@ -220,8 +223,24 @@ fn remember_localnet(names: &Names, link: &str) -> Result<(), NetworkError> {
     written.map_err(failed("write", &path))
 }
 
-/// Restores the changed sysctls and removes the run directory if it is empty.
-pub(crate) fn restore(names: &Names) -> Result<(), NetworkError> {
+/// Disconnects a replica from this network while its namespace stays in use.
+pub(crate) async fn disconnect(links: &Links, names: &Names, replica: ReplicaId) -> Result<(), NetworkError> {
+    // Release the namespace first. Otherwise the missing link would be treated as drift and recreated.
+    let path = names.namespace(replica);
+    let released = tokio::task::spawn_blocking(move || namespace::release(&path)).await;
+    released.unwrap_or(Ok(()))?;
+    links.delete(&names.replica_link(replica)).await
+}
+
+/// Removes a network's routes, namespaces and links, restores the changed sysctls, and removes the run directory if it is empty.
+pub(crate) async fn teardown(links: &Links, names: &Names) -> Result<(), NetworkError> {
+    for subnet in links.own_routes().await?.into_keys() {
+        links.delete_route(subnet).await?;
+    }
+    for replica in names.replicas()? {
+        disconnect(links, names, replica).await?;
+    }
+    links.delete(&names.link).await?;
     let path = names.run_dir.join(LOCALNET_FILE);
     for link in fs::read_to_string(&path).unwrap_or_default().lines() {
         sysctl::set_if_present(&format!("ipv4/conf/{link}/route_localnet"), "0")?;
@@ -232,7 +251,7 @@ pub(crate) fn restore(names: &Names) -> Result<(), NetworkError> {
     Ok(())
 }
 
-fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> NetworkError + use<> {
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> NetworkError + use<> {
     let path = path.to_path_buf();
     move |source| NetworkError::File {
         action,

@@ -57,10 +57,19 @@ impl Links {
             .collect())
     }
 
+    /// Lists the routes of the request's family in all tables.
+    pub(crate) async fn list_routes(&self, request: RouteMessage) -> Result<Vec<RouteMessage>, NetworkError> {
+        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
+        routes.context(|| "list routes".to_string())
+    }
+
+    async fn ipv4_routes(&self) -> Result<Vec<RouteMessage>, NetworkError> {
+        self.list_routes(RouteMessageBuilder::<Ipv4Addr>::new().build()).await
+    }
+
     async fn own_messages(&self) -> Result<Vec<RouteMessage>, NetworkError> {
         let request = RouteMessageBuilder::<Ipv4Addr>::new().protocol(self.protocol).build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.list_routes(request).await?;
         let own = |route: &RouteMessage| {
             route.header.protocol == self.protocol && route.header.table == RouteHeader::RT_TABLE_MAIN
         };
@@ -112,9 +121,7 @@ impl Links {
 
     /// Returns the address of a replica's link and its gateway.
     pub(crate) async fn address_and_gateway(&self, link: &Link) -> Result<Option<(Ipv4Addr, Ipv4Addr)>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.ipv4_routes().await?;
         let targets = routes.iter().filter_map(parse);
         // The /32 route to the gateway contains both.
         let mut found = targets.filter_map(|(subnet, target)| match target {
@@ -183,9 +190,7 @@ impl Links {
 
     /// Returns the destinations of all foreign routes, except default routes.
     pub(crate) async fn foreign_routes(&self) -> Result<Vec<Ipv4Net>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.ipv4_routes().await?;
         let is_foreign = |route: &&RouteMessage| {
             route.header.protocol != self.protocol && route.header.destination_prefix_length > 0
         };
@@ -194,9 +199,7 @@ impl Links {
 
     /// See [`NodeDatapath::routed_networks`](crate::NodeDatapath::routed_networks). Includes the pool of standalone containers.
     pub(crate) async fn routed_networks(&self) -> Result<Vec<Ipv4Net>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.ipv4_routes().await?;
         let is_routed = |route: &&RouteMessage| {
             let header = &route.header;
             let kind = match header.protocol == LOCAL_PROTOCOL {
@@ -217,9 +220,7 @@ impl Links {
 
     /// Returns the output links of the default routes.
     pub(crate) async fn default_links(&self) -> Result<BTreeSet<u32>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.ipv4_routes().await?;
         let is_default = |route: &&RouteMessage| {
             route.header.destination_prefix_length == 0 && route.header.table == RouteHeader::RT_TABLE_MAIN
         };
@@ -228,9 +229,7 @@ impl Links {
 
     /// Returns the next hops of the default routes.
     pub(crate) async fn default_gateways(&self) -> Result<Vec<IpAddr>, NetworkError> {
-        let request = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let routes: Result<Vec<RouteMessage>, _> = self.handle.route().get(request).execute().try_collect().await;
-        let routes = routes.context(|| "list routes".to_string())?;
+        let routes = self.ipv4_routes().await?;
         let main = routes
             .iter()
             .filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);

@@ -17,8 +17,7 @@ pub(crate) async fn add(links: &Links, message: LinkMessage, name: &str) -> Resu
 
 /// Brings a tunnel link up and assigns it the gateway address.
 pub(crate) async fn ensure_link(links: &Links, name: &str, mtu: u32, gateway: Ipv4Addr) -> Result<Link, NetworkError> {
-    let missing = || NetworkError::LinkMissing { name: name.to_string() };
-    let link = links.find(name).await?.ok_or_else(missing)?;
+    let link = links.existing(name).await?;
     if link.mtu != mtu {
         let message = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
         let changed = links.handle.link().change(message).execute().await;

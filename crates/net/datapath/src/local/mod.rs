@@ -51,8 +51,6 @@ const POOLS: [(Ipv4Addr, u8); 6] = [
 ];
 /// Stores the pool in use, so that the next agent reuses it.
 const POOL_FILE: &str = "pool";
-/// MTU to use if there is no default route.
-const MTU_DEFAULT: u32 = 1500;
 
 /// Names of a local network's resources. Two networks on one host need different names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,10 +119,7 @@ impl LocalNetwork {
             link: config.link,
             table: config.table,
             run_dir: config.run_dir,
-            underlay: None,
-            tunnel_daemon_args: None,
-            key_dir: None,
-            anchor_dir: None,
+            ..Config::default()
         };
         let netfilter = Arc::new(Netfilter::default());
         Ok(Self {
@@ -260,7 +255,7 @@ impl LocalNetwork {
         let gateway = Gateway { address, subnet: pool };
         Ok(LinkSettings {
             gateway,
-            mtu: self.mtu().await?,
+            mtu: node::smallest_mtu(&self.links, BTreeSet::new()).await?,
         })
     }
 
@@ -272,15 +267,6 @@ impl LocalNetwork {
     fn render(&self, pool: Ipv4Net) -> String {
         let state = self.state();
         rules::render(&self.names.table, pool, &state.ports, &state.host_listeners)
-    }
-
-    async fn mtu(&self) -> Result<u32, NetworkError> {
-        let mut smallest = None;
-        for index in self.links.default_links().await? {
-            let mtu = self.links.by_index(index).await?.map(|link| link.mtu);
-            smallest = [smallest, mtu].into_iter().flatten().min();
-        }
-        Ok(smallest.unwrap_or(MTU_DEFAULT))
     }
 
     /// Returns the pool of the network with this [`LocalConfig::run_dir`], once it has been used. Reads a file.
@@ -308,17 +294,13 @@ impl LocalNetwork {
                 None => pool,
             },
             None => {
-                let pools = POOLS.map(|(link_settings, prefix)| Ipv4Net::new(link_settings, prefix));
+                let pools = POOLS.map(|(base, prefix)| Ipv4Net::new(base, prefix));
                 let free = pools.into_iter().find(|pool| conflict(*pool).is_none());
                 free.ok_or(NetworkError::NoPool)?
             }
         };
-        let failed = |action| {
-            let path = path.clone();
-            move |source| NetworkError::File { action, path, source }
-        };
-        fs::create_dir_all(self.names.run_dir()).map_err(failed("create the parent directory of"))?;
-        fs::write(&path, format!("{chosen}\n")).map_err(failed("write"))?;
+        fs::create_dir_all(self.names.run_dir()).map_err(node::failed("create the parent directory of", &path))?;
+        fs::write(&path, format!("{chosen}\n")).map_err(node::failed("write", &path))?;
         Ok(chosen)
     }
 
@@ -385,7 +367,7 @@ impl LocalNetwork {
     /// Fails if the namespace cannot be unmounted or the link cannot be removed. The address then stays allocated.
     pub async fn disconnect(&self, container: ReplicaId) -> Result<(), NetworkError> {
         let _shared = self.link_settings.read().await;
-        endpoint::disconnect(&self.links, &self.names, container).await?;
+        node::disconnect(&self.links, &self.names, container).await?;
         self.state().addresses.release(container);
         Ok(())
     }
@@ -518,26 +500,14 @@ impl LocalNetwork {
         *link_settings = None;
         nft::delete_table(&self.names.table).await?;
         self.firewall.remove_rules().await?;
-        for subnet in self.links.own_routes().await?.into_keys() {
-            self.links.delete_route(subnet).await?;
+        let path = self.names.run_dir().join(POOL_FILE);
+        if let Err(source) = fs::remove_file(&path)
+            && source.kind() != io::ErrorKind::NotFound
+        {
+            return Err(node::failed("remove", &path)(source));
         }
-        for container in self.names.replicas()? {
-            self.detach(container)?;
-            self.links.delete(&self.names.replica_link(container)).await?;
-        }
-        self.links.delete(&self.names.link).await?;
+        node::teardown(&self.links, &self.names).await?;
         *self.state() = State::default();
-        match fs::remove_file(self.names.run_dir().join(POOL_FILE)) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                let path = self.names.run_dir().join(POOL_FILE);
-                return Err(NetworkError::File {
-                    action: "remove",
-                    path,
-                    source,
-                });
-            }
-            Ok(()) | Err(_) => {}
-        }
-        node::restore(&self.names)
+        Ok(())
     }
 }

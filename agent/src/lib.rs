@@ -348,7 +348,7 @@ impl Agent {
         let (rejected, mut rejection) = oneshot::channel::<Rejected>();
         tasks.spawn(async move {
             if let Some(rejection) = session.run().await {
-                tracing::error!(error = %rejection.problem, "node rejected by the cluster; stopping its replicas");
+                tracing::error!(error = %rejection.error, "node rejected by the cluster; stopping its replicas");
                 drop(rejected.send(rejection));
             }
         });

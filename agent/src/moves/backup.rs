@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Moves;
 use super::repository::{
-    TAG_ALLOCATED, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto, volume_problem, with_flag,
+    TAG_ALLOCATED, TAG_IDENTITY, TAG_LABEL, check_name, identity_of, in_repository, to_proto, volume_error, with_flag,
 };
 use crate::drivers::freezer::{Frozen, Scope};
 use crate::drivers::volumes::gate::Activity;
@@ -57,10 +57,10 @@ impl Turn {
         let slot = self.moves.backup_slots.acquire(&self.namespace);
         let result = match self.cancel.run_until_cancelled(slot).await {
             Some(_slot) => work.await,
-            None => Err(volume_problem(ErrorCode::Conflict, &self.volume, "it was cancelled")),
+            None => Err(volume_error(ErrorCode::Conflict, &self.volume, "it was cancelled")),
         };
         match result {
-            Err(_) if self.moves.shutdown.is_cancelled() => Err(volume_problem(
+            Err(_) if self.moves.shutdown.is_cancelled() => Err(volume_error(
                 ErrorCode::Unavailable,
                 &self.volume,
                 "the agent has stopped",
@@ -111,14 +111,14 @@ impl Moves {
             }
             outcome
         });
-        let crashed = |_| Err(volume_problem(ErrorCode::Internal, &name, "the backup crashed"));
+        let crashed = |_| Err(volume_error(ErrorCode::Internal, &name, "the backup crashed"));
         task.await.unwrap_or_else(crashed)
     }
 
     /// Serves `NodeAgent.CancelBackup`.
     pub(crate) fn cancel_backup(&self, name: &str) -> Result<(), ApiError> {
         let cancelled = self.backing_up.borrow().get(name).map(CancellationToken::cancel);
-        cancelled.ok_or_else(|| volume_problem(ErrorCode::Conflict, name, "has no running backup"))
+        cancelled.ok_or_else(|| volume_error(ErrorCode::Conflict, name, "has no running backup"))
     }
 
     pub(super) async fn take_turn(&self, target: &VolumeRepository) -> Result<Turn, ApiError> {
@@ -224,10 +224,10 @@ impl Moves {
         let gate = &self.shared.volume_gate;
         let dir = self.store.volume(name);
         let activity = gate.begin(name);
-        let refused = |reason: String| volume_problem(ErrorCode::Conflict, name, reason);
+        let refused = |reason: String| volume_error(ErrorCode::Conflict, name, reason);
         gate.check(name).map_err(|failure| refused(failure.reason))?;
         if !dir.join("_data").exists() {
-            return Err(volume_problem(ErrorCode::NotFound, name, "has no data on its node"));
+            return Err(volume_error(ErrorCode::NotFound, name, "has no data on its node"));
         }
         self.check_plain(name).map_err(refused)?;
         Ok(activity)
@@ -254,7 +254,7 @@ impl Moves {
         let work = in_repository(name, move || writers.back_up(&repository, &series, keep_tag));
         let saved = with_flag(&turn.cancel, &activity.is_cancelled, work).await;
         saved.map_err(|error| match activity.is_cancelled.load(Ordering::SeqCst) {
-            true => volume_problem(ErrorCode::Conflict, name, DISTURBED),
+            true => volume_error(ErrorCode::Conflict, name, DISTURBED),
             false => error,
         })
     }
@@ -278,7 +278,7 @@ impl Moves {
             Err(error) => format!("could not run: {}", error.reason),
         };
         let reason = format!("the '{kind}' command {program} {reason}");
-        Err(volume_problem(ErrorCode::Conflict, name, reason))
+        Err(volume_error(ErrorCode::Conflict, name, reason))
     }
 }
 

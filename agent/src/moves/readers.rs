@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::task;
 
-use super::repository::volume_problem;
+use super::repository::volume_error;
 
 /// The volumes of a node whose repositories are read at once.
 const VOLUMES_MAX: usize = 64;
@@ -36,7 +36,7 @@ impl Readers {
             let _turn = turn;
             read.await
         });
-        let crashed = |_| volume_problem(ErrorCode::Internal, volume, "failed to read the repository");
+        let crashed = |_| volume_error(ErrorCode::Internal, volume, "failed to read the repository");
         reading.await.map_err(crashed)?
     }
 
@@ -53,7 +53,7 @@ impl Readers {
                 "its node is already reading the repositories of {} volumes, {in_namespace} of them for this namespace",
                 turns.len()
             );
-            return Err(volume_problem(ErrorCode::Exhausted, volume, reason).hint("try again later"));
+            return Err(volume_error(ErrorCode::Exhausted, volume, reason).hint("try again later"));
         }
         let turn = Arc::<Turn>::default();
         turns.insert(key, Arc::downgrade(&turn));

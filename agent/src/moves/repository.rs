@@ -104,7 +104,7 @@ impl Moves {
     pub(super) async fn open_repository(&self, request: &VolumeRepository, open: Open) -> Result<Repository, ApiError> {
         let name = &request.volume;
         check_name(name)?;
-        let location: Location = request.location.parse().map_err(|error| to_problem(name, &error))?;
+        let location: Location = request.location.parse().map_err(|error| to_api_error(name, &error))?;
         let given = request.credentials.clone().unwrap_or_default();
         let some = |text: String| (!text.is_empty()).then_some(text);
         let credentials = Credentials {
@@ -132,7 +132,7 @@ impl Moves {
 /// Fails unless `name` can only refer to a volume.
 pub(super) fn check_name(name: &str) -> Result<(), ApiError> {
     match name.is_empty() || name.contains('/') || name.starts_with('.') {
-        true => Err(volume_problem(ErrorCode::Invalid, name, "invalid volume name")),
+        true => Err(volume_error(ErrorCode::Invalid, name, "invalid volume name")),
         false => Ok(()),
     }
 }
@@ -159,9 +159,9 @@ pub(super) async fn in_repository<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let outcome = on_own_thread("backup", operation).await.map_err(|error| {
         let reason = format!("failed to access the repository: {error}");
-        volume_problem(ErrorCode::Internal, volume, reason)
+        volume_error(ErrorCode::Internal, volume, reason)
     })?;
-    outcome.map_err(|error| to_problem(volume, &error))
+    outcome.map_err(|error| to_api_error(volume, &error))
 }
 
 /// Awaits `work` to its end, and sets `flag` if it is cancelled before.
@@ -174,12 +174,12 @@ pub(super) async fn with_flag<T>(cancel: &CancellationToken, flag: &AtomicBool, 
     work.await
 }
 
-pub(super) fn volume_problem(code: ErrorCode, volume: &str, reason: impl Into<String>) -> ApiError {
+pub(super) fn volume_error(code: ErrorCode, volume: &str, reason: impl Into<String>) -> ApiError {
     ApiError::new(code, format!("volume {volume}"), reason.into())
 }
 
 /// Only a server that cannot reach this node sees `Unavailable`, so that it does not mistake the repository for the node.
-fn to_problem(volume: &str, error: &Error) -> ApiError {
+fn to_api_error(volume: &str, error: &Error) -> ApiError {
     let code = match error {
         Error::Invalid { .. }
         | Error::MissingCredential { .. }
@@ -192,7 +192,7 @@ fn to_problem(volume: &str, error: &Error) -> ApiError {
         Error::Io { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => ErrorCode::Exhausted,
         _ => ErrorCode::Conflict,
     };
-    volume_problem(code, volume, error.to_string())
+    volume_error(code, volume, error.to_string())
 }
 
 pub(super) fn to_proto(snapshot: &Snapshot) -> VolumeSnapshot {

@@ -18,7 +18,7 @@ use gantry_volume_sync::Usage;
 
 use super::Moves;
 use super::backup::{Turn, blocked};
-use super::repository::{in_repository, volume_problem, with_flag};
+use super::repository::{in_repository, volume_error, with_flag};
 use super::restore::usage;
 use super::store::MoveStore;
 use crate::drivers::volumes::gate::Activity;
@@ -37,7 +37,7 @@ impl Moves {
         let turn = self.take_turn(&target).await?;
         // The turn must last as long as the check's thread, even if the caller disconnects.
         let task = task::spawn(async move { turn.run(moves.run_check(&turn, &target, coverage)).await });
-        let crashed = |_| Err(volume_problem(ErrorCode::Internal, &name, "the check crashed"));
+        let crashed = |_| Err(volume_error(ErrorCode::Internal, &name, "the check crashed"));
         task.await.unwrap_or_else(crashed)
     }
 

@@ -39,7 +39,7 @@ pub(crate) struct Rejected {
     /// For a duplicate, the name under which it was rejected: the cluster may accept it under the node's name. `None` if revoked.
     pub(crate) duplicate_named: Option<String>,
     /// The server's reason.
-    pub(crate) problem: ApiError,
+    pub(crate) error: ApiError,
 }
 
 /// Returns a value that survives an agent restart but differs after a reboot, on a cloned machine, and for a copied data directory.
@@ -94,7 +94,7 @@ fn save_token(disk: &Disk, token_id: Option<String>) {
 pub(crate) fn rejection(disk: &Disk, node: NodeId, name: &str) -> Option<ApiError> {
     let (id, rejected): (NodeId, Rejected) = load(disk, REJECTED_FILE)?;
     let applies = id == node && rejected.duplicate_named.is_none_or(|rejected| rejected == name);
-    applies.then_some(rejected.problem)
+    applies.then_some(rejected.error)
 }
 
 /// Returns whether the agent with this data directory was rejected and needs a new join token.
@@ -106,13 +106,13 @@ pub fn is_rejected(data_dir: &Path) -> bool {
 /// Stores a rejection and returns the error to exit with.
 pub(crate) fn reject(disk: &Disk, node: NodeId, mut rejected: Rejected) -> ApiError {
     if rejected.duplicate_named.is_some() {
-        rejected.problem.hint += &format!(
+        rejected.error.hint += &format!(
             "; if this is the original, stop the other machine, delete {} and restart the agent",
             path(disk, REJECTED_FILE).display()
         );
     }
     save(disk, REJECTED_FILE, &(node, &rejected));
-    rejected.problem
+    rejected.error
 }
 
 /// Deletes the state of a previous identity so that its replicas are not started. The first assignments clean up their

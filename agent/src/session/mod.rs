@@ -208,7 +208,7 @@ impl Session {
             return ControlFlow::Break(());
         };
         drop(stream);
-        tracing::info!(error = %loss.problem, address, "session lost; replicas keep running");
+        tracing::info!(error = %loss.error, address, "session lost; replicas keep running");
         dialer.close(link, loss.reason).await;
         ControlFlow::Continue(())
     }
@@ -250,10 +250,7 @@ impl Session {
                 return ControlFlow::Continue(());
             }
         };
-        self.rejected = Some(Rejected {
-            duplicate_named,
-            problem: error,
-        });
+        self.rejected = Some(Rejected { duplicate_named, error });
         ControlFlow::Break(())
     }
 }

@@ -71,7 +71,7 @@ struct AcmeOrder<'a> {
 
 impl AcmeOrder<'_> {
     async fn renew(&self) {
-        let timed_out = |_| Err(self.problem(&format!("order timed out after {} s", ORDER_TIMEOUT.as_secs())));
+        let timed_out = |_| Err(self.error(&format!("order timed out after {} s", ORDER_TIMEOUT.as_secs())));
         let result = tokio::time::timeout(ORDER_TIMEOUT, self.obtain())
             .await
             .unwrap_or_else(timed_out);
@@ -106,7 +106,7 @@ impl AcmeOrder<'_> {
         match status.map_err(|error| self.failed("validate the host", &error))? {
             OrderStatus::Ready | OrderStatus::Valid | OrderStatus::Processing => {}
             OrderStatus::Pending | OrderStatus::Invalid => {
-                return Err(self.problem(&self.validation_error(&mut order).await));
+                return Err(self.error(&self.validation_error(&mut order).await));
             }
         }
         let key = order.finalize().await;
@@ -126,7 +126,7 @@ impl AcmeOrder<'_> {
         let builder = Account::builder_with_http(Box::new(client));
         let stored = certificate::account(&self.context.raft.state(), self.due).map(<[u8]>::to_vec);
         if let Some(stored) = stored {
-            let credentials = serde_json::from_slice(&stored).map_err(|error| self.problem(&error.to_string()))?;
+            let credentials = serde_json::from_slice(&stored).map_err(|error| self.error(&error.to_string()))?;
             let account = builder.from_credentials(credentials).await;
             return account.map_err(|error| self.failed("fetch the directory", &error));
         }
@@ -141,7 +141,7 @@ impl AcmeOrder<'_> {
             .create(&new_account, self.due.acme.directory.clone(), None)
             .await;
         let (account, credentials) = created.map_err(|error| self.failed("create an account", &error))?;
-        let credentials = serde_json::to_vec(&credentials).map_err(|error| self.problem(&error.to_string()))?;
+        let credentials = serde_json::to_vec(&credentials).map_err(|error| self.error(&error.to_string()))?;
         let env = self.context.env.as_ref();
         let store_account = |state: &_| certificate::store_account(state, env, self.due, credentials.clone());
         self.context.commit_unchecked(store_account).await?;
@@ -161,7 +161,7 @@ impl AcmeOrder<'_> {
             return Ok(());
         }
         let challenge = authorization.challenge(ChallengeType::Http01);
-        let mut challenge = challenge.ok_or_else(|| self.problem("the CA does not offer the HTTP-01 challenge"))?;
+        let mut challenge = challenge.ok_or_else(|| self.error("the CA does not offer the HTTP-01 challenge"))?;
         let key_authorization = challenge.key_authorization();
         let key_authorization = (challenge.token.as_str(), key_authorization.as_str());
         let known = |state: &_| certificate::publish_challenge(state, env, self.due, key_authorization);
@@ -213,13 +213,13 @@ impl AcmeOrder<'_> {
     }
 
     fn failed(&self, operation: &str, error: &instant_acme::Error) -> ApiError {
-        self.problem(&format!(
+        self.error(&format!(
             "ACME server {}: failed to {operation}: {error}",
             self.due.acme.directory
         ))
     }
 
-    fn problem(&self, reason: &str) -> ApiError {
+    fn error(&self, reason: &str) -> ApiError {
         ApiError::new(
             ErrorCode::Unavailable,
             format!("certificate for {}", self.due.host),

@@ -164,7 +164,7 @@ async fn removed(
     let mut opened = open_all(opening).await;
     // A node that fails for any reason may have had the logs.
     for failure in opened.iter_mut().filter_map(|result| result.as_mut().err()) {
-        failure.problem.code = ErrorCode::Unavailable;
+        failure.error.code = ErrorCode::Unavailable;
     }
     merge(opened)
 }
@@ -175,21 +175,21 @@ type Opened = Result<ResponseStream<LogRecord>, Box<OpenFailure>>;
 struct OpenFailure {
     /// The name of the node; empty if it was removed.
     node: String,
-    problem: ApiError,
+    error: ApiError,
 }
 
 impl OpenFailure {
     /// Returns the warning for a node that is unreachable, or whose logs exceed the caller's share. Other failures mean that there is no such log.
     fn warning(&self) -> Option<LogRecord> {
         let is_missing = matches!(
-            self.problem.code,
+            self.error.code,
             ErrorCode::Unavailable | ErrorCode::Timeout | ErrorCode::Exhausted
         );
         (is_missing && !self.node.is_empty()).then(|| LogRecord {
             node: self.node.clone(),
             ..warning(format!(
                 "logs from node {} are missing: {}",
-                self.node, self.problem.reason
+                self.node, self.error.reason
             ))
         })
     }
@@ -230,7 +230,7 @@ fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
             Ok(stream) => streams.push(stream),
             Err(failure) => {
                 warnings.extend(failure.warning().map(|record| (failure.node.clone(), record)));
-                last_error = Some(failure.problem);
+                last_error = Some(failure.error);
             }
         }
     }
@@ -324,7 +324,7 @@ async fn open(
     let node = node_of(state, replica).map_err(|error| {
         let node = replica.node.and_then(|id| state.node(id));
         let node = node.map(|node| node.name.clone()).unwrap_or_default();
-        Box::new(OpenFailure { node, problem: error })
+        Box::new(OpenFailure { node, error })
     })?;
     let records = open_on(connections, node, agent_request).await?;
     // The agent names a global replica after its node's id.
@@ -347,7 +347,7 @@ pub(crate) async fn open_log(
     request: LogsRequest,
 ) -> Result<ResponseStream<LogRecord>, ApiError> {
     let opened = open_on(&Connections::new(context), node, request).await;
-    opened.map_err(|failure| failure.problem)
+    opened.map_err(|failure| failure.error)
 }
 
 /// Calls a node. Its errors name the node, also those in the stream.
@@ -355,7 +355,7 @@ async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -
     let object = format!("node {}", node.name);
     let failure = |error: ApiError| {
         let node = node.name.clone();
-        Box::new(OpenFailure { node, problem: error })
+        Box::new(OpenFailure { node, error })
     };
     if node.status == NodeStatus::Down {
         return Err(failure(ApiError::new(
@@ -485,7 +485,7 @@ impl LogFollower {
                     {
                         self.streams.push(Box::pin(stream::iter([Ok::<_, Status>(record)])));
                     }
-                    last_error = Some(failure.problem);
+                    last_error = Some(failure.error);
                 }
             }
         }

@@ -118,7 +118,7 @@ impl Agent {
             // Any return counts as a lost session; agents removed on purpose are aborted instead.
             let loss = self.run_session(&mut link).await;
             // Formatted first, because standard error is unbuffered.
-            let line = format!("{} lost its session: {}\n", self.name, loss.problem);
+            let line = format!("{} lost its session: {}\n", self.name, loss.error);
             eprint!("{line}");
             add(&self.metrics.lost, 1);
             dialer.close(link, loss.reason).await;

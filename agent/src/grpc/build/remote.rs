@@ -183,17 +183,17 @@ impl RemoteClient {
             }
             inbox.arriving.remove(&digest)
         };
-        let to_problem = |error: gantry_build::BuildError| error.into_api_error("build context");
+        let to_api_error = |error: gantry_build::BuildError| error.into_api_error("build context");
         let mut incoming = match partial {
             Some(incoming) => incoming,
-            None => self.contents.receive(digest, &System).map_err(to_problem)?,
+            None => self.contents.receive(digest, &System).map_err(to_api_error)?,
         };
-        incoming.write(&chunk.data).map_err(to_problem)?;
+        incoming.write(&chunk.data).map_err(to_api_error)?;
         if !chunk.last {
             self.inbox().arriving.insert(digest, incoming);
             return Ok(());
         }
-        incoming.finish().map_err(to_problem)?;
+        incoming.finish().map_err(to_api_error)?;
         self.inbox().awaited.remove(&digest);
         self.changed.notify_all();
         Ok(())

@@ -52,7 +52,7 @@ const RECONNECT: RetryPolicy = RetryPolicy {
 /// Delay after a watch breaks, in case its server accepts the next one and fails again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// The object of a [`stream_problem`] for which the peer sent no error details.
+/// The object of a [`stream_error`] for which the peer sent no error details.
 const STREAM_PEER: &str = "server";
 
 /// A cluster API client. Clones share its connections.
@@ -180,8 +180,8 @@ fn is_transient(error: &ApiError) -> bool {
 async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
     match stream.message().await {
         Ok(message) => Ok(message),
-        Err(status) if is_transient(&stream_problem(&status)) => Ok(None),
-        Err(status) => Err(stream_problem(&status)),
+        Err(status) if is_transient(&stream_error(&status)) => Ok(None),
+        Err(status) => Err(stream_error(&status)),
     }
 }
 
@@ -190,7 +190,7 @@ async fn receive<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
 /// # Errors
 /// Fails if the peer reports an error, or the connection breaks.
 pub async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, ApiError> {
-    stream.message().await.map_err(|status| stream_problem(&status))
+    stream.message().await.map_err(|status| stream_error(&status))
 }
 
 /// Returns the reply to a call that was sent to one peer.
@@ -200,11 +200,11 @@ pub async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Api
 pub fn reply_of<T>(response: Result<Response<T>, Status>) -> Result<T, ApiError> {
     response
         .map(Response::into_inner)
-        .map_err(|status| stream_problem(&status))
+        .map_err(|status| stream_error(&status))
 }
 
 /// Converts the status of a broken or rejected stream into an error.
-pub fn stream_problem(status: &Status) -> ApiError {
+pub fn stream_error(status: &Status) -> ApiError {
     let error = status::to_error(status, STREAM_PEER);
     match error.code == ErrorCode::Unavailable && !status::is_from_peer(status) {
         true => error.caused_by(Cause::StreamBroken),

@@ -29,7 +29,7 @@ mod error;
 pub use client::calls::{AccessCalls, ClusterCalls, KeysCalls, ResourcesCalls};
 pub use client::{
     Client, EventWatch, KubernetesRequest, KubernetesResponse, Listed, ProjectDirectory, Query, Update, Watch,
-    diagnose, next_message, reply_of, stream_problem,
+    diagnose, next_message, reply_of, stream_error,
 };
 pub use context::{Config, Context, named};
 pub use engine::{AGENT_RUN_DIR, Engine};

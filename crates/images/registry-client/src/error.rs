@@ -348,7 +348,7 @@ pub(crate) fn is_transient(status: StatusCode) -> bool {
 impl DistributionError {
     /// Converts the error to a user-facing API error.
     #[must_use]
-    pub fn problem(&self) -> ApiError {
+    pub fn to_api_error(&self) -> ApiError {
         if let Cause::Store(error) = &self.cause {
             return ApiError::clone(error);
         }
@@ -359,6 +359,6 @@ impl DistributionError {
 
 impl From<DistributionError> for ApiError {
     fn from(error: DistributionError) -> Self {
-        error.problem()
+        error.to_api_error()
     }
 }

@@ -311,13 +311,13 @@ impl ImageError {
 
     /// Converts the error to a user-facing API error.
     #[must_use]
-    pub fn problem(&self) -> ApiError {
+    pub fn to_api_error(&self) -> ApiError {
         ApiError::new(self.code(), self.object(), self.reason()).hint(self.hint())
     }
 }
 
 impl From<ImageError> for ApiError {
     fn from(error: ImageError) -> Self {
-        error.problem()
+        error.to_api_error()
     }
 }

@@ -252,23 +252,6 @@ pub fn as_owner(stored: &Resource) -> OwnerReference {
     }
 }
 
-/// Returns the stored object that owns a service, frontend or route of `namespace`, with its built-in type.
-#[must_use]
-pub fn owner_of<'a>(
-    state: &'a State,
-    namespace: &str,
-    owners: &[OwnerReference],
-) -> Option<(&'static ResourceType, &'a Resource)> {
-    owners.iter().find_map(|owner| {
-        let OwnerKind::Generic(generic) = &owner.kind else {
-            return None;
-        };
-        let resource = built_in_type(generic)?;
-        let found = stored(state, resource, &ObjectKey::new(namespace, owner.name.as_str()))?;
-        (found.metadata.uid == owner.uid).then_some((resource, found))
-    })
-}
-
 /// Returns the built-in type whose objects are stored as this type.
 #[must_use]
 pub fn built_in_type(generic: &GenericType) -> Option<&'static ResourceType> {

@@ -9,7 +9,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
-use super::{Client, stream_problem};
+use super::{Client, stream_error};
 
 impl Client {
     /// Sends a request to any available server, and returns the response as soon as its headers arrive.
@@ -31,7 +31,7 @@ impl Client {
     /// Fails if no server is reachable, or the first reachable one is not available.
     pub async fn forward_stream(&self, request: Request<Body>) -> Result<Response<Body>, ApiError> {
         let response = exchange(self.channel().await?, request).await;
-        response.map_err(|status| stream_problem(&status))
+        response.map_err(|status| stream_error(&status))
     }
 }
 

@@ -5,7 +5,7 @@ use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_proto::api::{self, SummariesRequest, VolumeSummaries, VolumeSummary, Window};
 use gantry_rpc::{Idempotency, WithLimits};
 
-use super::{Client, RECONNECT, is_transient, reply_of, stream_problem};
+use super::{Client, RECONNECT, is_transient, reply_of, stream_error};
 
 /// The largest window that a server returns.
 const WINDOW_ROWS: u32 = 500;
@@ -20,7 +20,7 @@ impl Client {
     /// Cancels the running backup of a volume, without waiting for its end.
     pub async fn cancel_volume_backup(&self, request: api::VolumeBackupRequest) -> Result<(), ApiError> {
         let reply = self.connect().await?.cancel_volume_backup(request).await;
-        reply.map(drop).map_err(|status| stream_problem(&status))
+        reply.map(drop).map_err(|status| stream_error(&status))
     }
 
     /// Returns the snapshots of a volume, oldest first. The server limits the wait for the repository.
@@ -77,7 +77,7 @@ impl Client {
             async move { client.watch_volumes(request).await }
         });
         let first = opened.await?.message().await;
-        let first = first.map_err(|status| stream_problem(&status))?;
+        let first = first.map_err(|status| stream_error(&status))?;
         first.ok_or_else(|| ApiError::new(ErrorCode::Unavailable, "server", "sent no list of volumes"))
     }
 }

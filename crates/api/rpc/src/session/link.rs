@@ -46,7 +46,7 @@ pub struct SessionLoss {
     /// Determines which server is tried next.
     pub reason: LossReason,
     /// The description for the log.
-    pub problem: ApiError,
+    pub error: ApiError,
 }
 
 /// An invalid message closes the session.
@@ -54,7 +54,7 @@ impl From<ApiError> for SessionLoss {
     fn from(error: ApiError) -> Self {
         Self {
             reason: LossReason::Closed,
-            problem: error,
+            error,
         }
     }
 }
@@ -259,7 +259,7 @@ impl SessionLink {
                 Ok(None) => (LossReason::Closed, "the server closed the session"),
                 Err(status) => {
                     let error = status::to_error(&status, &Remote::AnyServer.object(&self.address));
-                    return Err(SessionLoss { reason: LossReason::Broken, problem: error });
+                    return Err(SessionLoss { reason: LossReason::Broken, error });
                 }
             },
             () = probe_timeout => (LossReason::Unresponsive, "no leader responded to a heartbeat"),
@@ -274,7 +274,7 @@ impl SessionLink {
         let object = Remote::AnyServer.object(&self.address);
         SessionLoss {
             reason,
-            problem: ApiError::new(ErrorCode::Unavailable, object, description),
+            error: ApiError::new(ErrorCode::Unavailable, object, description),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use gantry_cli_library::output::{self, age};
 use gantry_cli_library::{Global, Outcome, address, file_error, short_id};
-use gantry_client::{Client, Config, Context, stream_problem};
+use gantry_client::{Client, Config, Context, stream_error};
 use gantry_control_plane::SERVER_PORT;
 use gantry_control_plane::backup::{Backup, Encryption, Recipient, decrypt, encrypt, is_encrypted};
 use gantry_env::{Env, System, WriteOptions, write_atomic};
@@ -90,7 +90,7 @@ pub async fn backup(global: &Global, args: &BackupArgs) -> Outcome {
         taken_at_ms: summary.taken_at_ms,
     };
     if let Err(status) = backups.confirm(confirmation).await {
-        let error = stream_problem(&status);
+        let error = stream_error(&status);
         output::note(&format!(
             "warning: the backup is complete, but its time was not recorded: {error}"
         ));
@@ -159,10 +159,10 @@ async fn download(
     client_encrypts: bool,
 ) -> Result<(Vec<u8>, BackupSummary), ApiError> {
     let response = backups.create(CreateBackupRequest { client_encrypts }).await;
-    let mut parts = response.map_err(|status| stream_problem(&status))?.into_inner();
+    let mut parts = response.map_err(|status| stream_error(&status))?.into_inner();
     let mut file = Vec::new();
     let mut summary = None;
-    while let Some(part) = parts.message().await.map_err(|status| stream_problem(&status))? {
+    while let Some(part) = parts.message().await.map_err(|status| stream_error(&status))? {
         file.extend_from_slice(&part.data);
         summary = part.summary;
     }

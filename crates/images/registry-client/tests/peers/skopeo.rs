@@ -163,7 +163,7 @@ async fn tags_and_mounts_work_with_dockers_registry() {
         .fetch_manifest(&registry.reference("derived:missing"), &side.keychain)
         .await
         .expect_err("not found");
-    assert_eq!(error.problem().code, ErrorCode::NotFound, "{error}");
+    assert_eq!(error.to_api_error().code, ErrorCode::NotFound, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,7 +171,7 @@ async fn real_registry_errors_are_reported() {
     let Some(registry) = Registry::start() else { return };
     let side = TestClient::new(&registry);
     let name = registry.reference("nothing/here:v1");
-    let error = side.pull(&name).await.expect_err("no such image").problem();
+    let error = side.pull(&name).await.expect_err("no such image").to_api_error();
     assert_eq!(error.code, ErrorCode::NotFound);
     assert!(error.to_string().contains("manifest unknown"), "{error}");
 
@@ -181,7 +181,7 @@ async fn real_registry_errors_are_reported() {
         .check_login(&registry.name(), &wrong)
         .await
         .expect_err("wrong password")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Denied);
     side.client
         .check_login(&registry.name(), &side.keychain)
@@ -206,7 +206,7 @@ async fn real_registry_errors_are_reported() {
         .pull(&side.store, request, &|_| {})
         .await
         .expect_err("not trusted")
-        .problem();
+        .to_api_error();
     let text = error.to_string();
     assert!(
         text.contains("TLS connection") && text.contains(&format!("certs.d/{}/ca.crt", registry.name())),

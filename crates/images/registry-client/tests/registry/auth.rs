@@ -100,7 +100,7 @@ async fn tokens_are_not_shared_between_callers() {
         .resolve(&name, &anonymous())
         .await
         .expect_err("no password")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Denied);
     let text = error.to_string();
     assert!(
@@ -186,7 +186,7 @@ async fn credentials_are_not_forwarded_on_redirect() {
         .pull(&fresh, request, &|_| {})
         .await
         .expect_err("rejected")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Denied);
     assert!(
         storage
@@ -212,7 +212,7 @@ async fn wrong_password_is_reported_without_retries() {
         .check_login(&registry.name(), &user(&registry))
         .await
         .expect_err("wrong")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Denied);
     assert!(error.to_string().contains("authentication required"), "{error}");
     assert_eq!(

@@ -96,7 +96,7 @@ async fn partial_download_survives_failure_and_restart() {
     let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("pull fails");
-    let error = error.problem();
+    let error = error.to_api_error();
     assert_eq!(error.code, ErrorCode::Unavailable, "{error}");
     assert!(
         error
@@ -144,7 +144,7 @@ async fn short_rate_limits_are_awaited_and_long_ones_reported() {
     let error = pull(&client, &store, &registry)
         .await
         .expect_err("long delay is not awaited")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Exhausted);
     let text = error.to_string();
     assert!(
@@ -164,7 +164,7 @@ async fn persistent_server_error_is_reported_after_retries() {
     let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("pull fails")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Unavailable);
     let text = error.to_string();
     assert!(
@@ -186,7 +186,7 @@ async fn unresponsive_registry_times_out() {
     let error = pull(&client(options), &store, &registry)
         .await
         .expect_err("timeout")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Timeout);
     assert!(error.reason.contains("transfer stalled"), "{error}");
 }
@@ -205,7 +205,7 @@ async fn html_pages_are_not_mistaken_for_content() {
         let error = pull(&client, &store, &registry)
             .await
             .expect_err("HTML page")
-            .problem()
+            .to_api_error()
             .to_string();
         assert!(error.contains("): text/html: <"), "{error}");
         assert!(error.contains("no proxy or login page"), "{error}");
@@ -217,7 +217,7 @@ async fn html_pages_are_not_mistaken_for_content() {
             let error = pull(&client, &store, &registry)
                 .await
                 .expect_err("HTML page")
-                .problem()
+                .to_api_error()
                 .to_string();
             assert!(error.contains("not a registry response"), "{error}");
         }
@@ -252,7 +252,7 @@ async fn digest_mismatches_are_detected() {
         digest_of(&other.manifest),
         image.digest()
     );
-    assert!(error.problem().to_string().contains(&expected), "{error}");
+    assert!(error.to_api_error().to_string().contains(&expected), "{error}");
 
     registry.set_handler(|_| None);
     registry.add_image("app", "v1", &image);
@@ -267,7 +267,7 @@ async fn digest_mismatches_are_detected() {
     let error = pull(&client, &store, &registry)
         .await
         .expect_err("digest mismatch")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Invalid);
     assert!(error.to_string().contains(&image.layer(0).to_string()), "{error}");
     assert_eq!(store.partial_len(image.layer(0)), 0, "corrupt content is discarded");
@@ -283,7 +283,7 @@ async fn size_mismatches_are_detected() {
     let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("size mismatch")
-        .problem();
+        .to_api_error();
     let size = image.layer_bytes(0).len();
     assert!(
         error
@@ -303,7 +303,7 @@ async fn manifest_size_is_limited() {
     let error = pull(&client(plain(&[&registry])), &store, &registry)
         .await
         .expect_err("5 MiB")
-        .problem();
+        .to_api_error();
     assert!(error.reason.contains("larger than 4"), "{error}");
 }
 
@@ -330,7 +330,7 @@ async fn redirects_are_followed_and_loops_detected() {
     let error = pull(&client, &store, &registry)
         .await
         .expect_err("redirect loop")
-        .problem()
+        .to_api_error()
         .to_string();
     assert!(error.contains("stopped after 10 redirects"), "{error}");
 }
@@ -353,7 +353,7 @@ async fn closed_port_fails_quickly() {
         .pull(&store, request, &|_| {})
         .await
         .expect_err("connection refused")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Unavailable);
     assert!(
         error.to_string().contains("failed to connect to 127.0.0.1:1"),
@@ -430,7 +430,7 @@ async fn rejected_upload_reports_the_reason() {
         .push(&store, request, &|_| {})
         .await
         .expect_err("rejected")
-        .problem();
+        .to_api_error();
     assert_eq!(error.code, ErrorCode::Denied);
     assert!(
         error.to_string().contains("quota exceeded") && error.to_string().contains("/new"),
@@ -473,7 +473,7 @@ async fn local_corruption_is_not_blamed_on_the_registry() {
         .push(&store, request, &|_| {})
         .await
         .expect_err("corrupt")
-        .problem()
+        .to_api_error()
         .to_string();
     assert!(error.contains("corrupt on disk"), "{error}");
     assert_eq!(to.manifest("new", "v1"), None);
@@ -511,7 +511,7 @@ async fn full_disk_is_reported_and_store_stays_consistent() {
     let error = pull(&client, &store, &registry)
         .await
         .expect_err("disk is full")
-        .problem();
+        .to_api_error();
     let text = error.to_string();
     assert!(
         text.contains("No space left on device") && text.contains("free some space"),

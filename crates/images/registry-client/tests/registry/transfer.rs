@@ -103,7 +103,7 @@ async fn platform_is_selected_from_an_index() {
         .pull(&store, request, &|_| {})
         .await
         .expect_err("no such platform");
-    let message = error.problem().to_string();
+    let message = error.to_api_error().to_string();
     assert!(
         message.contains("no image for linux/riscv64; available: linux/amd64, linux/arm64"),
         "{message}"
@@ -223,7 +223,7 @@ async fn plain_http_is_allowed_only_on_loopback() {
         ..options()
     };
     let error = client(strict).resolve(&reference(&registry, "app:v1"), &keychain).await;
-    let message = error.expect_err("no TLS here").problem().to_string();
+    let message = error.expect_err("no TLS here").to_api_error().to_string();
     assert!(
         message.contains("plain HTTP instead of TLS") && message.contains("--plain-http"),
         "{message}"

@@ -41,7 +41,7 @@ fn second_open_is_rejected() {
     let world = TestStore::new();
     let error = Store::open(world.dir()).expect_err("already open");
     assert!(matches!(error, ImageError::Locked { .. }), "{error}");
-    assert_eq!(error.problem().code, ErrorCode::Conflict);
+    assert_eq!(error.to_api_error().code, ErrorCode::Conflict);
 }
 
 #[test]
@@ -78,7 +78,7 @@ fn full_disk_is_reported_and_leaves_no_leftovers() {
         let error = store
             .import_rootfs(tar.as_slice(), &reference("a"), &Default::default())
             .expect_err("too large");
-        let error = error.problem();
+        let error = error.to_api_error();
         assert_eq!(error.code, ErrorCode::Exhausted, "{error}");
         assert!(error.hint.contains("free some space"), "{error}");
         assert_eq!(names(&small.join("store/tmp")), [""; 0]);
@@ -105,7 +105,7 @@ fn full_while_unpacking(store: &Store) {
     let image = store.load(archive.as_slice()).expect("small enough").remove(0);
     let ballast = store_dir(store).join("ballast");
     fs::write(&ballast, vec![1; 100 << 10]).expect("it fits");
-    let error = store.unpack(image.digest).expect_err("too large").problem();
+    let error = store.unpack(image.digest).expect_err("too large").to_api_error();
     assert_eq!(error.code, ErrorCode::Exhausted, "{error}");
     assert_eq!(names(&store_dir(store).join("layers")), [""; 0]);
     fs::remove_file(&ballast).expect("removed");
@@ -132,7 +132,7 @@ fn full_while_building(store: &Store) {
     let error = store
         .layer_blob(&lease, committed.chain, gantry_image_store::LayerCompression::None)
         .expect_err("too large");
-    assert_eq!(error.problem().code, ErrorCode::Exhausted, "{error}");
+    assert_eq!(error.to_api_error().code, ErrorCode::Exhausted, "{error}");
     assert_eq!(names(&store_dir(store).join("blobs/sha256")), [""; 0]);
 }
 

@@ -266,7 +266,7 @@ fn non_image_archives_are_rejected() {
             .store
             .load(archive.as_slice())
             .expect_err("not an image archive")
-            .problem();
+            .to_api_error();
         assert!(
             error.reason.contains(text) && error.code == ErrorCode::Invalid,
             "{text}: {error}"

@@ -262,7 +262,7 @@ fn truncated_and_non_tar_input_have_distinct_errors() {
         (b"#!/bin/sh\n".repeat(100), "invalid tar"),
         (wrong_checksum, "read failed"),
     ] {
-        let error = world.import(&input, "x").expect_err("invalid tar").problem();
+        let error = world.import(&input, "x").expect_err("invalid tar").to_api_error();
         assert!(error.reason.contains(text), "{text}: {error}");
         assert!(
             !error.hint.is_empty() && error.object == "the root filesystem",

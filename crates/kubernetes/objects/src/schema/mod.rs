@@ -214,12 +214,6 @@ impl<'a> Schema<'a> {
         self.has_patch_strategy("merge")
     }
 
-    /// Returns whether the field has the patch strategy `retainKeys`.
-    #[must_use]
-    pub fn retains_keys(self) -> bool {
-        self.has_patch_strategy("retainKeys")
-    }
-
     /// Returns whether a strategic merge patch replaces the struct rather than merging it.
     #[must_use]
     pub fn is_replaced(self) -> bool {

@@ -172,9 +172,9 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Checks that the value has a [format](formats::problem).
+    /// Checks that the value has a [format](formats::violation).
     pub fn check(&self, format: &str) {
-        if let Some(message) = formats::problem(format, self.value) {
+        if let Some(message) = formats::violation(format, self.value) {
             self.invalid(&message);
         }
     }
@@ -182,7 +182,7 @@ impl<'a> Field<'a> {
     /// Checks the format of a part of the value, such as a key.
     pub fn check_text(&self, format: &str, text: &str) {
         let value = text.into();
-        if let Some(message) = formats::problem(format, &value) {
+        if let Some(message) = formats::violation(format, &value) {
             self.report(|path| FieldError::invalid(path, &value, message));
         }
     }

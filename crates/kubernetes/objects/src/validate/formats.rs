@@ -58,7 +58,7 @@ pub(super) fn cidr(text: &str) -> Option<(IpAddr, u32)> {
 }
 
 /// Returns why a value does not have a format, or `None` if it has.
-pub(super) fn problem(format: &str, value: &Value) -> Option<String> {
+pub(super) fn violation(format: &str, value: &Value) -> Option<String> {
     if let Some((min, max)) = format.split_once("..") {
         let range = min.parse().unwrap_or(i64::MIN)..=max.parse().unwrap_or(i64::MAX);
         return (!range.contains(&value.as_i64().unwrap_or(0))).then(|| match max {
@@ -67,9 +67,9 @@ pub(super) fn problem(format: &str, value: &Value) -> Option<String> {
         });
     }
     let (is_valid, detail) = match format {
-        "port" if value.is_string() => return problem("port-name", value),
-        "port" => return problem("1..65535", value),
-        "id" => return problem("0..2147483647", value),
+        "port" if value.is_string() => return violation("port-name", value),
+        "port" => return violation("1..65535", value),
+        "id" => return violation("0..2147483647", value),
         "amount" => (
             amount(value) >= Some(0),
             "must be a non-negative integer or a percentage, such as 25%",

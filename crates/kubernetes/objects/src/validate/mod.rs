@@ -13,7 +13,7 @@
 //! | `unique:name` | The items of the list differ in this field, or as a whole if none is named. |
 //! | `one:a,b` | Exactly one of these fields is set. |
 //! | `Name` | The section of that name, and the code of that name in the modules. |
-//! | other | A format of `formats::problem`. |
+//! | other | A format of `formats::violation`. |
 
 mod field;
 pub mod formats;
@@ -218,7 +218,7 @@ mod tests {
         let formats = words.filter(|word| !word.contains([':', '=']) && !word.starts_with(char::is_uppercase));
         for format in formats.filter(|word| !keywords.contains(word)) {
             assert_ne!(
-                formats::problem(format, &Value::Null).as_deref(),
+                formats::violation(format, &Value::Null).as_deref(),
                 Some(formats::UNKNOWN),
                 "{format}"
             );

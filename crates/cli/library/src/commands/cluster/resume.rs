@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, stream_error};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_proto::api::Empty;
 use gantry_proto::api::backups_client::BackupsClient;
@@ -26,7 +26,7 @@ pub async fn resume(global: &Global) -> Outcome {
         output::note(&format!("the cluster is paused: {hold}"));
     }
     let confirmed = BackupsClient::new(client.channel().await?).resume(Empty {}).await;
-    confirmed.map_err(|status| stream_problem(&status))?;
+    confirmed.map_err(|status| stream_error(&status))?;
     let mut lines = StatusLines::default();
     loop {
         let hold = client.status().await?.recovery_hold;

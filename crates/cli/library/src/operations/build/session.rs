@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use gantry_client::{Engine, stream_problem};
+use gantry_client::{Engine, stream_error};
 use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
@@ -95,7 +95,7 @@ pub async fn run(
         .await;
     let outcome = match response {
         Ok(outputs) => session.drive(outputs.into_inner()).await,
-        Err(status) => Ok(BuildOutcome::Aborted(stream_problem(&status))),
+        Err(status) => Ok(BuildOutcome::Aborted(stream_error(&status))),
     };
     let Session {
         inputs,
@@ -155,7 +155,7 @@ impl Session {
                 message = outputs.message() => match message {
                     Ok(Some(message)) => Event::Output(message.output),
                     Ok(None) => Event::Closed,
-                    Err(status) => Event::Broken(stream_problem(&status)),
+                    Err(status) => Event::Broken(stream_error(&status)),
                 },
                 Some(error) = self.failures.recv() => Event::Broken(error),
                 _ = redraw.tick(), if self.progress.is_live() => Event::Redraw,

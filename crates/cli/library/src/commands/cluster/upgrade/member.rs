@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gantry_client::{Client, stream_problem};
+use gantry_client::{Client, stream_error};
 use gantry_env::{Env, System};
 use gantry_model::{ApiError, DurationMs, ErrorCode};
 use gantry_proto::api::upgrade_client::UpgradeClient;
@@ -48,7 +48,7 @@ impl Member {
         });
         match tokio::time::timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(stream_problem(&status)),
+            Ok(Err(status)) => Err(stream_error(&status)),
             Err(_) => Err(ApiError::new(
                 ErrorCode::Timeout,
                 self.object.as_str(),
@@ -141,7 +141,7 @@ impl Member {
         }
         let mut upgrade = UpgradeClient::new(self.client.channel().await?);
         let response = upgrade.start_upgrade(tokio_stream::iter(messages)).await;
-        response.map(drop).map_err(|status| stream_problem(&status))
+        response.map(drop).map_err(|status| stream_error(&status))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The `gantry` binary: the client commands of `gantry-cli-library`, the daemons, and the commands that open a server's files.
 
 mod args;
-pub mod cluster;
+mod cluster;
 mod completion;
 mod config_file;
 mod daemon;

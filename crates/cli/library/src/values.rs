@@ -20,6 +20,7 @@ pub fn labels(texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
     pairs("--label", texts)
 }
 
+/// Parses the `KEY=VALUE` values of an option. A bare key has an empty value.
 pub fn pairs(option: &str, texts: &[String]) -> Result<BTreeMap<String, String>, ApiError> {
     let pair = |text: &String| {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
@@ -124,10 +125,12 @@ pub fn scale(text: &str) -> Result<(String, u32), String> {
     Ok((service.to_string(), replicas))
 }
 
+/// Parses a timestamp, or a duration before now.
 pub fn parse_time(text: &str) -> Result<Timestamp, String> {
     age::parse_time(text, System.now())
 }
 
+/// Parses a number of log lines; `all` is -1.
 pub fn tail(text: &str) -> Result<i64, String> {
     match text {
         "all" => Ok(-1),

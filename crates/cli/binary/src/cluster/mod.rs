@@ -1,7 +1,7 @@
 //! The subcommands of `gantry cluster` that create, read or unlock the files of a server.
 
 mod backup;
-pub mod init;
+mod init;
 mod pools;
 mod repository;
 mod unlock;

@@ -141,6 +141,7 @@ pub enum Command {
     /// Manage standalone containers
     #[command(subcommand)]
     Container(container::Command),
+    /// Docker's container commands, which need no `container` before them.
     #[command(flatten)]
     ContainerVerb(container::Verb),
     /// Manage networks

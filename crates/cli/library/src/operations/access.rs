@@ -83,6 +83,7 @@ pub async fn warn_of_binding(client: &Client, binding: &Resource) {
     }
 }
 
+/// Warns that the editors of a namespace are root on every node.
 pub fn warn_of_host_access(namespace: &Name) {
     output::note(&format!(
         "warning: namespace {namespace} is privileged: every user who may change or enter its workloads is root on every node"

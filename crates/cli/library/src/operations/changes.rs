@@ -4,6 +4,7 @@ use gantry_proto::api::Change;
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
 
+/// Returns the changes for `--output json`.
 pub fn changes_json(changes: &[Change]) -> Vec<Value> {
     changes
         .iter()
@@ -16,6 +17,7 @@ pub fn changes_json(changes: &[Change]) -> Vec<Value> {
         .collect()
 }
 
+/// Returns the action for `--output json`.
 pub const fn action_name(action: Action) -> &'static str {
     match action {
         Action::Unspecified => "unknown",
@@ -27,6 +29,7 @@ pub const fn action_name(action: Action) -> &'static str {
     }
 }
 
+/// Returns the mark that precedes a changed object.
 pub const fn sign(action: Action) -> &'static str {
     match action {
         Action::Unspecified => "?",
@@ -84,6 +87,7 @@ fn orphans_text(namespace: &str, kept: &[&Change]) -> String {
     format!("orphaned services in {namespace} (not in the manifest): {named}{more} (use --prune to delete them)\n")
 }
 
+/// Returns the kind of the changed object, in lower case.
 pub fn kind_name(change: &Change) -> String {
     change.kind().as_str_name().trim_start_matches("KIND_").to_lowercase()
 }

@@ -38,6 +38,7 @@ pub fn warn<'a>(endpoints: impl IntoIterator<Item = &'a EndpointStatus>) {
     }
 }
 
+/// Joins the parts of a table cell.
 pub fn cell(parts: impl Iterator<Item = String>) -> String {
     let text = parts.collect::<Vec<_>>().join(",");
     if text.is_empty() { "-".to_string() } else { text }

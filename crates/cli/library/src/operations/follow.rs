@@ -367,6 +367,7 @@ pub fn failure(service: &Service, reason: &str) -> ApiError {
     ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint)
 }
 
+/// Like [`wait_for_write`], for several services in turn.
 pub async fn wait_for(client: &Client, args: &WaitArgs, services: &[Service]) -> Outcome {
     for service in services {
         wait_for_write(client, args, service).await?;

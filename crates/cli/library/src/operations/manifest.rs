@@ -207,6 +207,7 @@ pub fn load_sources(global: &Global, sources: &[Source], options: Options) -> Re
     Err(Failure::REPORTED)
 }
 
+/// Prints the diagnostics to stdout, if the output format is meant for programs.
 pub fn emit_diagnostics(global: &Global, diagnostics: &[Diagnostic]) -> Outcome {
     match global.output {
         Format::Json | Format::Yaml | Format::Template(_) => {

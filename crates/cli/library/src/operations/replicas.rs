@@ -27,6 +27,7 @@ pub struct ReplicaArgs {
     pub all: bool,
 }
 
+/// Prints the selected replicas, or only their IDs.
 pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -> Outcome {
     let client = Client::open(global).await?;
     let replicas = replicas(global, &client, desired_name).await?;
@@ -45,6 +46,7 @@ pub async fn show(global: &Global, desired_name: &ReplicaArgs, is_quiet: bool) -
     global.print_list(&replicas, &if_empty)
 }
 
+/// Returns the table of the selected replicas.
 pub async fn replicas(global: &Global, client: &Client, args: &ReplicaArgs) -> Result<Table, ApiError> {
     let mut replicas = Vec::new();
     if args.services.is_empty() {

@@ -40,6 +40,7 @@ pub async fn get(client: &Client, kind: Kind, (namespace, name): (Name, Name)) -
     found.ok_or_else(|| not_found(kind, &namespace, &name))
 }
 
+/// Returns the error for a missing resource.
 pub fn not_found(kind: Kind, namespace: &Name, name: &Name) -> ApiError {
     ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found")
 }

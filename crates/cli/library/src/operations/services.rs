@@ -67,6 +67,7 @@ pub async fn select(
     Ok(services)
 }
 
+/// Returns the kind of workload, as lists show it.
 pub fn mode(service: &Service) -> &'static str {
     match service.spec.mode {
         Mode::ReplicatedJob { .. } | Mode::GlobalJob if service.spec.cron.is_some() => "cron",
@@ -98,6 +99,7 @@ pub fn replica_counts(service: &Service, counts: ReplicaCounts) -> String {
     }
 }
 
+/// Returns a service and its status as one JSON object.
 pub fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_json::Value {
     let mut json = serde_json::json!(service);
     json["status"] = serde_json::json!(status);

@@ -11,6 +11,7 @@ use crate::args::Global;
 use crate::failure::Outcome;
 use crate::output::{self, Table};
 
+/// Prints the status, and fails without a quorum.
 pub async fn status(global: &Global) -> Outcome {
     let client = Client::open(global).await?;
     let mut reply = client.status().await?;
@@ -29,11 +30,13 @@ pub async fn status(global: &Global) -> Outcome {
         .into())
 }
 
+/// Prints a status, and saves its servers in the context.
 pub fn show(global: &Global, reply: &ClusterStatusReply) -> Outcome {
     Context::from_status(reply).update_servers(&Config::from(global));
     global.print(&reply.name, &status_json(reply), || format_status(reply))
 }
 
+/// Returns a status for `--output json`.
 pub fn status_json(reply: &ClusterStatusReply) -> serde_json::Value {
     let servers: Vec<_> = reply.servers.iter().map(server_json).collect();
     json!({

@@ -148,6 +148,7 @@ fn cell(text: &str) -> String {
 /// Initialisms, which Go writes in upper case.
 const INITIALISMS: [&str; 5] = ["id", "ip", "cpu", "url", "vip"];
 
+/// Converts `image_id` to Go's `ImageID`.
 pub(super) fn camel(name: &str) -> String {
     // Docker's documents already use this style.
     if !name.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_') {

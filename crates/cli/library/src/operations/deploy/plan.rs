@@ -102,11 +102,13 @@ fn estimate(moves: &[PlannedVolumeMove]) -> Option<String> {
     })
 }
 
+/// Returns the volume moves for `--output json`.
 pub fn moves_json(moves: &[PlannedVolumeMove]) -> Vec<Value> {
     let json = |volume_move: &PlannedVolumeMove| json!({ "volumes": volume_move.volumes, "source": volume_move.source, "target": volume_move.target, "size": volume_move.size_bytes, "reason": volume_move.reason });
     moves.iter().map(json).collect()
 }
 
+/// Formats the volume moves as a table, with an estimate of their duration.
 pub fn moves_text(moves: &[PlannedVolumeMove]) -> String {
     if moves.is_empty() {
         return String::new();
@@ -167,6 +169,7 @@ fn headroom_json(headroom: &Headroom) -> Value {
     json!({ "service": headroom.service, "more": headroom.additional, "limit": headroom.limit })
 }
 
+/// Returns the impact of removing nodes for `--output json`.
 pub fn impacts_json(impacts: &[NodeRemovalImpact]) -> Vec<Value> {
     let json = |impact: &NodeRemovalImpact| {
         json!({
@@ -221,6 +224,7 @@ fn headroom_text(headrooms: &[Headroom]) -> String {
     format!("\n{}", table.render(false))
 }
 
+/// Formats the impact of removing nodes as a table.
 pub fn impacts_text(impacts: &[NodeRemovalImpact]) -> String {
     if impacts.is_empty() {
         return "no replicas would be affected\n".to_string();

@@ -74,6 +74,7 @@ pub async fn push_named(engine: &Engine, image: &str, quiet: bool) -> Outcome {
     push_one(engine, request, quiet).await.map(drop)
 }
 
+/// Pushes an image, and shows progress on stderr.
 pub async fn push_one(engine: &Engine, request: PushImageRequest, quiet: bool) -> Result<ImportImageReply, Failure> {
     let image = request.reference.clone();
     let steps = engine.push_image(request).await?;

@@ -2,30 +2,27 @@
 //!
 //! The reference is kube-apiserver 1.34. Out of scope: storage, and what an object makes Gantry do (`gantry-kube-translate`).
 
+pub mod convert;
 pub mod custom;
 pub mod decode;
+pub mod defaults;
 pub mod discovery;
 pub mod json;
+pub mod managed;
 pub mod normalize;
 pub mod openapi;
-pub mod quantity;
-pub mod schema;
-
-pub mod managed;
 pub mod patch;
-pub mod selector;
-pub mod table;
-
-pub mod convert;
-pub mod defaults;
+pub mod quantity;
 mod rules;
+pub mod schema;
+pub mod selector;
+pub mod status;
 pub mod strategy;
+mod syntax;
+pub mod table;
+pub mod types;
 pub mod validate;
 pub mod webhook;
-
-pub mod status;
-
-pub mod types;
 
 pub use json::Json;
 pub use status::{FieldError, Status};

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::budget::{Budget, EXHAUSTED};
-use super::formats::{is_identifier, is_subdomain};
 use super::{join, property, structural};
 use crate::json::format_time;
+use crate::syntax::{is_identifier, is_subdomain};
 use crate::{FieldError, Json, ResourceType};
 
 /// Type, reason and message of the conditions of an accepted definition.

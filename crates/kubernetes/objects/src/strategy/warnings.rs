@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::defaults::STORAGE_CLASS;
 use crate::quantity::Quantity;
-use crate::validate::formats::is_label;
+use crate::syntax::is_label;
 use crate::{Json, ResourceType};
 
 /// Maximum number of warnings for one object, which bounds the size of the response headers.

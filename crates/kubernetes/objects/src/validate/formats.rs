@@ -5,40 +5,9 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use crate::Json;
+use crate::syntax::{consists_of, is_identifier, is_label, is_label_value, is_qualified, is_subdomain, parse_cidr};
 
 pub(super) const UNKNOWN: &str = "has an unknown format";
-
-/// Returns whether `text` is a DNS label in lower case (RFC 1123).
-#[must_use]
-pub fn is_label(text: &str) -> bool {
-    text.len() <= 63 && is_word(text, b"-") && !text.contains(char::is_uppercase)
-}
-
-/// Returns whether `text` is a DNS name in lower case. Kubernetes limits only its total length.
-#[must_use]
-pub fn is_subdomain(text: &str) -> bool {
-    text.len() <= 253 && text.split('.').all(|part| is_word(part, b"-")) && !text.contains(char::is_uppercase)
-}
-
-/// Returns whether `text` can be the key of a label.
-#[must_use]
-pub fn is_qualified(text: &str) -> bool {
-    let (prefix, name) = text.split_once('/').unwrap_or(("a", text));
-    is_subdomain(prefix) && name.len() <= 63 && is_word(name, b"-_.")
-}
-
-/// Returns whether `text` consists of letters and digits, with `inner` characters between them.
-fn is_word(text: &str, inner: &[u8]) -> bool {
-    let is_alphanumeric = |character: char| character.is_ascii_alphanumeric();
-    text.starts_with(is_alphanumeric) && text.ends_with(is_alphanumeric) && consists_of(text, inner)
-}
-
-fn consists_of(text: &str, others: &[u8]) -> bool {
-    !text.is_empty()
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || others.contains(&byte))
-}
 
 /// Returns the number of an integer or of a percentage such as `25%`.
 pub(super) fn amount(value: &Value) -> Option<i64> {
@@ -47,14 +16,6 @@ pub(super) fn amount(value: &Value) -> Option<i64> {
         .strip_suffix('%')
         .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()));
     value.as_i64().or_else(|| digits?.parse().ok())
-}
-
-/// Parses a network into its address and prefix length.
-pub(super) fn cidr(text: &str) -> Option<(IpAddr, u32)> {
-    let (address, length) = text.split_once('/')?;
-    let address: IpAddr = address.parse().ok()?;
-    let length: u32 = length.parse().ok()?;
-    (length <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, length))
 }
 
 /// Returns why a value does not have a format, or `None` if it has.
@@ -90,7 +51,7 @@ fn name(format: &str, text: &str) -> Option<(bool, &'static str)> {
             "must be a lowercase RFC 1123 label: at most 63 letters, digits and inner '-'",
         ),
         "service-name" => (
-            is_label(text) && text.starts_with(char::is_alphabetic),
+            is_identifier(text),
             "must be a lowercase DNS-1035 label: a letter, then at most 62 letters, digits and inner '-'",
         ),
         "subdomain" => (
@@ -111,7 +72,7 @@ fn name(format: &str, text: &str) -> Option<(bool, &'static str)> {
         ),
         "any-case" => name("qualified", &text.to_lowercase())?,
         "label-value" => (
-            text.is_empty() || (text.len() <= 63 && is_word(text, b"-_.")),
+            is_label_value(text),
             "must be at most 63 letters, digits and inner '-', '_' and '.'",
         ),
         _ => return identifier(format, text),
@@ -186,7 +147,10 @@ fn location(format: &str, text: &str) -> (bool, &'static str) {
                 "must be an IP address that is not unspecified, loopback or link-local",
             )
         }
-        "cidr" => (cidr(text).is_some(), "must be a valid CIDR value, such as 10.9.8.0/24"),
+        "cidr" => (
+            parse_cidr(text).is_some(),
+            "must be a valid CIDR value, such as 10.9.8.0/24",
+        ),
         _ => (false, UNKNOWN),
     }
 }

@@ -16,7 +16,7 @@
 //! | other | A format of `formats::violation`. |
 
 mod field;
-pub mod formats;
+mod formats;
 mod network;
 mod other;
 mod placement;

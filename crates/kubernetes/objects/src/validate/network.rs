@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::field::Field;
-use super::formats::cidr;
 use crate::Json;
 use crate::defaults::is_external;
 use crate::json::is_empty;
+use crate::syntax::parse_cidr;
 
 pub(super) fn check(name: &str, field: &Field<'_>) {
     match name {
@@ -208,16 +208,16 @@ fn peer(peer: &Field<'_>) {
         has_selector && peer.has("ipBlock"),
         "may not specify both ipBlock and another peer",
     );
-    let Some((network, length)) = cidr(peer.text("ipBlock.cidr")) else {
+    let Some((network, length)) = parse_cidr(peer.text("ipBlock.cidr")) else {
         return;
     };
     let prefix = |address: IpAddr| match address {
         IpAddr::V4(address) => (4, u128::from(address.to_bits()) >> (32 - length.min(32))),
-        IpAddr::V6(address) => (6, address.to_bits().checked_shr(128 - length).unwrap_or(0)),
+        IpAddr::V6(address) => (6, address.to_bits().checked_shr(u32::from(128 - length)).unwrap_or(0)),
     };
     for except in peer.each("ipBlock.except") {
         let is_inside =
-            cidr(except.text("")).is_some_and(|inner| inner.1 > length && prefix(inner.0) == prefix(network));
+            parse_cidr(except.text("")).is_some_and(|inner| inner.1 > length && prefix(inner.0) == prefix(network));
         except.invalid_if(!is_inside, "must be a strict subset of `cidr`");
     }
 }

@@ -4,10 +4,10 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use super::field::Field;
-use super::formats::is_qualified;
 use crate::Json;
 use crate::json::is_empty;
 use crate::quantity::Quantity;
+use crate::syntax::is_qualified;
 
 /// Maximum total size of the values of a ConfigMap or Secret, in bytes.
 const DATA_MAX: usize = 1 << 20;

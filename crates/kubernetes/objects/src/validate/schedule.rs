@@ -2,6 +2,7 @@
 
 use super::field::Field;
 use crate::Json;
+use crate::syntax::is_go_duration;
 
 /// The five fields: least and greatest value, and the names of the values from the least one on.
 const FIELDS: [(u32, u32, &str); 5] = [
@@ -36,7 +37,7 @@ pub(super) fn check(spec: &Field<'_>) {
 
 fn is_schedule(text: &str) -> bool {
     if let Some(duration) = text.strip_prefix("@every ") {
-        return is_duration(duration);
+        return is_go_duration(duration);
     }
     let fields: Vec<&str> = text.split_whitespace().collect();
     let is_field = |(text, field): (&&str, _)| {
@@ -63,13 +64,4 @@ fn is_range(text: &str, (min, max, names): (u32, u32, &str)) -> bool {
     let is_valid =
         matches!(first, "*" | "?") || value(first).zip(value(last)).is_some_and(|(first, last)| first <= last);
     is_valid && step.parse::<u32>().is_ok_and(|step| step > 0)
-}
-
-/// Returns whether `text` is a duration such as `1h30m`.
-fn is_duration(text: &str) -> bool {
-    let is_digit = |character: char| character.is_ascii_digit() || character == '.';
-    let mut units = text.split(is_digit).filter(|unit| !unit.is_empty());
-    text.starts_with(is_digit)
-        && !text.ends_with(is_digit)
-        && units.all(|unit| matches!(unit, "ns" | "us" | "ms" | "s" | "m" | "h"))
 }

@@ -9,6 +9,7 @@ use cel::objects::{Opaque, OptionalValue};
 use super::Outcome;
 use crate::custom::formats;
 use crate::quantity::Quantity;
+use crate::syntax;
 
 /// The functions of this file, apart from the formats.
 pub(super) const FUNCTIONS: &str = "add asApproximateFloat asInteger cidr compareTo containsCIDR containsIP family getEscapedPath getHost \
@@ -89,14 +90,14 @@ fn has_format(function: &str, text: &str) -> Option<bool> {
         .strip_suffix('-')
         .map_or_else(|| text.to_string(), |rest| format!("{rest}a"));
     Some(match function.strip_prefix("format.")? {
-        "dns1123Label" => formats::is_label(text),
-        "dns1123LabelPrefix" => formats::is_label(&completed),
-        "dns1123Subdomain" => formats::is_subdomain(text),
-        "dns1123SubdomainPrefix" => formats::is_subdomain(&completed),
-        "dns1035Label" => formats::is_identifier(text),
-        "dns1035LabelPrefix" => formats::is_identifier(&completed),
-        "qualifiedName" => formats::is_qualified_name(text),
-        "labelValue" => formats::is_label_value(text),
+        "dns1123Label" => syntax::is_label(text),
+        "dns1123LabelPrefix" => syntax::is_label(&completed),
+        "dns1123Subdomain" => syntax::is_subdomain(text),
+        "dns1123SubdomainPrefix" => syntax::is_subdomain(&completed),
+        "dns1035Label" => syntax::is_identifier(text),
+        "dns1035LabelPrefix" => syntax::is_identifier(&completed),
+        "qualifiedName" => syntax::is_qualified(text),
+        "labelValue" => syntax::is_label_value(text),
         other => formats::matches(other, text)?,
     })
 }
@@ -110,7 +111,7 @@ fn parse(name: &str, text: &Arc<String>) -> Option<Outcome> {
     let parsed = match name {
         "quantity" | "isQuantity" => Quantity::parse(text).map(Object::Quantity),
         "ip" | "isIP" | "ip.isCanonical" => address().map(Object::Address),
-        "cidr" | "isCIDR" => formats::parse_cidr(text).map(|(address, length)| Object::Network(address, length)),
+        "cidr" | "isCIDR" => syntax::parse_cidr(text).map(|(address, length)| Object::Network(address, length)),
         "url" | "isURL" => formats::is_url(text).then(|| Object::Url(Arc::clone(text))),
         _ => return None,
     };
@@ -168,7 +169,7 @@ fn network_function(name: &str, address: IpAddr, length: u8, rest: &[Value]) -> 
         ("prefixLength", []) => return Some(Value::Int(length.into())),
         ("string", []) => return Some(format!("{address}/{length}").into()),
         ("containsIP", [Value::String(text)]) => (text.parse().ok()?, 128),
-        ("containsCIDR", [Value::String(text)]) => formats::parse_cidr(text)?,
+        ("containsCIDR", [Value::String(text)]) => syntax::parse_cidr(text)?,
         (_, [other]) => match (name, Object::of(other)?) {
             ("containsIP", Object::Address(other)) => (*other, 128),
             ("containsCIDR", Object::Network(other, length)) => (*other, *length),

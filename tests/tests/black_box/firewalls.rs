@@ -145,7 +145,7 @@ fn check_reload(cluster: &Cluster, reload: &str) {
 fn expect_no_firewall_warning(cluster: &Cluster) {
     until("doctor reports no firewall", || {
         let report = cluster.gantry(&["doctor"]).out;
-        let is_clean = report.contains("firewall") && !report.contains("host firewall may block");
+        let is_clean = report.contains("firewall") && !report.contains("host firewall needs attention");
         is_clean.then_some(()).ok_or(report)
     });
 }

@@ -133,7 +133,7 @@ pub fn firewall(survey: &Survey) -> Check {
             check.add(
                 Status::Warning,
                 &name,
-                "its host firewall may block cluster traffic",
+                "its host firewall needs attention",
                 finding.as_str(),
             );
         }

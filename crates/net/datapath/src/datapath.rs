@@ -244,11 +244,15 @@ impl NodeDatapath {
     }
 
     async fn repair_applied(&self, plan: &Plan, drift: Drift) -> Result<(), NetworkError> {
+        // After a flush, the administrator's denies must be back before the published ports are.
+        if drift.firewall {
+            self.firewall.set_published_ports(plan.published_ports());
+            if self.firewall.allow(Requirements::of_plan(plan)).await {
+                self.watch.record_repair(DriftKind::Firewall);
+            }
+        }
         if drift.rules {
             self.repair_rules(plan).await?;
-        }
-        if drift.firewall && self.firewall.allow(Requirements::of_plan(plan)).await {
-            self.watch.record_repair(DriftKind::Firewall);
         }
         if drift.links {
             self.repair_links(plan).await?;
@@ -334,6 +338,7 @@ impl NodeDatapath {
     }
 
     async fn apply_all(&self, plan: &Plan) -> Result<Report, NetworkError> {
+        self.firewall.set_published_ports(plan.published_ports());
         self.firewall.allow(Requirements::of_plan(plan)).await;
         self.ensure_links(plan).await?;
         self.remove_stale_routes(plan).await?;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use gantry_model::net::Ipv4Net;
+use gantry_model::spec::Protocol;
 use gantry_model::{Encryption, KeyEpoch, ReplicaId, ServiceId, TunnelKey};
 
 use crate::address_counts::AddressRefCounts;
@@ -177,5 +178,22 @@ impl Plan {
             }
         })
         .collect()
+    }
+
+    /// Returns the published ports that have a ready replica.
+    #[must_use]
+    pub fn published_ports(&self) -> BTreeSet<(Protocol, u16)> {
+        let is_virtual = |address: IpAddr| match address {
+            IpAddr::V4(address) => {
+                self.fixed.contains(&address) || self.vip_ranges.iter().any(|range| range.contains(address))
+            }
+            IpAddr::V6(_) => false,
+        };
+        let ports = self.ruleset.lb_table.iter().filter_map(|(key, _)| match key {
+            Key::Port(protocol, port) | Key::LinkPort(_, protocol, port) => Some((protocol, port)),
+            Key::AddressPort(address, protocol, port) => (!is_virtual(address)).then_some((protocol, port)),
+            Key::Address(_) | Key::Ipv6(_) | Key::Pair(..) => None,
+        });
+        ports.collect()
     }
 }

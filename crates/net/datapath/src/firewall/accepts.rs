@@ -152,7 +152,7 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
                     accepts.insert(to_gateway(Transport::Udp, Some(VXLAN_PORT)));
                 }
             }
-            Hook::Input | Hook::Forward => {}
+            Hook::Input | Hook::Forward | Hook::Prerouting => {}
         }
     }
     if hook == Hook::Forward {

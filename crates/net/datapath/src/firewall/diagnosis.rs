@@ -1,13 +1,12 @@
 //! Explains what the host firewall blocks, and how to change that. Performs no I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use gantry_model::spec::Protocol;
-use gantry_model::system_ports::WIREGUARD_PORTS;
-use gantry_netplan::VXLAN_PORT;
 
 use super::accepts::{Accept, Edit};
-use super::rule::{Family, contains};
+use super::rule::{Family, Field, contains};
 use super::table::{Denial, Hook, ManagedPorts, Table, Tool};
 use super::{BlockingRule, Packet, PacketPath};
 
@@ -26,6 +25,32 @@ pub(super) fn blocking_rule(tables: &[Table], packet: &Packet) -> Option<Blockin
         PacketPath::Forward => explain(table, Hook::Forward, packet, &managed),
         PacketPath::Output => explain(table, Hook::Output, packet, &managed),
     })
+}
+
+/// Returns the rule that blocks a packet for this node before it is translated, as in the table `raw`.
+pub(super) fn prerouting_rule(tables: &[Table], packet: &Packet) -> Option<BlockingRule> {
+    // On the other paths, the packet does not show its original destination.
+    let is_untranslated = matches!(packet.path, PacketPath::Input | PacketPath::Published);
+    tables
+        .iter()
+        .filter(|table| is_untranslated && table.has_family(Family::of(packet.source)))
+        .find_map(|table| explain(table, Hook::Prerouting, packet, &ManagedPorts::default()))
+}
+
+/// Describes the denies of the input chains that may concern the published `ports`, but cannot be applied to them.
+pub(super) fn unapplied_denies(table: &Table, ports: &BTreeSet<(Protocol, u16)>) -> BTreeSet<String> {
+    let bases = table.base_chains(Hook::Input);
+    let denies = bases.flat_map(|(base, _)| table.unknown_denies(base, ports));
+    denies
+        .map(|(chain, rule)| {
+            format!(
+                "rule `{}` in chain {} does not apply to published ports, because Gantry cannot copy one of its conditions: \
+                 to enforce it, repeat it before translation, in `mangle` `PREROUTING`",
+                rule.text,
+                table.path(chain)
+            )
+        })
+        .collect()
 }
 
 fn explain(table: &Table, hook: Hook, packet: &Packet, managed: &ManagedPorts) -> Option<BlockingRule> {
@@ -58,8 +83,8 @@ fn explain(table: &Table, hook: Hook, packet: &Packet, managed: &ManagedPorts) -
     })
 }
 
-/// Describes the input chains that cannot accept a tunnel port from the node `peer`.
-pub(super) fn closed_tunnel_ports(table: &Table, peer: IpAddr) -> Vec<String> {
+/// Describes the input chains that cannot accept one of the tunnel `ports` from the node `peer`.
+pub(super) fn closed_tunnel_ports(table: &Table, peer: IpAddr, ports: &[u16]) -> Vec<String> {
     let mut hints = Vec::new();
     let packet = |port| Packet {
         path: PacketPath::Input,
@@ -71,13 +96,31 @@ pub(super) fn closed_tunnel_ports(table: &Table, peer: IpAddr) -> Vec<String> {
     };
     let chains = table.base_chains(Hook::Input);
     for (base, _) in chains.filter(|_| table.has_family(Family::of(peer))) {
-        let is_closed = |port: &u16| {
-            table.denial(base, &packet(*port)) == Some(Denial::Default) && !table.may_accept(base, &packet(*port))
-        };
-        let closed: Vec<u16> = std::iter::once(VXLAN_PORT)
-            .chain(WIREGUARD_PORTS)
-            .filter(is_closed)
-            .collect();
+        let mut closed = Vec::new();
+        let mut denied = BTreeMap::<(&str, &str), Vec<u16>>::new();
+        for &port in ports.iter().filter(|port| !table.may_accept(base, &packet(**port))) {
+            match table.denial(base, &packet(port)) {
+                Some(Denial::Default) => closed.push(port),
+                // The packet does not have this node's real address.
+                Some(Denial::Explicit { chain, rule })
+                    if !rule
+                        .conditions
+                        .iter()
+                        .any(|condition| matches!(condition.field, Field::Destination(_))) =>
+                {
+                    denied.entry((chain, rule.text.as_str())).or_default().push(port);
+                }
+                Some(Denial::Explicit { .. }) | None => {}
+            }
+        }
+        for ((chain, rule), ports) in denied {
+            hints.push(format!(
+                "rule `{rule}` in chain {} denies UDP {}, used by tunnels from other nodes: remove the rule, or accept this \
+                 traffic before it",
+                table.path(chain),
+                join(&ports, ", ")
+            ));
+        }
         if !closed.is_empty() {
             hints.push(format!(
                 "chain {} drops by default and no rule accepts UDP {}, used by tunnels from other nodes: run `{}`",

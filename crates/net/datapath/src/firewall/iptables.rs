@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::accepts::{Accept, Edit};
-use super::program;
-use super::rule::{AddressRange, Family, Field, Rule, Verdict, parse_addresses, parse_ports};
+use super::rule::{Family, Field, Rule, Verdict, parse_addresses, parse_ports};
 use super::table::{Backend, Chain, Hook, Table, Tool};
+use super::{ipset, program};
 use crate::NetworkError;
 
 /// How often the legacy backend is read if it is in use. The kernel sends no events for it.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The match extensions whose options are understood.
-const EXTENSIONS: [&str; 16] = [
+const EXTENSIONS: [&str; 17] = [
     "addrtype",
     "comment",
     "connlimit",
@@ -26,6 +26,7 @@ const EXTENSIONS: [&str; 16] = [
     "multiport",
     "pkttype",
     "recent",
+    "rt",
     "set",
     "state",
     "tcp",
@@ -81,8 +82,8 @@ pub(super) static LEGACY_BACKENDS: [Backend; 2] = [
     },
 ];
 
-/// The address sets of `ipset`, by name.
-type Sets = BTreeMap<String, Vec<AddressRange>>;
+/// The output of `ipset save` for each set.
+type Sets = BTreeMap<String, String>;
 
 impl Backend {
     /// Returns the name of the nftables table in which this backend keeps its rules.
@@ -90,9 +91,9 @@ impl Backend {
         format!("{} filter", self.family.header())
     }
 
-    /// Reads the filter table. Returns `None` if there is none that the installed programs can read.
-    pub(super) async fn read(&'static self) -> Result<Option<Table>, NetworkError> {
-        let Some(text) = self.save().await? else {
+    /// Reads a table. Returns `None` if there is none that the installed programs can read.
+    pub(super) async fn read(&'static self, table: &str) -> Result<Option<Table>, NetworkError> {
+        let Some(text) = self.save(table).await? else {
             return Ok(None);
         };
         let mut sets = Sets::new();
@@ -101,20 +102,20 @@ impl Backend {
             if !sets.contains_key(name)
                 && let Some(saved) = program::read("ipset", &["save", name]).await?
             {
-                sets.extend(parse_set(&saved).map(|addresses| (name.to_string(), addresses)));
+                sets.insert(name.to_string(), saved);
             }
         }
         Ok(Some(self.parse(&text, &sets)))
     }
 
     /// Returns the chains and rules without counters. Unlike `iptables -S`, saving takes no lock that could fail a script.
-    async fn save(&self) -> Result<Option<String>, NetworkError> {
+    async fn save(&self, table: &str) -> Result<Option<String>, NetworkError> {
         // Reading a legacy table would create it.
-        let lacks_table = |path: &str| !std::fs::read_to_string(path).is_ok_and(|names| names.contains("filter"));
+        let lacks_table = |path: &str| !std::fs::read_to_string(path).is_ok_and(|names| names.contains(table));
         if self.legacy_tables.is_some_and(lacks_table) {
             return Ok(None);
         }
-        let output = self.run(self.save, &["-t", "filter"], "").await?;
+        let output = self.run(self.save, &["-t", table], "").await?;
         // The nft backend fails on a table with rules that only nft can write, which nft then reads.
         let output = output.filter(|output| output.status.success() || self.legacy_tables.is_some());
         let listed = output.map(|output| program::listing(self.save[0], &output));
@@ -206,13 +207,6 @@ fn options(accept: &Accept) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-/// Parses the output of `ipset save`. Returns `None` unless the set is a plain list of addresses.
-fn parse_set(saved: &str) -> Option<Vec<AddressRange>> {
-    let entries = saved.lines().filter(|line| line.starts_with("add "));
-    let addresses: Vec<&str> = entries.filter_map(|line| line.split(' ').nth(2)).collect();
-    parse_addresses(&addresses).filter(|_| !saved.contains(" nomatch"))
-}
-
 fn parse_rule(text: &str, chains: &BTreeMap<String, Chain>, sets: &Sets) -> Rule {
     let mut rule = Rule::new(text, Verdict::Log);
     let words = shlex::split(text);
@@ -261,11 +255,9 @@ fn parse_option(rule: &mut Rule, option: &str, arguments: &[&str], is_negated: b
         "-i" => rule.require(Field::InputLink(links()), is_negated),
         "-o" => rule.require(Field::OutputLink(links()), is_negated),
         "-p" => rule.require_protocol(&values, is_negated),
-        "--match-set" => match arguments {
-            [name, "src"] => rule.require(Field::Source(sets.get(*name)?.clone()), is_negated),
-            [name, "dst"] => rule.require(Field::Destination(sets.get(*name)?.clone()), is_negated),
-            _ => return None,
-        },
+        "--match-set" => ipset::require(rule, sets.get(*arguments.first()?)?, arguments.get(1)?, is_negated)?,
+        // ufw drops packets with this deprecated IPv6 header, which no client sends.
+        "--rt-type" => rule.assume(is_negated),
         "--state" | "--ctstate" => rule.assume(has(&["NEW"]) != is_negated),
         "--dst-type" | "--pkt-type" => rule.assume(has(&["LOCAL", "unicast"]) != is_negated),
         "--icmp-type" | "--icmpv6-type" => rule.assume(has(&["any", "8", "128"]) != is_negated),
@@ -286,7 +278,7 @@ pub(crate) async fn poll_legacy(on_change: impl Fn()) {
     loop {
         tokio::time::sleep(LEGACY_POLL_INTERVAL).await;
         for (backend, known) in LEGACY_BACKENDS.iter().zip(&mut known) {
-            if let Ok(saved) = backend.save().await
+            if let Ok(saved) = backend.save("filter").await
                 && saved != *known
             {
                 *known = saved;

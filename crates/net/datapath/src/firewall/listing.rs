@@ -17,8 +17,8 @@ struct RuleParser<'a> {
     words: Peekable<Words<'a>>,
     sets: &'a Sets<'a>,
     rule: Rule,
-    /// The selector and the elements of a verdict map.
-    map: Option<(Selector, &'a str)>,
+    /// The selectors and the elements of a verdict map.
+    map: Option<(Vec<Selector>, &'a str)>,
 }
 
 /// The left side of a comparison.
@@ -80,7 +80,8 @@ fn parse_chain(body: &str, sets: &Sets<'_>) -> Chain {
     let lines = body.lines().filter_map(|line| line.strip_prefix("\t\t"));
     for line in lines.filter(|line| !line.starts_with('\t')) {
         if let Some(rest) = line.strip_prefix("type filter hook ") {
-            chain.hook = rest.split(' ').next().and_then(Hook::parse);
+            let hook = rest.split(' ').next().and_then(Hook::parse);
+            chain.hook = hook.filter(|hook| *hook != Hook::Prerouting || precedes_translation(rest));
             chain.drops_by_policy = rest.contains("policy drop");
         } else if let Some((text, handle)) = line.rsplit_once(" # handle ")
             && let Ok(handle) = handle.parse()
@@ -100,6 +101,20 @@ fn parse_chain(body: &str, sets: &Sets<'_>) -> Chain {
     chain
 }
 
+/// Returns whether the priority in a chain's declaration is below that of destination NAT, which is -100.
+fn precedes_translation(declaration: &str) -> bool {
+    let priority = declaration
+        .split(';')
+        .next()
+        .and_then(|text| text.split_once(" priority "));
+    priority.is_some_and(|(_, priority)| {
+        ["raw", "mangle", "dstnat -"]
+            .iter()
+            .any(|name| priority.starts_with(name))
+            || priority.parse::<i32>().is_ok_and(|number| number < -100)
+    })
+}
+
 impl<'a> RuleParser<'a> {
     /// Returns the rule, or one rule for each element of its verdict map.
     fn parse(mut self) -> Vec<Rule> {
@@ -110,7 +125,7 @@ impl<'a> RuleParser<'a> {
         if self.rule.has_unknown_condition && self.rule.verdict == Verdict::Log {
             self.rule.verdict = Verdict::Continue;
         }
-        let Some((selector, map)) = self.map else {
+        let Some((selectors, map)) = self.map.take() else {
             return vec![self.rule];
         };
         let expand = |element: Vec<&str>| {
@@ -118,7 +133,7 @@ impl<'a> RuleParser<'a> {
             let verdict = element.iter().skip_while(|word| **word != ":").skip(1);
             let verdict: Vec<&str> = verdict.copied().collect();
             rule.verdict = parse_verdict(verdict.first()?, verdict.get(1).copied())?;
-            let parsed = selector.require(&mut rule, &[key(&element)?], false);
+            let parsed = require_elements(&mut rule, &selectors, &[element], false);
             rule.has_unknown_condition |= parsed.is_none();
             Some(rule)
         };
@@ -173,6 +188,12 @@ impl<'a> RuleParser<'a> {
             return self.tcp_flags();
         }
         let selector = self.selector(word)?;
+        let mut selectors = vec![selector];
+        while self.words.next_if_eq(&".").is_some() {
+            self.words.next_if_eq(&"meta");
+            let word = self.words.next()?;
+            selectors.push(self.selector(word)?);
+        }
         let operator = self
             .words
             .next_if(|word| ["!=", "<", "<=", ">", ">=", "vmap"].contains(word));
@@ -181,25 +202,26 @@ impl<'a> RuleParser<'a> {
             Some(set) => *self.sets.get(set)?,
             None => value,
         };
-        let values: Vec<&str> = match operator {
+        let is_negated = operator == Some("!=");
+        match operator {
             Some("vmap") => {
-                self.map = Some((selector, value));
-                return Some(());
+                self.map = Some((selectors, value));
+                Some(())
             }
+            _ if value.starts_with('{') => require_elements(&mut self.rule, &selectors, &elements(value), is_negated),
+            _ if selectors.len() > 1 => None,
             Some(operator @ ("<" | "<=" | ">" | ">=")) => {
                 let range = match operator {
                     "<" | ">=" => format!("{value}-{}", u16::MAX),
                     _ => format!("0-{value}"),
                 };
-                return selector.require(&mut self.rule, &[&range], matches!(operator, "<" | ">"));
+                selector.require(&mut self.rule, &[&range], matches!(operator, "<" | ">"))
             }
-            _ if value.starts_with('{') => elements(value)
-                .iter()
-                .map(|element| key(element))
-                .collect::<Option<_>>()?,
-            _ => value.trim_matches('"').split(',').collect(),
-        };
-        selector.require(&mut self.rule, &values, operator == Some("!="))
+            _ => {
+                let values: Vec<&str> = value.trim_matches('"').split(',').collect();
+                selector.require(&mut self.rule, &values, is_negated)
+            }
+        }
     }
 
     /// Parses a selector, and restricts the rule to the family or protocol that has the field.
@@ -267,6 +289,40 @@ impl Selector {
     }
 }
 
+/// Adds the condition that the concatenation of `selectors` is among `elements`. Returns `None` if it is not understood.
+fn require_elements(rule: &mut Rule, selectors: &[Selector], elements: &[Vec<&str>], is_negated: bool) -> Option<()> {
+    let (first, others) = selectors.split_first()?;
+    // A long list of addresses with the same port needs only one rule.
+    let mut groups = BTreeMap::<Vec<&str>, Vec<&str>>::new();
+    for element in elements {
+        let key = key(element);
+        let (value, rest) = key.split_first().filter(|_| key.len() == selectors.len())?;
+        groups.entry(rest.to_vec()).or_default().push(*value);
+    }
+    if others.is_empty() {
+        let values: Vec<&str> = groups.into_values().flatten().collect();
+        return first.require(rule, &values, is_negated);
+    }
+    if is_negated {
+        return None;
+    }
+    let mut alternatives = Vec::new();
+    for (rest, values) in groups {
+        let mut alternative = Rule::new("", Verdict::Log);
+        first.require(&mut alternative, &values, false)?;
+        for (selector, value) in others.iter().zip(rest) {
+            selector.require(&mut alternative, &[value], false)?;
+        }
+        // An alternative cannot have a family of its own.
+        if alternative.family.is_some() {
+            return None;
+        }
+        alternatives.push(alternative);
+    }
+    rule.require(Field::AnyOf(alternatives), false);
+    Some(())
+}
+
 fn parse_verdict(word: &str, target: Option<&str>) -> Option<Verdict> {
     let target = target.filter(|target| !target.starts_with('{'));
     match word {
@@ -289,12 +345,16 @@ fn elements(list: &str) -> Vec<Vec<&str>> {
         .collect()
 }
 
-/// Returns an element's key, or `None` if it is a concatenation.
-fn key<'a>(element: &[&'a str]) -> Option<&'a str> {
-    match element {
-        [] | [_, ".", ..] => None,
-        [key, ..] => Some(key.trim_matches('"')),
-    }
+/// Returns the parts of an element's key, of which a concatenation has several.
+fn key<'a>(element: &[&'a str]) -> Vec<&'a str> {
+    let dots = element
+        .iter()
+        .skip(1)
+        .step_by(2)
+        .take_while(|word| **word == ".")
+        .count();
+    let parts = element.iter().copied().step_by(2).take(dots + 1);
+    parts.map(|part| part.trim_matches('"')).collect()
 }
 
 impl<'a> Iterator for Words<'a> {

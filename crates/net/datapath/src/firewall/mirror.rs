@@ -117,7 +117,7 @@ impl<'a> ChainCopier<'a> {
             let mut rules = Vec::new();
             let source = self.source;
             for rule in source.rules(chain) {
-                let matches = self.matches(rule);
+                let matches: Vec<String> = rule.expand().iter().flat_map(|rule| self.matches(rule)).collect();
                 if matches.is_empty() {
                     continue;
                 }
@@ -181,6 +181,7 @@ impl<'a> ChainCopier<'a> {
             Field::DestinationPort(ports) => ("ct original proto-dst".to_string(), ranges(ports)),
             Field::InputLink(names) => ("iifname".to_string(), links(names)),
             Field::OutputLink(names) => ("oifname".to_string(), links(names)),
+            Field::AnyOf(_) => unreachable!("the rule has been expanded"),
         };
         let operator = if condition.is_negated { "!= " } else { "" };
         format!("{selector} {operator}{values} ")

@@ -9,6 +9,7 @@
 mod accepts;
 mod anchor;
 mod diagnosis;
+mod ipset;
 mod iptables;
 mod listing;
 mod mirror;
@@ -24,8 +25,11 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use arc_swap::ArcSwap;
+use gantry_model::Encryption;
 use gantry_model::net::Ipv4Net;
-use gantry_netplan::{Plan, mapped_ipv6_net};
+use gantry_model::spec::Protocol;
+use gantry_model::system_ports::WIREGUARD_PORTS;
+use gantry_netplan::{Plan, VXLAN_PORT, mapped_ipv6_net};
 use ipnet::IpNet;
 
 use crate::NetworkError;
@@ -42,6 +46,8 @@ pub(crate) struct Firewall {
     /// The network's table name.
     name: String,
     last: ArcSwap<FirewallReport>,
+    /// The ports for which denies that cannot be applied are reported.
+    published_ports: ArcSwap<BTreeSet<(Protocol, u16)>>,
 }
 
 /// The traffic that the firewall must allow.
@@ -57,6 +63,8 @@ pub(crate) struct Requirements {
     peer: Option<IpAddr>,
     /// The TCP ports on which the ingress listens.
     ingress_ports: BTreeSet<u16>,
+    /// The UDP ports to which other nodes send.
+    tunnel_ports: Vec<u16>,
 }
 
 /// The result of integrating with the host firewall.
@@ -77,6 +85,7 @@ impl Requirements {
             gateway: pool.address(1).unwrap_or_else(|| pool.base()),
             peer: None,
             ingress_ports: BTreeSet::new(),
+            tunnel_ports: Vec::new(),
         }
     }
 
@@ -87,12 +96,16 @@ impl Requirements {
             let mapped = mapped.map(|(base, prefix)| IpNet::new_assert(base.into(), prefix));
             nets.iter().copied().map(ipv4_net).chain(mapped).collect()
         };
+        let wireguard = WIREGUARD_PORTS
+            .into_iter()
+            .filter(|_| plan.encryption != Encryption::Never);
         Self {
             pools: in_each_family(&plan.replica_pools),
             subnets: in_each_family(&plan.subnets()),
             gateway: plan.gateway.address,
             peer: plan.routes.values().next().copied(),
             ingress_ports: plan.ingress_ports(),
+            tunnel_ports: std::iter::once(VXLAN_PORT).chain(wireguard).collect(),
         }
     }
 }
@@ -106,7 +119,13 @@ impl Firewall {
         Self {
             name: name.to_string(),
             last: ArcSwap::default(),
+            published_ports: ArcSwap::default(),
         }
+    }
+
+    /// Sets the published ports for the next check. They change no rule, so a deployment does not wait for one.
+    pub(crate) fn set_published_ports(&self, ports: BTreeSet<(Protocol, u16)>) {
+        self.published_ports.store(ports.into());
     }
 
     /// Brings the added rules and the copied denies up to date, and logs newly found problems. Returns whether an accept rule was added.
@@ -121,7 +140,7 @@ impl Firewall {
         }
         let known = self.report().blocking_rules;
         for hint in report.blocking_rules.iter().filter(|hint| !known.contains(hint)) {
-            tracing::warn!("host firewall may block cluster traffic: {hint}");
+            tracing::warn!("host firewall needs attention: {hint}");
         }
         self.last.store(report.into());
         result.unwrap_or(false)
@@ -139,10 +158,12 @@ impl Firewall {
         }
         let mut has_added = false;
         for table in &tables {
+            let unapplied = diagnosis::unapplied_denies(table, &self.published_ports.load_full());
+            report.blocking_rules.extend(unapplied);
             if let Some(peer) = requirements.peer {
                 report
                     .blocking_rules
-                    .extend(diagnosis::closed_tunnel_ports(table, peer));
+                    .extend(diagnosis::closed_tunnel_ports(table, peer, &requirements.tunnel_ports));
             }
             for edit in accepts::edits(table, requirements, &managed, &self.name) {
                 match apply(table, &edit).await {
@@ -203,12 +224,18 @@ impl Firewall {
 }
 
 /// The host firewall as it was read once, for explaining several packets.
-pub(crate) struct FirewallSnapshot(Vec<Table>);
+pub(crate) struct FirewallSnapshot {
+    filter: Vec<Table>,
+    prerouting: Vec<Table>,
+}
 
 impl FirewallSnapshot {
     /// Reads the firewall of the calling thread's network namespace. `own` is the network's table.
     pub(crate) async fn read(own: &str) -> Result<Self, NetworkError> {
-        read_tables(own).await.map(Self)
+        Ok(Self {
+            filter: read_tables(own).await?,
+            prerouting: read_prerouting_tables(own).await?,
+        })
     }
 
     /// Returns the rule or default deny that blocks a packet.
@@ -216,7 +243,7 @@ impl FirewallSnapshot {
     /// The result explains a probe that has failed, and proves nothing by itself: a rule with a condition that is not understood
     /// is taken not to match.
     pub(crate) fn blocking_rule(&self, packet: &Packet) -> Option<BlockingRule> {
-        diagnosis::blocking_rule(&self.0, packet)
+        diagnosis::prerouting_rule(&self.prerouting, packet).or_else(|| diagnosis::blocking_rule(&self.filter, packet))
     }
 }
 
@@ -224,22 +251,37 @@ impl FirewallSnapshot {
 async fn read_tables(own: &str) -> Result<Vec<Table>, NetworkError> {
     let mut tables = Vec::new();
     for backend in &iptables::LEGACY_BACKENDS {
-        tables.extend(backend.read().await?);
+        tables.extend(backend.read("filter").await?);
     }
-    for name in nftables::filter_tables().await? {
+    for name in nftables::filter_tables(&Hook::ALL).await? {
         if name.split_once(' ').is_some_and(|(_, name)| is_own(name, own)) {
             continue;
         }
         let mut native = nftables::read(&name).await?;
         let mut backends = iptables::NFT_BACKENDS.iter();
         if let Some(backend) = backends.find(|backend| backend.nft_table() == name)
-            && let Some(table) = backend.read().await?
+            && let Some(table) = backend.read("filter").await?
         {
             // nft can add base chains to the table of iptables, which iptables does not show.
             native = native.map(|native| native.without_base_chains_of(&table));
             tables.push(table);
         }
         tables.extend(native);
+    }
+    Ok(tables)
+}
+
+/// Reads the foreign tables that filter before translation.
+async fn read_prerouting_tables(own: &str) -> Result<Vec<Table>, NetworkError> {
+    let mut tables = Vec::new();
+    for backend in &iptables::LEGACY_BACKENDS {
+        tables.extend(backend.read("raw").await?);
+        tables.extend(backend.read("mangle").await?);
+    }
+    for name in nftables::filter_tables(&[Hook::Prerouting]).await? {
+        if !name.split_once(' ').is_some_and(|(_, name)| is_own(name, own)) {
+            tables.extend(nftables::read(&name).await?);
+        }
     }
     Ok(tables)
 }

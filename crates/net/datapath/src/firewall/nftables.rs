@@ -7,8 +7,8 @@ use super::table::{Hook, Table};
 use super::{listing, program};
 use crate::{NetworkError, nft};
 
-/// Returns the tables that filter in the input, forward or output hook, each as its family and name.
-pub(super) async fn filter_tables() -> Result<Vec<String>, NetworkError> {
+/// Returns the tables that filter in one of the `wanted` hooks, each as its family and name.
+pub(super) async fn filter_tables(wanted: &[Hook]) -> Result<Vec<String>, NetworkError> {
     let listed = program::read("nft", &["list", "chains"]).await?.unwrap_or_default();
     let tables = listed.split_inclusive("\n}\n").filter_map(|chains| {
         let words: Vec<&str> = chains.split_whitespace().take(3).collect();
@@ -16,7 +16,12 @@ pub(super) async fn filter_tables() -> Result<Vec<String>, NetworkError> {
             return None;
         };
         let mut hooks = chains.split("type filter hook ").skip(1);
-        let filters = hooks.any(|rest| rest.split(' ').next().and_then(Hook::parse).is_some());
+        let filters = hooks.any(|rest| {
+            rest.split(' ')
+                .next()
+                .and_then(Hook::parse)
+                .is_some_and(|hook| wanted.contains(&hook))
+        });
         filters.then(|| format!("{family} {name}"))
     });
     Ok(tables.collect())

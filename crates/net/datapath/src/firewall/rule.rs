@@ -65,6 +65,8 @@ pub(super) enum Field {
     DestinationPort(Vec<PortRange>),
     InputLink(Vec<String>),
     OutputLink(Vec<String>),
+    /// Several fields together, as in a set of addresses with ports. One of these rules must match. Never negated.
+    AnyOf(Vec<Rule>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,6 +104,7 @@ impl Rule {
             Field::Source(ranges) | Field::Destination(ranges) => ranges.is_empty(),
             Field::SourcePort(ranges) | Field::DestinationPort(ranges) => ranges.is_empty(),
             Field::InputLink(names) | Field::OutputLink(names) => names.is_empty(),
+            Field::AnyOf(alternatives) => alternatives.is_empty(),
         };
         self.assume(!is_empty || is_negated);
         if !is_empty {
@@ -120,6 +123,55 @@ impl Rule {
         if !holds {
             self.transports.clear();
         }
+    }
+
+    /// Returns rules without [`Field::AnyOf`] that together match the same packets.
+    pub(super) fn expand(&self) -> Vec<Self> {
+        let mut plain = self.clone();
+        plain.text.clear();
+        plain
+            .conditions
+            .retain(|condition| !matches!(condition.field, Field::AnyOf(_)));
+        let mut rules = vec![plain];
+        for condition in &self.conditions {
+            if let Field::AnyOf(alternatives) = &condition.field {
+                let narrow = |rule: &Self| alternatives.iter().map(|other| rule.and(other)).collect::<Vec<_>>();
+                rules = rules.iter().flat_map(narrow).collect();
+            }
+        }
+        rules
+    }
+
+    fn and(&self, other: &Self) -> Self {
+        let mut rule = self.clone();
+        rule.transports.retain(|transport| other.transports.contains(transport));
+        rule.conditions.extend(other.conditions.iter().cloned());
+        rule
+    }
+
+    /// Returns whether the conditions that are understood allow for a connection to one of `ports`. A rule that names no port does.
+    pub(super) fn may_concern(&self, ports: &BTreeSet<(Protocol, u16)>) -> bool {
+        let named: Vec<(&[PortRange], bool)> = self
+            .conditions
+            .iter()
+            .filter_map(|condition| {
+                let Field::DestinationPort(ranges) = &condition.field else {
+                    return None;
+                };
+                Some((ranges.as_slice(), condition.is_negated))
+            })
+            .collect();
+        if named.is_empty() {
+            return Transport::WITH_PORTS
+                .iter()
+                .any(|transport| self.transports.contains(transport));
+        }
+        ports.iter().any(|(protocol, port)| {
+            self.transports.contains(&Transport::from(*protocol))
+                && named
+                    .iter()
+                    .all(|(ranges, is_negated)| contains(ranges, *port) != *is_negated)
+        })
     }
 
     /// Returns whether a network of Gantry has added the rule.
@@ -181,6 +233,7 @@ impl Condition {
             Field::DestinationPort(ranges) => contains(ranges, packet.port?.1),
             Field::InputLink(patterns) => has_link(patterns, packet.input_link.as_deref()?),
             Field::OutputLink(patterns) => has_link(patterns, packet.output_link.as_deref()?),
+            Field::AnyOf(alternatives) => alternatives.iter().any(|rule| rule.matches(packet)),
         };
         Some(is_listed != self.is_negated)
     }

@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use gantry_model::spec::Protocol;
+
 use super::Packet;
 use super::rule::{Condition, Family, Field, PortRange, Rule, Transport, Verdict};
 
@@ -59,6 +61,8 @@ pub(super) enum Hook {
     Input,
     Forward,
     Output,
+    /// Before addresses are translated. Such chains are read only to explain a failed probe.
+    Prerouting,
 }
 
 /// The end of a chain that denies all remaining packets.
@@ -88,6 +92,7 @@ enum Outcome<'a> {
 }
 
 impl Hook {
+    /// The hooks at which the firewall is integrated.
     pub(super) const ALL: [Self; 3] = [Self::Input, Self::Forward, Self::Output];
 
     pub(super) fn parse(name: &str) -> Option<Self> {
@@ -95,6 +100,7 @@ impl Hook {
             "input" | "INPUT" => Some(Self::Input),
             "forward" | "FORWARD" => Some(Self::Forward),
             "output" | "OUTPUT" => Some(Self::Output),
+            "prerouting" | "PREROUTING" => Some(Self::Prerouting),
             _ => None,
         }
     }
@@ -271,7 +277,7 @@ impl Table {
             Field::OutputLink(_) | Field::Destination(_) => self.is_firewalld(),
             // firewalld bans a source by binding it to one of these zones. The chains are named `filter_HOOK_ZONE…`.
             Field::Source(_) => self.is_firewalld() && !matches!(target.split('_').nth(2), Some("drop" | "block")),
-            Field::SourcePort(_) | Field::DestinationPort(_) => false,
+            Field::SourcePort(_) | Field::DestinationPort(_) | Field::AnyOf(_) => false,
         };
         !rule.has_unknown_condition
             && !is_administrators(target)
@@ -332,22 +338,58 @@ impl Table {
         Outcome::Returned
     }
 
-    /// Returns whether a rule of the administrator accepts the packet at some destination address and on some link other
-    /// than the loopback.
+    /// Returns whether a packet that is denied may be accepted by a rule of the administrator if it has another destination address,
+    /// or arrives on some link other than the loopback.
     pub(super) fn may_accept(&self, chain: &str, packet: &Packet) -> bool {
+        self.has_possible_accept(chain, packet, true)
+    }
+
+    /// An accept that the packet certainly matches does not count, because the deny has preceded it.
+    fn has_possible_accept(&self, chain: &str, packet: &Packet, is_certain: bool) -> bool {
         let may_hold = |condition: &Condition| match &condition.field {
             Field::InputLink(names) => condition.is_negated || *names != ["lo"],
-            Field::Destination(_) | Field::OutputLink(_) => true,
+            Field::Destination(_) | Field::OutputLink(_) | Field::AnyOf(_) => true,
             Field::Source(_) | Field::SourcePort(_) | Field::DestinationPort(_) => {
                 condition.evaluate(packet) == Some(true)
             }
         };
         self.rules(chain).iter().any(|rule| {
+            let is_certain = is_certain && rule.matches(packet);
+            let leads_to_accept = |next: &str| self.has_possible_accept(next, packet, is_certain);
             !rule.is_added()
                 && rule.applies_to(packet)
                 && rule.conditions.iter().all(may_hold)
-                && (rule.verdict == Verdict::Accept || rule.target().is_some_and(|next| self.may_accept(next, packet)))
+                && ((rule.verdict == Verdict::Accept && !is_certain) || rule.target().is_some_and(leads_to_accept))
         })
+    }
+
+    /// Returns the rules in and below a chain that may deny one of `ports` but are not understood, each with its chain.
+    pub(super) fn unknown_denies<'a>(
+        &'a self,
+        chain: &'a str,
+        ports: &BTreeSet<(Protocol, u16)>,
+    ) -> Vec<(&'a str, &'a Rule)> {
+        let mut found = Vec::new();
+        for rule in self.rules(chain).iter().filter(|rule| rule.may_concern(ports)) {
+            if rule.has_unknown_condition {
+                found.extend(self.may_deny(rule).then_some((chain, rule)));
+            } else if let Some(target) = rule.target() {
+                found.extend(self.unknown_denies(target, ports));
+            }
+        }
+        found
+    }
+
+    fn may_deny(&self, rule: &Rule) -> bool {
+        let has_deny = |chain: &str| {
+            self.rules(chain)
+                .iter()
+                .any(|rule| !rule.transports.is_empty() && self.may_deny(rule))
+        };
+        // The verdicts of a map are not parsed if its key is not understood.
+        let is_unknown_map =
+            rule.verdict == Verdict::Continue && rule.has_unknown_condition && rule.text.contains(" vmap ");
+        rule.denies() || is_unknown_map || rule.target().is_some_and(has_deny)
     }
 }
 
@@ -358,7 +400,7 @@ impl ManagedPorts {
             let accepts = |rule: &Rule| rule.verdict == Verdict::Accept && !rule.is_added();
             for rule in table.reachable_rules(Hook::Input) {
                 if accepts(rule) || rule.target().is_some_and(|next| table.rules(next).iter().any(accepts)) {
-                    managed.add(rule);
+                    rule.expand().iter().for_each(|rule| managed.add(rule));
                 }
             }
         }
@@ -373,7 +415,11 @@ impl ManagedPorts {
                 // These rules admit replies and service discovery, not clients of the port.
                 Field::SourcePort(_) => return,
                 Field::Destination(ranges) if ranges.iter().all(|range| range.start().is_multicast()) => return,
-                Field::Source(_) | Field::Destination(_) | Field::InputLink(_) | Field::OutputLink(_) => {}
+                Field::Source(_)
+                | Field::Destination(_)
+                | Field::InputLink(_)
+                | Field::OutputLink(_)
+                | Field::AnyOf(_) => {}
             }
         }
         for transport in &rule.transports {

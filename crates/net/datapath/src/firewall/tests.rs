@@ -363,10 +363,135 @@ fn closed_tunnel_ports_are_reported_only_if_no_rule_can_accept_them() {
         ("ip saddr 192.0.2.0/24 accept", ""),
         ("ip saddr 198.51.100.0/24 accept", "UDP 7602, 7603, 7604,"),
     ] {
-        let hint = diagnosis::closed_tunnel_ports(&input_chain("drop", &[rule]), CLIENT.parse().unwrap()).concat();
+        let hint = tunnel_hint(&input_chain("drop", &[rule]));
         assert!(
             hint.contains(expected) && hint.is_empty() == expected.is_empty(),
             "{rule}: {hint}"
+        );
+    }
+}
+
+fn tunnel_hint(table: &Table) -> String {
+    diagnosis::closed_tunnel_ports(table, CLIENT.parse().unwrap(), &[7602, 7603, 7604]).concat()
+}
+
+#[test]
+fn an_explicit_deny_of_tunnel_ports_is_named() {
+    let deny = "udp dport 7603-7604 drop";
+    let hint = tunnel_hint(&input_chain("accept", &[deny, "udp dport 7600-7604 accept"]));
+    assert!(
+        hint.starts_with("rule `udp dport 7603-7604 drop` in chain inet t in denies UDP 7603, 7604,"),
+        "{hint}"
+    );
+    for accept in ["iifname \"eth1\" accept", "ip saddr 192.0.2.0/24 accept"] {
+        assert_eq!(tunnel_hint(&input_chain("accept", &[accept, deny])), "", "{accept}");
+    }
+}
+
+#[test]
+fn concatenations_apply_to_published_ports() {
+    let rules = [
+        "ip saddr . tcp dport { 192.0.2.66 . 8082, 192.0.2.67 . 8082, 10.0.0.0/8 . 90-99 } drop",
+        "ip saddr . meta l4proto . th dport vmap { 192.0.2.1 . tcp . 70 : drop, 192.0.2.1 . udp . 71 : drop }",
+    ];
+    let tables = [input_chain("accept", &rules)];
+    assert_published(
+        &tables[0],
+        &[
+            (BANNED, 8082, "ip saddr . tcp dport"),
+            (BANNED, 95, ""),
+            ("10.0.0.1", 95, "ip saddr . tcp dport"),
+            (CLIENT, 8082, ""),
+            (CLIENT, 70, "vmap"),
+            (CLIENT, 71, ""),
+        ],
+    );
+    let commands = mirror::render(&tables, &ManagedPorts::default(), &requirements().subnets, "t");
+    let copy = "meta l4proto tcp ip saddr { 192.0.2.66, 192.0.2.67 } ct original proto-dst 8082 drop";
+    assert!(commands.contains(copy), "{commands}");
+}
+
+#[test]
+fn ipsets_with_exceptions_and_ports_apply_to_published_ports() {
+    let sets = [
+        (
+            "nets",
+            "create nets hash:net family inet\nadd nets 192.0.2.64/26\nadd nets 192.0.2.96/28 nomatch\nadd nets 192.0.2.100",
+        ),
+        (
+            "pairs",
+            "create pairs hash:ip,port family inet\nadd pairs 192.0.2.1,tcp:8082\nadd pairs 192.0.2.1,udp:80",
+        ),
+        (
+            "blocks",
+            "create blocks hash:ip family inet netmask 24\nadd blocks 10.0.0.0",
+        ),
+        ("ports", "create ports bitmap:port range 0-1024\nadd ports 23"),
+    ];
+    let table = iptables::NFT_BACKENDS[0].parse(
+        ":INPUT ACCEPT\n-A INPUT -m set --match-set nets src -j DROP\n-A INPUT -m set --match-set pairs src,dst -j DROP\n\
+         -A INPUT -m set --match-set blocks src -j DROP\n-A INPUT -m set --match-set ports dst -j DROP",
+        &BTreeMap::from(sets.map(|(name, saved)| (name.to_string(), saved.to_string()))),
+    );
+    assert_published(
+        &table,
+        &[
+            (BANNED, 80, "nets"),
+            ("192.0.2.97", 80, ""),
+            ("192.0.2.100", 80, "nets"),
+            (CLIENT, 8082, "pairs"),
+            (CLIENT, 80, ""),
+            ("192.0.2.2", 8082, ""),
+            ("10.0.0.9", 80, "blocks"),
+            (CLIENT, 23, "ports"),
+        ],
+    );
+}
+
+#[test]
+fn a_deny_that_cannot_be_applied_to_a_published_port_is_named() {
+    let ports = [(Protocol::Tcp, 8082)].into();
+    for (rule, is_reported) in [
+        ("meta mark 0x00000001 drop", true),
+        ("meta mark 0x00000001 jump no", true),
+        ("meta mark vmap { 0x00000001 : drop }", true),
+        ("ip saddr . tcp dport != { 192.0.2.1 . 8082 } drop", true),
+        ("tcp dport 8082 limit rate over 5/second drop", true),
+        ("tcp dport 22 limit rate over 5/second drop", false),
+        ("icmp type echo-request limit rate over 5/second drop", false),
+        ("meta mark 0x00000001 accept", false),
+        ("tcp dport 8082 drop", false),
+    ] {
+        let hints = diagnosis::unapplied_denies(&input_chain("accept", &[rule]), &ports);
+        let is_named = hints.iter().any(|hint| hint.contains(rule));
+        assert_eq!(is_named, is_reported, "{rule}: {hints:?}");
+    }
+    let ufw = filter_table(&format!("{UFW}\n-A ufw-before-input -m rt --rt-type 0 -j DROP"));
+    assert!(diagnosis::unapplied_denies(&ufw, &ports).is_empty());
+}
+
+#[test]
+fn a_deny_before_translation_is_named() {
+    let packet = Packet {
+        path: PacketPath::Published,
+        source: CLIENT.parse().unwrap(),
+        destination: "192.0.2.200".parse().unwrap(),
+        port: Some((Protocol::Tcp, 8082)),
+        input_link: None,
+        output_link: None,
+    };
+    for (priority, is_named) in [("raw", true), ("-200", true), ("filter + 10", false)] {
+        let hook = format!("type filter hook prerouting priority {priority}; policy accept;");
+        let table = nftables(
+            "ip raw",
+            &[("chain PREROUTING", &[hook.as_str(), "tcp dport 8082 drop"])],
+        );
+        let rule = diagnosis::prerouting_rule(&[table], &packet);
+        let expected = "rule `tcp dport 8082 drop` in chain ip raw PREROUTING";
+        assert_eq!(
+            rule.is_some_and(|rule| rule.rule.starts_with(expected)),
+            is_named,
+            "{priority}"
         );
     }
 }

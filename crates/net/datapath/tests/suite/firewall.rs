@@ -147,7 +147,7 @@ fn nftables_input_rules_apply_to_published_ports() {
         "nft table inet host {{ set banned {{ type ipv4_addr ; }} ; set banned6 {{ type ipv6_addr ; }} ; \
          chain in {{ type filter hook input priority 0 ; policy drop ; ct state established,related accept ; \
          meta l4proto ipv6-icmp accept ; ip saddr @banned reject ; ip6 saddr @banned6 reject ; \
-         ip daddr {} tcp dport {DENIED} reject ; ip6 daddr {} tcp dport {{ 7, {DENIED} }} reject ; }} ; }}",
+         ip daddr . tcp dport {{ {} . {DENIED} }} reject ; ip6 daddr {} tcp dport {{ 7, {DENIED} }} reject ; }} ; }}",
         node.address,
         underlay_ipv6(node.address)
     ));

@@ -6,14 +6,15 @@
 //! repeats the rules that an established connection needs in a tunnel.
 //!
 //! Until the other tables are restored, a new connection that needs translation is dropped rather than refused, so that the
-//! client retransmits.
+//! client retransmits. So is every new connection of a replica that the service table has not checked, which keeps networks and
+//! policies in force. Only DNS queries pass.
 //!
 //! **Invariant:** while the other tables exist, this one changes the fate of no packet.
 
 use std::collections::BTreeSet;
 
 use crate::addresses::any_of;
-use crate::rules::CLOSED;
+use crate::rules::{CLOSED, IS_CHECKED};
 use crate::tunnel::MarkRules;
 use crate::{HAS_SOCKET, Key, Plan, Ruleset, ipv6};
 
@@ -45,6 +46,16 @@ impl AnchorRules {
         let unpublished = PORT_SETS.map(|(set, family)| {
             format!("ct state new iifname != \"lo\" meta nfproto {family} meta l4proto . th dport @{set} goto wait")
         });
+        let first_packet = "ct state new ct status & confirmed == 0";
+        let families = ["ipv4"].into_iter().chain(plan.has_ipv6().then_some("ipv6"));
+        let from_replicas: Vec<String> = families
+            .map(|family| format!("{first_packet} meta nfproto {family} iifname \"gv*\" goto unchecked"))
+            .collect();
+        let to_replicas: Vec<String> = in_each_family(format!("{first_packet} ip daddr {pools} goto unchecked"));
+        let dns = format!(
+            "ip daddr {} meta l4proto {{ tcp, udp }} th dport 53 accept",
+            plan.gateway.address
+        );
         Self {
             chains: vec![
                 ("zones", "filter hook prerouting priority -300", in_each_family(zone)),
@@ -58,6 +69,16 @@ impl AnchorRules {
                     in_each_family(untranslated),
                 ),
                 ("in", "filter hook input priority -9", unpublished.into()),
+                (
+                    "isolate_in",
+                    "filter hook input priority -9",
+                    [vec![dns], from_replicas.clone()].concat(),
+                ),
+                (
+                    "isolate_forward",
+                    "filter hook forward priority -9",
+                    [from_replicas, to_replicas].concat(),
+                ),
             ],
             ports: [&plan.ruleset, &plan.ruleset_ipv6].map(|ruleset| published_ports(plan, ruleset)),
         }
@@ -78,6 +99,9 @@ impl AnchorRules {
             commands.push(format!("add chain inet {table} wait"));
             commands.push(format!("add rule inet {table} wait {HAS_SOCKET} accept"));
             commands.push(format!("add rule inet {table} wait drop"));
+            commands.push(format!("add chain inet {table} unchecked"));
+            commands.push(format!("add rule inet {table} unchecked {IS_CHECKED} accept"));
+            commands.push(format!("add rule inet {table} unchecked drop"));
             for (chain, hook, rules) in &self.chains {
                 commands.push(format!("add chain inet {table} {chain} {{ type {hook}; }}"));
                 commands.extend(rules.iter().map(|rule| format!("add rule inet {table} {chain} {rule}")));

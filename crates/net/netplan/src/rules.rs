@@ -27,6 +27,11 @@ use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
 use crate::{link_local, probes};
 
+/// Sets the conntrack label of the new connections that this table checks. The highest label is the least likely to be in use.
+const SET_CHECKED: &str = "ct label set 127";
+/// Matches a connection with that label.
+pub(crate) const IS_CHECKED: &str = "ct label 127";
+
 /// Published ports without a ready replica.
 pub(crate) const CLOSED: &str = "closed";
 /// The same for ports bound to an address.
@@ -471,6 +476,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
             "in",
             Some("type filter hook input priority -10"),
             &[
+                format!("ct state new iifname \"gv*\" {SET_CHECKED}"),
                 format!("ip saddr @{CONFINED} goto confine"),
                 text("ct state new iifname \"gv*\" jump control"),
                 text("ct state new iifname \"gl*\" jump control"),
@@ -497,6 +503,7 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 format!("ip daddr {vips} goto refuse"),
                 format!("ip daddr @{FIXED} goto refuse"),
                 text("ct state established,related accept"),
+                text(SET_CHECKED),
                 // Standalone containers that are only on the node-local network may use published ports, like any
                 // external client.
                 format!("iifname \"gl*\" ct original ip daddr {inside} goto refuse"),

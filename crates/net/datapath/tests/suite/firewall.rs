@@ -204,7 +204,7 @@ fn exchange(mut stream: &TcpStream) -> io::Result<String> {
 
 #[test]
 fn connections_survive_a_flush_that_no_agent_repairs() {
-    let (mut lab, client, _server) = start();
+    let (mut lab, client, server) = start();
     let owners: Vec<AnchorOwner> = lab.nodes.iter_mut().map(AnchorOwner::start).collect();
     // A new agent uses the owner that its predecessor started.
     lab.nodes[1].restart();
@@ -238,7 +238,15 @@ fn connections_survive_a_flush_that_no_agent_repairs() {
         attempt.map(drop).map_err(|error| error.kind()),
         Err(ErrorKind::TimedOut)
     );
+    // Nor can a replica connect while nothing checks its networks and policies.
+    let to = SocketAddr::from((server.address, 80));
+    let attempt = client.run(move || async move { TcpStream::connect_timeout(&to, lab::RESPONSE_TIMEOUT) });
+    assert_eq!(
+        attempt.map(drop).map_err(|error| error.kind()),
+        Err(ErrorKind::TimedOut)
+    );
     lab.nodes.iter().for_each(check_all);
+    expect_replica(&client, &server, Ok(()));
     expect_outside(&lab, OPEN, Ok(()));
     for (stream, greeting) in streams.iter().zip(&greetings) {
         assert_eq!(exchange(stream).as_ref().ok(), Some(greeting), "{stream:?}");

@@ -1,5 +1,5 @@
 //! Tracks peer reachability by periodically probing every other node through its tunnel, and also directly if it uses
-//! the direct transport.
+//! the direct transport or WireGuard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,6 +42,8 @@ pub(crate) struct PeerReachability {
     pub(crate) by_tunnel: BTreeSet<Ipv4Net>,
     /// Nodes that reply through the tunnel but not to direct packets.
     pub(crate) direct_broken: BTreeSet<Ipv4Net>,
+    /// Nodes that reply through WireGuard, but not through the VXLAN tunnel inside it.
+    pub(crate) wireguard_only: BTreeSet<Ipv4Net>,
 }
 
 /// Probes until the target channel is closed, and notifies when reachability changes.
@@ -89,7 +91,7 @@ impl Round {
         let direct = targets
             .transports
             .iter()
-            .filter(|(_, transport)| **transport == PeerTransport::Direct);
+            .filter(|(_, transport)| matches!(transport, PeerTransport::Direct | PeerTransport::WireGuard));
         let direct: BTreeSet<TunnelEnd> = direct.map(|(end, _)| *end).collect();
         let (by_tunnel, direct) = tokio::join!(
             ping::via_tunnel(&targets.link, &all),
@@ -133,7 +135,13 @@ impl ProbeHistory {
         // A direct path stays marked as broken while the tunnel works, because it is no longer probed.
         self.direct.retain(|end, _| self.by_tunnel.contains_key(end));
         let lossy = self.direct.iter().filter(|(_, missed)| **missed >= MISSED_MAX);
+        let wireguard_only = transports.iter().filter(|(end, transport)| {
+            **transport == PeerTransport::WireGuard
+                && round.direct.contains(&end.gateway)
+                && !self.by_tunnel.contains_key(*end)
+        });
         PeerReachability {
+            wireguard_only: wireguard_only.map(|(end, _)| end.subnet).collect(),
             direct_broken: lossy.map(|(end, _)| end.subnet).collect(),
             by_tunnel: self.by_tunnel.keys().map(|end| end.subnet).collect(),
         }
@@ -169,6 +177,17 @@ mod tests {
             (is_one(reachability.by_tunnel), is_one(reachability.direct_broken))
         });
         rounds.collect()
+    }
+
+    #[test]
+    fn wireguard_is_known_to_work_without_vxlan() {
+        let transports = BTreeMap::from([1, 2, 3].map(|number| (end(number), PeerTransport::WireGuard)));
+        let round = Round {
+            by_tunnel: [end(1).gateway].into(),
+            direct: [end(1).gateway, end(2).gateway].into(),
+        };
+        let reachability = ProbeHistory::default().record(&transports, &round);
+        assert_eq!(reachability.wireguard_only, BTreeSet::from([end(2).subnet]));
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub(crate) struct Tunnels {
 pub struct DegradedPath {
     /// The subnet of the other node.
     pub subnet: Ipv4Net,
-    /// The transport of replica traffic.
+    /// The transport of replica traffic. It counts as direct if WireGuard works and only the VXLAN tunnel inside it is down.
     pub transport: PeerTransport,
     /// The node does not reply to probes through the tunnel.
     pub is_tunnel_down: bool,
@@ -188,9 +188,16 @@ impl Tunnels {
             let is_silent = reachability
                 .as_ref()
                 .is_some_and(|known| !known.by_tunnel.contains(&end.subnet));
+            let lacks_only_vxlan = reachability
+                .as_ref()
+                .is_some_and(|known| known.wireguard_only.contains(&end.subnet));
             Some(DegradedPath {
                 subnet: end.subnet,
-                transport,
+                transport: if lacks_only_vxlan {
+                    PeerTransport::Direct
+                } else {
+                    transport
+                },
                 is_tunnel_down: has_tunnel && is_silent,
                 path_mtu: limits.get(&end.subnet).copied(),
                 link_mtu: *link_mtu,

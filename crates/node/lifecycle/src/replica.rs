@@ -271,7 +271,9 @@ impl Machine {
             member.policy.stop_grace = grace;
         }
         if grace > DurationMs::ZERO {
-            return vec![];
+            let before = self.drains_until();
+            let shortened = self.resume_drain(now).filter(|_| self.drains_until() < before);
+            return shortened.into_iter().collect();
         }
         if self.drain.is_some() {
             self.end_drain(Desired::Stop);

@@ -67,7 +67,7 @@ pub fn stop_created(state: &State, decision: &mut Decision) {
 }
 
 /// Sets the grace period of the replicas that a decision ends, and of the services among `names` that are already stopped or being
-/// deleted. Only zero affects a replica whose stop has begun.
+/// deleted. It shortens a drain in progress, but only zero affects a replica that has been signalled.
 pub fn set_stop_timeout(
     state: &State,
     decision: &mut Decision,

@@ -40,11 +40,8 @@ pub fn assignment_hashes(
         data.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
             let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics)
-                | credentials_mark(state, revision.has_credentials);
-            hashes.push((
-                AssignmentKey::Replica(replica.id),
-                u64::from(mark) | metadata_mark(replica),
-            ));
+                | u64::from(credentials_mark(state, revision.has_credentials));
+            hashes.push((AssignmentKey::Replica(replica.id), mark | metadata_mark(replica)));
         }
     }
     data.sort_unstable();

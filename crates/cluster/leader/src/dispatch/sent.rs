@@ -27,7 +27,7 @@ impl HashedAssignment {
     /// Hashes an assignment.
     pub fn new(assignment: Assignment) -> Self {
         let hash = match &assignment {
-            Assignment::Replica(replica) => mark(replica).into(),
+            Assignment::Replica(replica) => mark(replica),
             Assignment::Peer(_) | Assignment::Node(_) | Assignment::Frontend(_) | Assignment::Data(_) => {
                 fingerprint(&assignment)
             }
@@ -37,7 +37,7 @@ impl HashedAssignment {
     }
 }
 
-fn mark(replica: &ReplicaAssignment) -> u8 {
+fn mark(replica: &ReplicaAssignment) -> u64 {
     replica_mark(
         replica.desired,
         replica.stop_timeout,
@@ -45,10 +45,11 @@ fn mark(replica: &ReplicaAssignment) -> u8 {
     )
 }
 
-/// Encodes all mutable fields of a replica's assignment that matter to its agent. A stop timeout and `is_watched` arrive with
-/// the stop, and only a timeout of zero changes a stop that has begun.
-pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u8 {
-    desired as u8 | u8::from(stop_timeout == Some(DurationMs::ZERO)) << 6 | u8::from(needs_metrics) << 7
+/// Encodes all mutable fields of a replica's assignment that matter to its agent. `is_watched` arrives with the stop.
+pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u64 {
+    let timeout = stop_timeout.map_or(0, |timeout| timeout.0.saturating_add(1));
+    // The bits in between belong to the other marks.
+    desired as u64 | u64::from(needs_metrics) << 7 | timeout << 40
 }
 
 /// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.
@@ -57,7 +58,7 @@ pub fn credentials_mark(state: &State, has_credentials: bool) -> u8 {
     cluster.map_or(0, |cluster| (cluster.keys.ca_generation.to_le_bytes()[0] & 0xf) << 2)
 }
 
-/// Returns the bits of a replica's hash that change with its metadata and its service. They are above those of the other marks, and
+/// Returns the bits of a replica's hash that change with its metadata and its service. They start at bit 8, and are
 /// zero for an untouched replica.
 pub fn metadata_mark(replica: &Replica) -> u64 {
     replica.metadata().version << u8::BITS

@@ -434,6 +434,21 @@ fn a_stop_timeout_replaces_the_grace_period_and_zero_ends_a_stop_in_progress() {
 }
 
 #[test]
+fn a_stop_timeout_shortens_a_drain_in_progress() {
+    let mut fixture = Fixture::new(Policy {
+        drain_timeout: DurationMs::secs(300),
+        ..replica(vec![policy_for(Role::Service)])
+    });
+    fixture.start(0);
+    assert_eq!(fixture.step(STOP), "D");
+    let timeout = DurationMs::secs(1);
+    assert_eq!(fixture.step(Event::StopTimeout(timeout)), "D");
+    assert_eq!(fixture.machine.drains_until(), Some(fixture.now.after(timeout)));
+    assert_eq!(fixture.step(Event::StopTimeout(timeout)), "");
+    assert_eq!(fixture.step(Event::Drained), "G0");
+}
+
+#[test]
 fn ports_decide_readiness_without_a_readiness_check() {
     let with_ports = |policy: ContainerPolicy| Policy {
         ports: BTreeSet::from([80]),

@@ -19,8 +19,8 @@ use imbl::OrdMap;
 
 use crate::Host;
 
-/// Maximum number of DNS servers that a replica's queries are forwarded to, as in Docker.
-const DNS_SERVERS_MAX: usize = 3;
+/// Maximum number of DNS servers that a replica's queries are forwarded to. With more, each would get too little time to respond.
+const DNS_SERVERS_MAX: usize = 16;
 
 /// Input of a [`Plan`](crate::Plan).
 #[derive(Debug, Clone, PartialEq, Eq)]

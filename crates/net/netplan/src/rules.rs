@@ -527,9 +527,10 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 // shortcut, which would bypass NAT.
                 text("icmp type redirect ct status dnat drop"),
                 // The DNS process is briefly down after a crash. A client that receives port-unreachable (for port 53
-                // in the quoted packet) fails immediately, while one that receives nothing retries.
+                // of the gateway in the quoted packet) fails immediately, while one that receives nothing retries.
                 format!(
-                    "ip saddr {gateway} icmp type destination-unreachable icmp code port-unreachable @th,240,16 53 drop"
+                    "ip saddr {gateway} icmp type destination-unreachable icmp code port-unreachable @th,192,32 {:#x} @th,240,16 53 drop",
+                    u32::from(gateway)
                 ),
             ],
         ),

@@ -295,15 +295,17 @@ impl Zone {
         };
         let internal = isolation::internal_networks(network);
         for (id, replica) in &network.replicas {
-            // The gateway is this server, which must not forward to itself.
-            let addresses = replica.dns.iter().filter(|address| **address != network.gateway);
+            let confined = network
+                .own_networks(replica)
+                .all(|name| internal.contains(name.as_str()));
+            // The gateway is this server, which must not forward to itself. A server that cannot be reached would delay the failure.
+            let addresses = replica.dns.iter().filter(|address| {
+                **address != network.gateway && !(confined && Self::is_external(network, replica, **address))
+            });
             let own_servers = OwnServers {
                 replica: *id,
                 addresses: addresses.copied().collect(),
             };
-            let confined = network
-                .own_networks(replica)
-                .all(|name| internal.contains(name.as_str()));
             let client = Client {
                 namespace: replica.namespace.clone(),
                 networks: replica.networks.clone(),
@@ -325,6 +327,19 @@ impl Zone {
             }
         }
         zone
+    }
+
+    /// Returns whether an IPv4 address is outside the cluster, for a replica. Static addresses are inside, whatever their subnet.
+    fn is_external(network: &NodeNetwork, replica: &crate::LocalReplica, address: IpAddr) -> bool {
+        let IpAddr::V4(address) = address else { return false };
+        let mut networks = network.services.values().flat_map(|service| &service.networks);
+        let mut pools = network.replica_pools.iter().chain(&network.service_pools);
+        let remote = network.peers.values().flat_map(|peer| &peer.attached);
+        let mut containers = network.attached.iter().chain(remote);
+        !(address.is_loopback()
+            || pools.any(|pool| pool.contains(address))
+            || networks.any(|(name, attached)| attached.vip == Some(address) && replica.networks.contains(name))
+            || containers.any(|container| container.static_address == Some(address)))
     }
 
     /// Adds the names of a standalone container, except those that a service already has on the network.

@@ -29,8 +29,10 @@ use crate::namespace;
 
 /// Timeout per resolver. glibc allows 5 s, but by then its clients would have given up on this server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of resolvers tried, as in glibc (MAXNS).
-const RESOLVERS_MAX: usize = 3;
+/// Maximum number of the node's resolvers tried, as in glibc (MAXNS).
+const NODE_RESOLVERS_MAX: usize = 3;
+/// The time in which the first round reaches the last resolver. Clients give up after 5 s.
+const LAST_RESOLVER_DELAY_MAX: Duration = Duration::from_secs(4);
 /// After this many consecutive failures, a resolver is temporarily tried last. A single failure may be a lost packet,
 /// or a name whose authoritative servers are down.
 const FAILURES_MAX: u32 = 3;
@@ -129,9 +131,16 @@ impl Forwarder {
             Transport::Udp => UDP_ATTEMPTS,
             Transport::Tcp => 1,
         };
-        for _ in 0..rounds {
-            for resolver in std::mem::take(&mut resolvers) {
-                let Ok(Ok(reply)) = timeout(UPSTREAM_TIMEOUT, self.exchange(query, resolver)).await else {
+        let short_timeout = early_timeout(resolvers.len());
+        for round in 0..rounds {
+            let count = resolvers.len();
+            for (index, resolver) in std::mem::take(&mut resolvers).into_iter().enumerate() {
+                let limit = if round == 0 && index + 1 < count {
+                    short_timeout
+                } else {
+                    UPSTREAM_TIMEOUT
+                };
+                let Ok(Ok(reply)) = timeout(limit, self.exchange(query, resolver)).await else {
                     self.record_failure(resolver);
                     resolvers.push(resolver);
                     continue;
@@ -156,10 +165,12 @@ impl Forwarder {
             None => self.upstreams.resolvers(),
         };
         let others = addresses.into_iter().filter(|address| *address != self.own);
-        others
-            .take(RESOLVERS_MAX)
-            .map(|address| (query.owner(), address))
-            .collect()
+        let count_max = if query.own_servers.is_some() {
+            usize::MAX
+        } else {
+            NODE_RESOLVERS_MAX
+        };
+        others.take(count_max).map(|address| (query.owner(), address)).collect()
     }
 
     async fn exchange(&self, query: &Query, resolver: Resolver) -> io::Result<Reply> {
@@ -232,6 +243,12 @@ impl Forwarder {
     }
 }
 
+/// Returns how long the first round waits for each of `count` resolvers except the last.
+fn early_timeout(count: usize) -> Duration {
+    let earlier = u32::try_from(count.saturating_sub(1)).unwrap_or(u32::MAX);
+    UPSTREAM_TIMEOUT.min(LAST_RESOLVER_DELAY_MAX / earlier.max(1))
+}
+
 struct Reply {
     message: Message,
     bytes: Vec<u8>,
@@ -269,6 +286,12 @@ fn set_id(packet: &mut [u8], id: u16) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_resolver_is_queried_before_the_client_gives_up() {
+        let timeouts = [1, 3, 5].map(|count| early_timeout(count).as_millis());
+        assert_eq!(timeouts, [2_000, 2_000, 1_000]);
+    }
 
     #[test]
     fn parses_resolv_conf() {

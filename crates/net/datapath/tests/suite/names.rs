@@ -660,7 +660,7 @@ fn own_servers_are_queried_from_the_namespace_of_their_client() {
     dns.serve_in(&neighbor, neighbor.address, Some(of_neighbor));
     let lookup = |replica: &Replica, name: &str| receive_response(&send_query(replica, name));
 
-    dns.set_servers(&client, &[refusing, loopback]);
+    dns.set_servers(&client, &[refusing, refusing, refusing, loopback]);
     assert_eq!(addresses(&lookup(&neighbor, "a.example.")), [UPSTREAM_ANSWER]);
     assert_eq!(addresses(&lookup(&client, "a.example.")), [of_client]);
     assert_eq!(

@@ -105,6 +105,16 @@ fn external_names_require_a_non_internal_network() {
             .elements
             .contains_key(&Key::Address(client));
         assert_eq!(confined, !allows_external, "{networks:?}");
+        for (server, is_queried) in [("192.0.2.53", allows_external), ("127.0.0.1", true)] {
+            for replica in network.replicas.values_mut() {
+                replica.dns = vec![server.parse().expect("valid address")];
+            }
+            assert_eq!(
+                network.plan().zone.allows_external(client),
+                is_queried,
+                "{networks:?}: {server}"
+            );
+        }
     }
 }
 
@@ -224,4 +234,13 @@ fn link_alias_resolves_only_for_its_client() {
     }
     let found = network.plan().zone.lookup(client, "database");
     assert_eq!(found, Some(vec![Ipv4Addr::new(10, 192, 0, 7)]));
+}
+
+#[test]
+fn a_container_may_list_more_servers_than_a_resolver_uses() {
+    let container = gantry_model::spec::ContainerSpec {
+        dns: (1..=4).map(|host| format!("192.0.2.{host}")).collect(),
+        ..Default::default()
+    };
+    assert_eq!(gantry_netplan::dns_servers(&container).len(), 4);
 }

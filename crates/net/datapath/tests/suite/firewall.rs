@@ -140,6 +140,32 @@ fn iptables_legacy_accepts_replicas_and_keeps_explicit_denies() {
 }
 
 #[test]
+fn a_failing_tool_is_reported_and_the_copied_denies_stay() {
+    let (lab, _client, _server) = start();
+    let node = &lab.nodes[1];
+    for program in ["iptables-legacy", "ip6tables-legacy"] {
+        node.machine
+            .command(&format!("{program} -w -A INPUT -p tcp --dport {DENIED} -j REJECT"));
+    }
+    check_all(node);
+    // The machine has its own mount namespace.
+    let program = node.machine.command("which iptables-legacy-save");
+    node.machine.command(&format!("mount --bind /bin/false {program}"));
+    check_all(node);
+    let reported = node.datapath.problems().firewall.concat();
+    node.machine.command(&format!(
+        "umount {}",
+        std::fs::canonicalize(program.trim()).expect("installed").display()
+    ));
+    assert!(
+        reported.contains("published ports keep its earlier rules"),
+        "{reported}"
+    );
+    expect_outside(&lab, OPEN, Ok(()));
+    expect_outside(&lab, DENIED, Err(ErrorKind::ConnectionRefused));
+}
+
+#[test]
 fn nftables_input_rules_apply_to_published_ports() {
     let (lab, _client, _server) = start();
     let node = &lab.nodes[1];

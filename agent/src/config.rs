@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{GenericResource, UserNamespace};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode, MilliCpu};
+use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu};
 use gantry_upgrade::RemoteUpgrade;
 
 use crate::limits::{LOCAL_POOL_SIZE_MIN, RESERVE_MEMORY_DEFAULT};
@@ -173,11 +173,7 @@ impl AgentConfig {
         if errors.is_empty() {
             return Ok(());
         }
-        Err(ApiError::new(
-            ErrorCode::Invalid,
-            "agent configuration",
-            errors.join("; "),
-        ))
+        Err(ApiError::invalid("agent configuration", errors.join("; ")))
     }
 }
 

@@ -46,7 +46,7 @@ use gantry_cgroup::Layout;
 use gantry_datapath::{LocalNetwork, NodeDatapath};
 use gantry_env::{Env, System};
 use gantry_image_store::Store;
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::api::engine_server::EngineServer;
 use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
@@ -90,7 +90,6 @@ use crate::replica::supervisor::{self, Ack, Supervisor};
 use crate::session::identity::{self, Member};
 use crate::session::membership::{self, Rejected};
 use crate::session::{NodeInfo, Session};
-
 pub use config::{AGENT_PORT, AgentConfig, EvictionConfig, Join};
 pub use gantry_datapath::{run_dns_process, run_tunnel_daemon};
 pub use gantry_ingress::Config as IngressConfig;
@@ -125,12 +124,8 @@ pub async fn run(config: AgentConfig, shutdown: CancellationToken) -> Result<(),
 
 async fn listen(address: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(address).await.map_err(|error| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            "agent",
-            format!("failed to listen on {address}: {error}"),
-        )
-        .hint("stop the process that uses the address, or choose another address with --listen")
+        ApiError::unavailable("agent", format!("failed to listen on {address}: {error}"))
+            .hint("stop the process that uses the address, or choose another address with --listen")
     })
 }
 
@@ -167,7 +162,7 @@ impl Tasks {
     async fn join(mut self) -> Result<(), ApiError> {
         let mut outcome = Ok(());
         while let Some(ended) = self.running.join_next().await {
-            let crashed = |_| Err(ApiError::new(ErrorCode::Internal, "agent", "a task crashed"));
+            let crashed = |_| Err(ApiError::internal("agent", "a task crashed"));
             if let Err(error) = ended.unwrap_or_else(crashed) {
                 tracing::error!(%error, "agent is exiting; replicas keep running");
                 outcome = outcome.and(Err(error));
@@ -515,7 +510,7 @@ impl Agent {
 
 async fn containers(config: &AgentConfig) -> Result<Containers, ApiError> {
     let dir = config.data_dir.join("shim");
-    let internal_error = |error: &dyn std::fmt::Display| ApiError::new(ErrorCode::Internal, "agent", error.to_string());
+    let internal_error = |error: &dyn std::fmt::Display| ApiError::internal("agent", error.to_string());
     let shim = blocking(move || gantry_runtime::install_shim(&dir))
         .await
         .map_err(|error| internal_error(&error))?;

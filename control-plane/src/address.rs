@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use gantry_model::{ApiError, ErrorCode, ServerId};
+use gantry_model::{ApiError, ServerId};
 use gantry_proto::internal::raft_client::RaftClient;
 use gantry_proto::internal::{AnnounceReply, AnnounceRequest};
 use gantry_raft::{Member, Members};
@@ -98,7 +98,7 @@ impl Announcer<'_> {
         {
             let reason = format!("is already running at {stored}, so this data directory is a clone");
             return Err(
-                ApiError::new(ErrorCode::Conflict, format!("server {}", context.server), reason)
+                ApiError::conflict(format!("server {}", context.server), reason)
                     .hint("to add a server, start it on an empty data directory with --join; to move this one, stop the other first"),
             );
         }

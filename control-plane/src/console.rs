@@ -8,7 +8,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::future::BoxFuture;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::AccessSecret;
 use gantry_rpc::Caller;
 use gantry_rpc::status::{from_error, unauthenticated};
@@ -62,7 +62,7 @@ impl Backend for Api {
     /// Only a user's own token opens a session. A session that could open another one would outlive its logout.
     fn keep(&self, secret: String) -> Result<String, Status> {
         let token = AccessSecret::parse(&secret).ok_or_else(|| {
-            let error = ApiError::new(ErrorCode::Denied, "token", "is not the bearer token of a user");
+            let error = ApiError::denied("token", "is not the bearer token of a user");
             unauthenticated(&error.hint("log in with a token from `gantry user token`"))
         })?;
         SessionToken::issue(&self.context, token.id()).map_err(|error| from_error(&error))

@@ -13,7 +13,7 @@ use gantry_leader::image_access;
 use gantry_leader::tasks::pulls;
 use gantry_model::audit::AuditRecord;
 use gantry_model::resource::{Kind, ResourceKey, Spec};
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId, Timestamp};
+use gantry_model::{ApiError, Name, ReplicaId, Timestamp};
 use gantry_rpc::limiter::Share;
 use gantry_state::{Op, State, Transaction};
 
@@ -26,7 +26,7 @@ pub trait Authorization: Debug + Send + Sync {
     /// Repeats the decision on another view of the state.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`] if the caller has been revoked or has lost a permission.
+    /// `ErrorCode::Denied` if the caller has been revoked or has lost a permission.
     fn repeat(&self, state: &State, now: Timestamp) -> Result<(), ApiError>;
 }
 
@@ -80,7 +80,7 @@ impl Call {
     /// # Errors
     /// Fails if the access layer has not authorized a call.
     pub fn required() -> Result<Arc<Self>, ApiError> {
-        Self::current().ok_or_else(|| ApiError::new(ErrorCode::Internal, "call", "was not authorized"))
+        Self::current().ok_or_else(|| ApiError::internal("call", "was not authorized"))
     }
 
     /// Returns the share of the current call, or one without a limit.
@@ -113,7 +113,7 @@ impl Call {
     /// and must not be half-applied.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`] if the caller has been revoked or has lost a permission.
+    /// `ErrorCode::Denied` if the caller has been revoked or has lost a permission.
     pub fn check_admitted(&self, state: &State, now: Timestamp) -> Result<(), ApiError> {
         if self.is_recorded.load(Ordering::Relaxed) {
             return Ok(());
@@ -149,7 +149,7 @@ impl Call {
     pub fn check_audited(&self, namespace: &Name, object: String) -> Result<(), ApiError> {
         match &self.audited_namespace {
             Some(audited) if audited != namespace.as_str() => {
-                Err(ApiError::new(ErrorCode::Conflict, object, "was created during the request").hint("try again"))
+                Err(ApiError::conflict(object, "was created during the request").hint("try again"))
             }
             Some(_) | None => Ok(()),
         }

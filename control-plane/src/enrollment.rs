@@ -70,19 +70,14 @@ impl Join<'_> {
             }
             Some(other) if other != id && self.earlier_identity(record).is_some() => {
                 let reason = "was just used by an earlier attempt of this join";
-                Err(ApiError::new(ErrorCode::Unavailable, object, reason).hint("try again"))
+                Err(ApiError::unavailable(object, reason).hint("try again"))
             }
             Some(other) if other != id => {
                 let hint = format!(
                     "create a new token with `{}`; if that identity is not yours, have it revoked",
                     token_command(record.role)
                 );
-                Err(ApiError::new(
-                    ErrorCode::Denied,
-                    object,
-                    format!("was already used by identity {other}"),
-                )
-                .hint(hint))
+                Err(ApiError::denied(object, format!("was already used by identity {other}")).hint(hint))
             }
             None | Some(_) => Ok(()),
         }
@@ -124,7 +119,7 @@ impl EnrollmentService {
         }
         if !is_valid_name(&request.name) {
             let reason = "expected 1 to 253 bytes without spaces or control characters";
-            return Err(ApiError::new(ErrorCode::Invalid, "name", reason).hint("choose another one with --name"));
+            return Err(ApiError::invalid("name", reason).hint("choose another one with --name"));
         }
         let earlier_id = join.earlier_identity(record).cloned();
         let subject = Subject {
@@ -147,7 +142,7 @@ impl EnrollmentService {
         let hint = || format!("create a new token with `{}`", token_command(token.role));
         let record = state.token(token.id).ok_or_else(|| {
             let reason = "is unknown to this cluster or was revoked";
-            ApiError::new(ErrorCode::Denied, format!("token {}", token.id), reason).hint(hint())
+            ApiError::denied(format!("token {}", token.id), reason).hint(hint())
         })?;
         match token.verify(record, self.context.env.now()) {
             Ok(()) => Ok(record),
@@ -199,13 +194,8 @@ impl EnrollmentService {
         let cluster = self.context.cluster(&state)?;
         if subject.role == Role::Agent {
             let known = subject.id.parse().ok().and_then(|id| state.node(id));
-            known.ok_or_else(|| {
-                ApiError::new(
-                    ErrorCode::Denied,
-                    format!("node {}", subject.id),
-                    "is not registered in the cluster",
-                )
-            })?;
+            known
+                .ok_or_else(|| ApiError::denied(format!("node {}", subject.id), "is not registered in the cluster"))?;
         }
         let reply = self.sign(cluster, subject.clone(), hosts, csr_der)?;
         self.record(&subject, None, &reply).await?;
@@ -318,7 +308,7 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
     if token.role != Role::Agent {
         let reason = format!("is a token for the role {}", token.role);
         let hint = format!("create an agent token with `{}`", token_command(Role::Agent));
-        return Err(ApiError::new(ErrorCode::Denied, "token", reason).hint(hint));
+        return Err(ApiError::denied("token", reason).hint(hint));
     }
     let certificate = &request.previous_certificate_pem;
     let proof = &request.previous_key_proof;
@@ -326,7 +316,7 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
     let peer = peer.filter(|peer| peer.role == Role::Agent).ok_or_else(|| {
         let reason =
             "is not an agent's certificate from the cluster's current CA, or its key has not signed the request";
-        ApiError::new(ErrorCode::Denied, "previous certificate", reason)
+        ApiError::denied("previous certificate", reason)
     })?;
     Ok(Subject {
         role: peer.role,

@@ -182,10 +182,8 @@ fn check_not_member(context: &Context, state: &State, record: &IdentityRecord) -
         Role::Server if id.parse().is_ok_and(|id| context.raft.members().get(id).is_some()) => "cluster remove",
         Role::Agent | Role::Server | Role::Admin | Role::User => return Ok(()),
     };
-    Err(
-        ApiError::new(ErrorCode::Conflict, object(record), "is a member of the cluster")
-            .hint(format!("run `gantry {command} {id}`, which also revokes its identity")),
-    )
+    Err(ApiError::conflict(object(record), "is a member of the cluster")
+        .hint(format!("run `gantry {command} {id}`, which also revokes its identity")))
 }
 
 /// Returns an admin that keeps access when `record` is revoked.
@@ -201,6 +199,6 @@ fn remaining_admin<'a>(
         Some(_) if credential == record.id => "is the caller's own identity",
         Some(other) => return Ok(other),
     };
-    Err(ApiError::new(ErrorCode::Conflict, object(record), reason)
+    Err(ApiError::conflict(object(record), reason)
         .hint("revoke it with another admin identity (`gantry cluster token create admin`), or use --force"))
 }

@@ -55,7 +55,7 @@ pub(crate) async fn resolve(
     resolver: Option<&Node>,
     puller: &Node,
 ) -> Result<Resolved, ApiError> {
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("image {}", pull.reference), reason);
+    let invalid = |reason: String| ApiError::invalid(format!("image {}", pull.reference), reason);
     let platform = match pull.platform.as_str() {
         "" => Platform::new(&puller.facts.os, &puller.facts.arch, ""),
         text => text.parse::<Platform>().map_err(|error| invalid(error.to_string()))?,
@@ -95,7 +95,7 @@ pub(crate) async fn resolve(
 pub(crate) async fn confirm(context: &Context, pulled: &RegistryAccess, tag: &NamedImage) -> Result<(), ApiError> {
     let object = format!("image {}", truncate(&tag.reference, IDENTIFIER_BYTES_MAX));
     let reference = tag.reference.parse::<ImageReference>();
-    let reference = reference.map_err(|error| ApiError::new(ErrorCode::Invalid, object.clone(), error.to_string()))?;
+    let reference = reference.map_err(|error| ApiError::invalid(object.clone(), error.to_string()))?;
     let mut options = settings()?;
     options
         .plain_http
@@ -116,7 +116,7 @@ pub(crate) async fn confirm(context: &Context, pulled: &RegistryAccess, tag: &Na
         return Ok(());
     }
     let reason = "the node has reported another image than the registry has under this tag";
-    Err(ApiError::new(ErrorCode::Conflict, object, reason).hint("pull it again, or choose a node with --node"))
+    Err(ApiError::conflict(object, reason).hint("pull it again, or choose a node with --node"))
 }
 
 /// Reads this server's registry settings. They are read for each use, so a change needs no restart.

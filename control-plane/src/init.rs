@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
 use gantry_raft::Keyring;
 use serde::{Deserialize, Serialize};
@@ -57,10 +57,8 @@ pub fn init(config: &InitConfig, env: &dyn Env) -> Result<InitReport, ApiError> 
     let dir = identity_dir(&config.data_dir);
     if Identity::exists(&dir) {
         let reason = "already contains a server";
-        return Err(
-            ApiError::new(ErrorCode::Conflict, config.data_dir.display().to_string(), reason)
-                .hint("start it with `gantry server`, or specify another --data-dir"),
-        );
+        return Err(ApiError::conflict(config.data_dir.display().to_string(), reason)
+            .hint("start it with `gantry server`, or specify another --data-dir"));
     }
     gantry_pki::ensure_private_dir(&config.data_dir)?;
     let ca = CertificateAuthority::generate(&config.name, env)?;
@@ -129,7 +127,7 @@ fn bootstrap_file(data_dir: &Path) -> PathBuf {
 /// Fails if the file exists but cannot be read.
 pub fn read_bootstrap(keys: &Keyring, data_dir: &Path) -> Result<Option<Bootstrap>, ApiError> {
     let path = bootstrap_file(data_dir);
-    let internal = |reason: String| ApiError::new(ErrorCode::Internal, path.display().to_string(), reason);
+    let internal = |reason: String| ApiError::internal(path.display().to_string(), reason);
     let decrypt = |stored: Vec<u8>| keys.decrypt(BOOTSTRAP_FILE.as_bytes(), &stored).map(Cow::into_owned);
     match fs::read(&path).and_then(decrypt) {
         Ok(bytes) => serde_json::from_slice(&bytes)
@@ -146,20 +144,14 @@ pub fn read_bootstrap(keys: &Keyring, data_dir: &Path) -> Result<Option<Bootstra
 /// Fails if the file cannot be deleted.
 pub fn delete_bootstrap(data_dir: &Path) -> Result<(), ApiError> {
     let path = bootstrap_file(data_dir);
-    fs::remove_file(&path).map_err(|error| {
-        ApiError::new(
-            ErrorCode::Internal,
-            path.display().to_string(),
-            format!("failed to delete: {error}"),
-        )
-    })
+    fs::remove_file(&path)
+        .map_err(|error| ApiError::internal(path.display().to_string(), format!("failed to delete: {error}")))
 }
 
 fn write_bootstrap(keys: &Keyring, data_dir: &Path, bootstrap: &Bootstrap) -> Result<(), ApiError> {
     let path = bootstrap_file(data_dir);
     let internal = |reason: String| {
-        ApiError::new(ErrorCode::Internal, path.display().to_string(), reason)
-            .hint("check the directory's owner and free space")
+        ApiError::internal(path.display().to_string(), reason).hint("check the directory's owner and free space")
     };
     let bytes = serde_json::to_vec(bootstrap).map_err(|error| internal(error.to_string()))?;
     let bytes = keys

@@ -21,8 +21,9 @@ pub async fn enroll(join: &JoinConfig, name: &str, secret: &RetrySecret) -> Resu
     let token: gantry_pki::Token = join.token.parse().map_err(ApiError::from)?;
     if token.role != gantry_model::object::Role::Server {
         let reason = format!("is a token for the role {}", token.role);
-        return Err(ApiError::new(ErrorCode::Invalid, "token", reason)
-            .hint("create a server token with `gantry cluster token create server`"));
+        return Err(
+            ApiError::invalid("token", reason).hint("create a server token with `gantry cluster token create server`")
+        );
     }
     gantry_rpc::enroll_with_secret(&join.servers, &join.token, name, secret, RetryPolicy::DAEMON).await
 }

@@ -55,10 +55,7 @@ pub fn service<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a 
     };
     match matches.as_slice() {
         [only] => Ok(only),
-        [] => {
-            Err(ApiError::new(ErrorCode::NotFound, object, "not found")
-                .hint("run `gantry service ls` to list services"))
-        }
+        [] => Err(ApiError::not_found(object, "not found").hint("run `gantry service ls` to list services")),
         several => Err(ambiguous(object, several, name)),
     }
 }
@@ -69,7 +66,7 @@ fn ambiguous(object: String, services: &[&Service], name: &str) -> ApiError {
     let mut candidates: Vec<String> = services.iter().map(qualified).collect();
     candidates.sort();
     let reason = format!("exists in several namespaces: {}", candidates.join(", "));
-    ApiError::new(ErrorCode::Invalid, object, reason).hint("pass -n NAMESPACE, or use NAMESPACE/NAME")
+    ApiError::invalid(object, reason).hint("pass -n NAMESPACE, or use NAMESPACE/NAME")
 }
 
 /// Finds a node by name, ID or ID prefix.
@@ -86,14 +83,8 @@ pub fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, ApiError> {
         .filter(|node| name.len() >= ID_PREFIX_MIN && node.id.to_string().starts_with(name));
     match (matches.next(), matches.next()) {
         (Some(node), None) => Ok(node),
-        (Some(_), Some(_)) => Err(ApiError::new(
-            ErrorCode::Invalid,
-            object,
-            "matches the IDs of multiple nodes",
-        )),
-        (None, _) => {
-            Err(ApiError::new(ErrorCode::NotFound, object, "not found").hint("run `gantry node ls` to list nodes"))
-        }
+        (Some(_), Some(_)) => Err(ApiError::invalid(object, "matches the IDs of multiple nodes")),
+        (None, _) => Err(ApiError::not_found(object, "not found").hint("run `gantry node ls` to list nodes")),
     }
 }
 
@@ -133,11 +124,7 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
         .filter(|replica| is_within(&replica.namespace, namespace) && replica.id.to_string().starts_with(short))
         .collect();
     if by_id.is_empty() {
-        let error = ApiError::new(
-            ErrorCode::NotFound,
-            format!("replica {name}"),
-            "no such replica or service",
-        );
+        let error = ApiError::not_found(format!("replica {name}"), "no such replica or service");
         return Err(
             error.hint("run `gantry ps` to list replicas, or `gantry container ls -a` to list standalone containers")
         );
@@ -149,7 +136,7 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
             first.id,
             second.id
         );
-        return Err(ApiError::new(ErrorCode::Invalid, format!("replica {name}"), reason).hint("use a longer ID prefix"));
+        return Err(ApiError::invalid(format!("replica {name}"), reason).hint("use a longer ID prefix"));
     }
     Ok(by_id)
 }
@@ -173,5 +160,5 @@ pub fn current<'a>(replicas: &[&'a Replica]) -> Option<&'a Replica> {
 /// # Errors
 /// Fails if the name is invalid.
 pub fn name(text: &str, kind: &str) -> Result<Name, ApiError> {
-    Name::new(text).map_err(|error| ApiError::new(ErrorCode::Invalid, format!("{kind} {text}"), error.to_string()))
+    Name::new(text).map_err(|error| ApiError::invalid(format!("{kind} {text}"), error.to_string()))
 }

@@ -6,7 +6,7 @@ use gantry_leader::admission::Decision;
 use gantry_leader::catalog::{add_location, is_recorded};
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, NODE_IMAGES_MAX, truncate};
 use gantry_model::object::{ImageRecord, ManifestMetadata};
-use gantry_model::{ApiError, ByteSize, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, ByteSize, NodeId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImageInfo, NamedImage};
 use gantry_proto::internal::{SyncImageNamesReply, SyncImageNamesRequest};
@@ -76,7 +76,7 @@ pub(crate) fn check_count(images: &[ImageInfo]) -> Result<(), ApiError> {
         return Ok(());
     }
     let reason = format!("{} images exceed the limit of {NODE_IMAGES_MAX}", images.len());
-    Err(ApiError::new(ErrorCode::Invalid, "image report", reason).hint("run `gantry image prune` on the node"))
+    Err(ApiError::invalid("image report", reason).hint("run `gantry image prune` on the node"))
 }
 
 /// Returns the node's names for these images.

@@ -11,7 +11,7 @@ use gantry_env::{Env, FreshIds, WriteOptions, sync_dir, write_atomic};
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Recovery, RecoveryHold, Role};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode, KeyEpoch, ObjectRef, ServerId, Timestamp, plural};
+use gantry_model::{ApiError, KeyEpoch, ObjectRef, ServerId, Timestamp, plural};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Validity};
 use gantry_raft::{Keyring, Options};
 use gantry_rpc::{Channels, Credentials, Remote};
@@ -105,7 +105,7 @@ pub async fn restore(
 /// Fails if a restore would replace anything but the files of an interrupted one.
 fn check_unused(data_dir: &Path) -> Result<(), ApiError> {
     let is_foreign = |name: &str| data_dir.join(name).exists() && !data_dir.join(RESTORING_FILE).exists();
-    let conflict = |reason: &str| ApiError::new(ErrorCode::Conflict, data_dir.display().to_string(), reason);
+    let conflict = |reason: &str| ApiError::conflict(data_dir.display().to_string(), reason);
     if Identity::exists(&identity_dir(data_dir)) || is_foreign("raft") {
         return Err(conflict("already contains a server").hint(
             "specify an empty --data-dir, or keep this server's state with `gantry server --force-new-cluster`",
@@ -189,7 +189,7 @@ async fn drop_other_members(options: &Options, channels: &Channels, now: Timesta
 
 fn cluster_of(state: &State) -> Result<&ClusterRecord, ApiError> {
     state.cluster().ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, "this server", "has no state of a cluster")
+        ApiError::not_found("this server", "has no state of a cluster")
             .hint("use another server, or `gantry cluster restore`")
     })
 }
@@ -204,7 +204,7 @@ async fn check_stopped(channels: &Channels, servers: &[(ServerId, String)]) -> R
     };
     let (id, address) = &servers[running];
     let reason = format!("is still running at {address}");
-    Err(ApiError::new(ErrorCode::Conflict, format!("server {id}"), reason).hint(
+    Err(ApiError::conflict(format!("server {id}"), reason).hint(
         "if `gantry cluster status` shows a leader, no recovery is needed; otherwise stop all other servers first",
     ))
 }
@@ -256,7 +256,7 @@ fn apply(mut state: State, term: u64, transaction: &Transaction) -> Result<State
             liveness::reset(&mut state, term, &expected);
             Ok(state)
         }
-        Outcome::Rejected(reason) => Err(ApiError::new(ErrorCode::Internal, "recovery", reason.to_string())),
+        Outcome::Rejected(reason) => Err(ApiError::internal("recovery", reason.to_string())),
     }
 }
 
@@ -276,12 +276,13 @@ fn ignore_missing(removed: io::Result<()>) -> io::Result<()> {
 }
 
 fn failed(path: &Path, error: &io::Error) -> ApiError {
-    ApiError::new(ErrorCode::Internal, path.display().to_string(), error.to_string())
-        .hint("check the directory's owner and free space")
+    ApiError::internal(path.display().to_string(), error.to_string()).hint("check the directory's owner and free space")
 }
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use super::*;
 
     #[test]

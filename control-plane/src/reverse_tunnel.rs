@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, DurationMs, NodeId};
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::reverse_tunnels_client::ReverseTunnelsClient;
 use gantry_proto::internal::reverse_tunnels_server::ReverseTunnels;
@@ -117,7 +117,7 @@ fn request_as_leader(context: &Context, request: &RequestTunnelRequest) -> Optio
 }
 
 fn unavailable(node: NodeId, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Unavailable, format!("node {node}"), reason)
+    ApiError::unavailable(format!("node {node}"), reason)
 }
 
 /// The service. The access layer admits servers to `RequestTunnel`, and agents to the other methods.
@@ -144,7 +144,7 @@ impl ReverseTunnels for ReverseTunnelService {
         let (writer, messages) = TunnelWriter::with_messages();
         let pending = &self.0.pending_tunnels;
         if !pending.deliver(node, writer.join(request.into_inner())) {
-            let error = ApiError::new(ErrorCode::NotFound, "reverse tunnel", "no connection waits for it");
+            let error = ApiError::not_found("reverse tunnel", "no connection waits for it");
             return Err(from_error(&error));
         }
         let messages = messages.take_until(pending.stop.clone().cancelled_owned());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, ErrorCode, ServerId, system_ports};
+use gantry_model::{ApiError, ServerId, system_ports};
 use gantry_pki::{Identity, RetrySecret};
 use gantry_proto::api::access_server::AccessServer;
 use gantry_proto::api::backups_server::BackupsServer;
@@ -24,8 +24,7 @@ use gantry_proto::internal::raft_server::RaftServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_proto::internal::reverse_tunnels_server::ReverseTunnelsServer;
 use gantry_raft::{Keyring, OpenError, Options, Replicated};
-use gantry_rpc::task;
-use gantry_rpc::{AgentRuntime, Channels, Credentials, PodListener, ServeOptions, WithLimits, systemd};
+use gantry_rpc::{AgentRuntime, Channels, Credentials, PodListener, ServeOptions, WithLimits, systemd, task};
 use gantry_state::{Key, Object, Op, Precondition, Transaction};
 use gantry_sys::process::is_locked_by_exiting_process;
 use gantry_upgrade::Upgrader;
@@ -89,8 +88,8 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
     let server = server_id(&identity)?;
     let credentials = Credentials::new(identity)?;
     let channels = Channels::new(credentials.clone());
-    let agent_runtime = AgentRuntime::start()
-        .map_err(|error| ApiError::new(ErrorCode::Exhausted, "agent runtime", error.to_string()))?;
+    let agent_runtime =
+        AgentRuntime::start().map_err(|error| ApiError::exhausted("agent runtime", error.to_string()))?;
     let options = Options {
         versions: config.versions,
         keys,
@@ -225,7 +224,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
 async fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(address).await.map_err(|error| {
         let reason = format!("failed to listen: {error}");
-        ApiError::new(ErrorCode::Unavailable, format!("address {address}"), reason)
+        ApiError::unavailable(format!("address {address}"), reason)
             .hint("is another server running? choose another --listen; a server also uses the fifth port after it")
     })
 }
@@ -233,7 +232,7 @@ async fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
 /// Raft does not recover from a storage error in a running process, so the server exits and its supervisor restarts it.
 fn store_failed(data_dir: &Path, reason: &str) -> ApiError {
     let object = format!("data directory {}", data_dir.display());
-    ApiError::new(ErrorCode::Internal, object, format!("the Raft store failed: {reason}"))
+    ApiError::internal(object, format!("the Raft store failed: {reason}"))
         .hint("free space on its file system or repair the disk, then restart the server")
 }
 
@@ -304,7 +303,7 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
     }
     let join = config.join.as_ref().ok_or_else(|| {
         let object = config.data_dir.display().to_string();
-        ApiError::new(ErrorCode::NotFound, object, "contains no server identity").hint(
+        ApiError::not_found(object, "contains no server identity").hint(
             "start a new cluster with `gantry cluster init`, or join one with `gantry server --join ADDRESS --token-file FILE`",
         )
     })?;
@@ -321,13 +320,9 @@ async fn identity(config: &ServerConfig, keyring: &Keyring) -> Result<Identity, 
 
 fn server_id(identity: &Identity) -> Result<ServerId, ApiError> {
     let peer = identity.peer()?;
-    peer.id.parse().map_err(|_| {
-        ApiError::new(
-            ErrorCode::Internal,
-            format!("certificate of {}", peer.id),
-            "does not contain a server ID",
-        )
-    })
+    peer.id
+        .parse()
+        .map_err(|_| ApiError::internal(format!("certificate of {}", peer.id), "does not contain a server ID"))
 }
 
 /// Bootstraps or joins the cluster if necessary.

@@ -386,7 +386,7 @@ fn lock(path: &Path) -> Result<Flock<File>, ApiError> {
         std::thread::sleep(LOCK_POLL);
     }
     let reason = format!("another agent is using {}", path.parent().unwrap_or(path).display());
-    Err(ApiError::new(ErrorCode::Conflict, "agent", reason).hint("stop it, or use a different data directory"))
+    Err(ApiError::conflict("agent", reason).hint("stop it, or use a different data directory"))
 }
 
 /// Returns the range that the directory records if it overlaps `supported`, or `None` if the directory is new. Changes nothing.
@@ -402,7 +402,7 @@ fn read_versions(data_dir: &Path, supported: VersionRange) -> Result<Option<Vers
     let text = fs::read_to_string(&path).map_err(|error| io_error("read", &path, &error))?;
     let recorded: VersionRange = text.trim().parse().map_err(|_| {
         let reason = format!("{} is corrupt: invalid version '{}'", path.display(), text.trim());
-        ApiError::new(ErrorCode::Internal, "agent", reason).hint(format!(
+        ApiError::internal("agent", reason).hint(format!(
             "if this build of gantry wrote the directory, write {supported} to the file"
         ))
     })?;
@@ -425,13 +425,9 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ApiErr
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(|error| io_error("read", path, &error))?,
     };
-    serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-        ApiError::new(
-            ErrorCode::Internal,
-            "agent",
-            format!("{} is corrupt: {error}", path.display()),
-        )
-    })
+    serde_json::from_slice(&bytes)
+        .map(Some)
+        .map_err(|error| ApiError::internal("agent", format!("{} is corrupt: {error}", path.display())))
 }
 
 #[cfg(test)]

@@ -147,7 +147,7 @@ impl Containers {
         let created = blocking(move || {
             exec::socket(&*inner.handle(replica)?, create).map_err(|error| {
                 let reason = format!("failed to enter the network namespace: {error}");
-                ApiError::new(ErrorCode::Internal, object(replica), reason)
+                ApiError::internal(object(replica), reason)
             })
         });
         created.await
@@ -468,7 +468,7 @@ impl Inner {
             Ok(handle) => handle.delete().map_err(|error| to_api_error(replica, &error)),
             Err(HandleError::NotFound { path }) => gantry_sys::tree::remove_if_exists(&path).map_err(|error| {
                 let reason = format!("failed to remove {}: {error}", path.display());
-                ApiError::new(ErrorCode::Internal, object(replica), reason)
+                ApiError::internal(object(replica), reason)
             }),
             Err(error) => Err(to_api_error(replica, &error)),
         }
@@ -676,5 +676,5 @@ async fn readable(fd: OwnedFd) -> io::Result<()> {
 }
 
 fn wait_error(object: String, error: &io::Error) -> ApiError {
-    ApiError::new(ErrorCode::Internal, object, format!("failed to wait: {error}"))
+    ApiError::internal(object, format!("failed to wait: {error}"))
 }

@@ -11,7 +11,7 @@ use gantry_daemon::{Handle, Launcher};
 use gantry_datapath::{DnsConfig, ZoneUpdate};
 use gantry_env::{Backoff, Env, System};
 use gantry_ingress::with_source;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_netplan::Zone;
 use gantry_rpc::task;
 use tokio::sync::{Mutex, Notify};
@@ -119,8 +119,7 @@ impl DnsProcess {
         };
         if !is_updated {
             let started = Handle::start(&self.launcher, config, Zone::default().delta_to(&zone)).await;
-            let started =
-                started.map_err(|error| ApiError::new(ErrorCode::Unavailable, "node network", with_source(&error)))?;
+            let started = started.map_err(|error| ApiError::unavailable("node network", with_source(&error)))?;
             state.process = Some(Arc::new(started));
             self.replaced.notify_one();
         }

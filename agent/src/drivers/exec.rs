@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, DurationMs, ReplicaId};
 use gantry_runtime::{ExecSpec, ExecStreams, Handle, HandleError, State};
 use nix::sched::{CloneFlags, setns};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -78,7 +78,7 @@ pub(super) async fn run(
     let (status, output) = tokio::join!(status, output);
     let status = status.map_err(|error| {
         let reason = format!("failed to run the command: {error}");
-        ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason)
+        ApiError::internal(format!("replica {replica}"), reason)
     })?;
     let status = status.map_err(|error| to_api_error(replica, &error))?;
     Ok(status.map(|status| (status, output)))

@@ -341,7 +341,7 @@ impl NodeImages {
             // A pull would look the image up again, without the namespace.
             Ok(Err(_)) | Err(_) if lookup.namespace.is_some() => {
                 let reason = "no server confirmed that the namespace may use it";
-                return Err(ApiError::new(ErrorCode::Unavailable, format!("image {name}"), reason).hint("try again"));
+                return Err(ApiError::unavailable(format!("image {name}"), reason).hint("try again"));
             }
             Ok(Err(_)) | Err(_) => return Ok(None),
         };
@@ -351,9 +351,7 @@ impl NodeImages {
         }
         let obtained = match located.digest.parse::<Digest>() {
             Ok(digest) => self.obtain(lookup, digest).await.map(|()| digest),
-            Err(_) => Err(ApiError::new(
-                ErrorCode::NotFound,
-                format!("image {name}"),
+            Err(_) => Err(ApiError::not_found(format!("image {name}"),
                 "is not in the cluster, or is private",
             )
             .hint(format!(
@@ -407,11 +405,9 @@ impl NodeImages {
             return Ok(());
         }
         let reason = format!("node {node} has no grant for it");
-        Err(
-            ApiError::new(ErrorCode::Denied, format!("blob {blob}"), reason).hint(format!(
-                "tag the image to share it, or label the node {LABEL_TRUSTED_FOR_IMAGES}=true"
-            )),
-        )
+        Err(ApiError::denied(format!("blob {blob}"), reason).hint(format!(
+            "tag the image to share it, or label the node {LABEL_TRUSTED_FOR_IMAGES}=true"
+        )))
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use gantry_datapath::{Connections, Drift, ListeningPorts, NetworkProblems, NodeDatapath, Report, TunnelStatus};
 use gantry_model::net::Ipv4Net;
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 use gantry_netplan::Plan;
 use tokio::sync::watch;
 
@@ -90,7 +90,7 @@ impl ServiceNetwork {
             None if served.is_saved => Ok(()),
             None => {
                 let reason = "the node's rules and names do not include the container yet";
-                let error = ApiError::new(ErrorCode::Unavailable, "node network", reason);
+                let error = ApiError::unavailable("node network", reason);
                 Err(error.hint("see the agent's log for why the network is not applied"))
             }
         }

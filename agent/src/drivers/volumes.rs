@@ -218,7 +218,7 @@ impl LocalVolumes {
         match moved() {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 let reason = format!("failed to preserve anonymous volumes in {}: {error}", dir.display());
-                Err(ApiError::new(ErrorCode::Internal, format!("container {owner}"), reason))
+                Err(ApiError::internal(format!("container {owner}"), reason))
             }
             Ok(()) | Err(_) => Ok(names),
         }
@@ -705,7 +705,7 @@ impl Volumes for LocalVolumes {
             [own.owned(replica), shared].iter().try_for_each(|dir| {
                 gantry_sys::tree::remove_if_exists(dir).map_err(|error| {
                     let reason = format!("failed to remove the volumes in {}: {error}", dir.display());
-                    ApiError::new(ErrorCode::Internal, format!("replica {replica}"), reason)
+                    ApiError::internal(format!("replica {replica}"), reason)
                 })
             })
         };

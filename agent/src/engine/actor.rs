@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use gantry_lifecycle::{ContainerEvent, RecoveredContainer, Stage};
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -426,7 +426,7 @@ impl Actor {
     }
 
     fn on_start_failed(&mut self, failure: LaunchFailure) {
-        let error = ApiError::new(ErrorCode::Invalid, self.record.object(), failure.reason.clone());
+        let error = ApiError::invalid(self.record.object(), failure.reason.clone());
         let exit_code = failure.exit_code;
         let policy = self.record.policy();
         let now = self.now();
@@ -484,7 +484,7 @@ impl Actor {
     }
 
     fn conflict(&self, reason: &str, hint: &str) -> ApiError {
-        ApiError::new(ErrorCode::Conflict, self.record.object(), reason).hint(hint)
+        ApiError::conflict(self.record.object(), reason).hint(hint)
     }
 
     fn now(&self) -> Timestamp {

@@ -3,7 +3,7 @@
 use gantry_lifecycle::StopOptions;
 use gantry_model::container::NetworkMembership;
 use gantry_model::spec::{Resources, RestartPolicy};
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 use tokio::sync::oneshot;
 
 use crate::container::attach::AttachRequest;
@@ -56,5 +56,5 @@ pub(crate) type Stop = StopOptions;
 
 /// Returns the error for a container whose actor has exited.
 pub(crate) fn removed_error(id: ReplicaId) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("container {id}"), "has been removed")
+    ApiError::not_found(format!("container {id}"), "has been removed")
 }

@@ -11,7 +11,7 @@ use gantry_env::Env;
 use gantry_model::container::NetworkMode;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::{Mount, MountKind, PortSpec, Protocol};
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 use tokio::sync::{mpsc, watch};
 
 use super::command::Command;
@@ -118,7 +118,7 @@ impl EngineContext {
         match table.names.get(&name) {
             Some(owner) if *owner != id => {
                 let reason = format!("the name is already in use by container {owner}");
-                Err(ApiError::new(ErrorCode::Conflict, format!("container {name}"), reason)
+                Err(ApiError::conflict(format!("container {name}"), reason)
                     .hint(format!("remove it with `gantry rm {name}`, or use another name")))
             }
             Some(_) | None => {
@@ -187,7 +187,7 @@ impl EngineContext {
             (None, _) => Ok(None),
             (Some(_), Some(_)) => {
                 let reason = "the ID prefix matches multiple containers";
-                Err(ApiError::new(ErrorCode::Invalid, format!("container {text}"), reason).hint("use a longer prefix"))
+                Err(ApiError::invalid(format!("container {text}"), reason).hint("use a longer prefix"))
             }
         }
     }
@@ -232,8 +232,7 @@ impl EngineContext {
                 .map(std::num::NonZeroU32::get),
         };
         pid.ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Conflict,
+            ApiError::conflict(
                 format!("container {text}"),
                 format!("cannot share the namespaces of {text}: it is not running"),
             )
@@ -246,7 +245,7 @@ impl EngineContext {
         let found = self.shared.disk.find_record(text)?;
         found.ok_or_else(|| {
             let reason = format!("container {text} not found on this node");
-            ApiError::new(ErrorCode::NotFound, format!("container {text}"), reason)
+            ApiError::not_found(format!("container {text}"), reason)
         })
     }
 
@@ -279,7 +278,7 @@ fn check_name(name: &str) -> Result<(), ApiError> {
     let reason = format!(
         "invalid name: expected 2 to {CONTAINER_NAME_MAX} characters from a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit"
     );
-    Err(ApiError::new(ErrorCode::Invalid, format!("container '{name}'"), reason))
+    Err(ApiError::invalid(format!("container '{name}'"), reason))
 }
 
 /// Returns why a host port is unavailable, usually because a host program listens on it. `own` lists the addresses on

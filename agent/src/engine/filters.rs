@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::container::ContainerStatus;
 use gantry_model::phase::Health;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 
 use super::record::Record;
 
@@ -38,7 +38,7 @@ impl Filters {
         for text in texts {
             let invalid = |reason: String| {
                 let hint = format!("use KEY=VALUE, where KEY is one of {}", KEYS.join(", "));
-                ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), reason).hint(hint)
+                ApiError::invalid(format!("filter '{text}'"), reason).hint(hint)
             };
             let (key, value) = text
                 .split_once('=')
@@ -186,7 +186,7 @@ mod tests {
     fn keys_are_anded_and_values_are_ored() {
         let created_at = |named: &str| match named {
             "younger" => Ok(Timestamp(5)),
-            _ => Err(ApiError::new(ErrorCode::NotFound, named, "not found")),
+            _ => Err(ApiError::not_found(named, "not found")),
         };
         let mut record = record("web");
         record.spec.container.labels = BTreeMap::from([("tier".into(), "front".into()), ("x".into(), String::new())]);

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use gantry_env::Env;
 use gantry_model::phase::Health;
-use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject};
+use gantry_model::{ApiError, EngineEvent, Subject};
 use tokio::sync::broadcast;
 
 use super::filters::has_label;
@@ -168,7 +168,7 @@ impl EventFilters {
         let pairs = texts.iter().map(|text| {
             pair(text).ok_or_else(|| {
                 let hint = format!("use KEY=VALUE, where KEY is one of {}", Self::KEYS.join(", "));
-                ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), "unknown filter").hint(hint)
+                ApiError::invalid(format!("filter '{text}'"), "unknown filter").hint(hint)
             })
         });
         pairs.collect::<Result<_, _>>().map(Self)

@@ -6,9 +6,9 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use gantry_model::ApiError;
 use gantry_model::container::NetworkMode;
 use gantry_model::spec::{NamespaceMode, PortSpec};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_runtime::{HostFile, LaunchOptions, NamespacePeers};
 use gantry_sys::path::Resolve;
 use tokio::sync::Mutex;
@@ -114,7 +114,7 @@ pub(super) async fn rootfs_spec(context: &EngineContext, mut record: Record) -> 
     }
     let (image, mounts) = content(context, &record, None)
         .await
-        .map_err(|failure| ApiError::new(ErrorCode::Conflict, record.object(), failure.reason))?;
+        .map_err(|failure| ApiError::conflict(record.object(), failure.reason))?;
     Ok(LaunchSpec {
         id: record.id,
         name: record.object(),

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use gantry_model::assignment::NodeAssignment;
 use gantry_model::container::{AttachedContainer, NetworkMembership};
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_netplan::dns_servers;
 
 use super::context::EngineContext;
@@ -160,8 +160,7 @@ fn allocate_address(
             "node subnet {} has no address range for standalone containers",
             node.subnet
         );
-        ApiError::new(ErrorCode::Exhausted, object(), reason)
-            .hint("run it on the default network, or as a service with `gantry apply`")
+        ApiError::exhausted(object(), reason).hint("run it on the default network, or as a service with `gantry apply`")
     })?;
     let mut taken = None;
     let mut conflict = None;
@@ -198,7 +197,7 @@ fn allocate_address(
     }
     taken.ok_or_else(|| {
         let reason = format!("the standalone container address pool {pool} is exhausted");
-        ApiError::new(ErrorCode::Exhausted, object(), reason).hint("remove unused containers")
+        ApiError::exhausted(object(), reason).hint("remove unused containers")
     })
 }
 
@@ -241,22 +240,20 @@ async fn wait_for_static_address(context: &EngineContext, joined: &NetworkMember
     let decided = tokio::time::timeout(NETWORK_ACK_TIMEOUT.to_std(), decided).await;
     decided.unwrap_or_else(|_| {
         let reason = format!("no server has granted address {address}");
-        Err(
-            ApiError::new(ErrorCode::Unavailable, format!("network {}", joined.network), reason)
-                .hint("check that the node can reach the servers, and try again"),
-        )
+        Err(ApiError::unavailable(format!("network {}", joined.network), reason)
+            .hint("check that the node can reach the servers, and try again"))
     })
 }
 
 fn address_refused(joined: &NetworkMembership, address: Ipv4Addr, reason: &str) -> ApiError {
     let reason = format!("cannot use address {address}: {reason}");
-    ApiError::new(ErrorCode::Conflict, format!("network {}", joined.network), reason)
+    ApiError::conflict(format!("network {}", joined.network), reason)
         .hint("choose a free address in the subnet of a network from `gantry network create --subnet`")
 }
 
 fn leader_unreachable(network: &str) -> ApiError {
     let reason = "cannot look up the network: no server is reachable";
-    ApiError::new(ErrorCode::Unavailable, format!("network {network}"), reason)
+    ApiError::unavailable(format!("network {network}"), reason)
         .hint("try again, or use the default network, `host`, `none` or `container:NAME`")
 }
 
@@ -278,7 +275,7 @@ fn check_attachable(context: &EngineContext, network: &str) -> Result<(), ApiErr
     if attachments.peek().is_none() {
         // The leader does not send the services of a network that is not attachable.
         let reason = "not found, or not attachable";
-        return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(
+        return Err(ApiError::not_found(object, reason).hint(
             "see `gantry network ls`; set `attachable: true` in the network's manifest, or run `gantry network create`",
         ));
     }
@@ -286,6 +283,5 @@ fn check_attachable(context: &EngineContext, network: &str) -> Result<(), ApiErr
         return Ok(());
     }
     let reason = "is not attachable by standalone containers";
-    Err(ApiError::new(ErrorCode::Conflict, object, reason)
-        .hint("set `attachable: true` for the network in its manifest and apply it"))
+    Err(ApiError::conflict(object, reason).hint("set `attachable: true` for the network in its manifest and apply it"))
 }

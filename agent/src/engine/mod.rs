@@ -404,7 +404,7 @@ impl Engine {
         let (id, entry) = self.find(text)?;
         if entry.record().name == name {
             let reason = "already has this name";
-            return Err(ApiError::new(ErrorCode::Conflict, format!("container {name}"), reason));
+            return Err(ApiError::conflict(format!("container {name}"), reason));
         }
         let name = self.context.reserve_name(id, Some(name))?;
         self.send(id, &entry, |reply| Command::Rename { name, reply }).await?;
@@ -477,7 +477,7 @@ async fn wait(id: ReplicaId, mut view: watch::Receiver<ContainerView>, until: Wa
     let record = seen.unwrap_or_else(|_| Arc::clone(&view.borrow().record));
     let state = &record.lifecycle.state;
     if until == WaitCondition::Healthy && state.health != Health::Healthy {
-        let conflict = |reason| ApiError::new(ErrorCode::Conflict, format!("container {id}"), reason);
+        let conflict = |reason| ApiError::conflict(format!("container {id}"), reason);
         return Err(match record.lifecycle.has_no_health_check() {
             true => conflict("has no health check, so it never becomes healthy")
                 .hint("start it with --health-cmd, or wait for it to exit instead"),
@@ -488,12 +488,8 @@ async fn wait(id: ReplicaId, mut view: watch::Receiver<ContainerView>, until: Wa
 }
 
 fn not_found(text: &str, node: &str) -> ApiError {
-    ApiError::new(
-        ErrorCode::NotFound,
-        format!("container {text}"),
-        format!("not found on node {node}"),
-    )
-    .hint("list containers with `gantry container ls --all`")
+    ApiError::not_found(format!("container {text}"), format!("not found on node {node}"))
+        .hint("list containers with `gantry container ls --all`")
 }
 
 /// Returns the effective command. The image's default command only applies with the image's entrypoint.
@@ -509,7 +505,7 @@ fn command(container: &ContainerSpec, image: &ReadyImage) -> Vec<String> {
 /// Validates a spec before anything is created, and adds settings from the image.
 fn validate_spec(mut spec: RunSpec, image: &ReadyImage) -> Result<RunSpec, ApiError> {
     let object = format!("container {}", spec.name.as_deref().unwrap_or(&spec.container.image));
-    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, object.clone(), reason);
+    let invalid = |reason: &str| ApiError::invalid(object.clone(), reason);
     if command(&spec.container, image).is_empty() {
         return Err(invalid("no command specified by the image or the command line").hint("add a command"));
     }

@@ -3,15 +3,14 @@
 //! **Invariant:** published ports forward to the container's bridge address, or to its cluster address if it has no
 //! bridge address.
 
-use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use gantry_datapath::LocalPort;
 use gantry_model::container::{NetworkMembership, NetworkMode};
 use gantry_model::spec::PortSpec;
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 
 use super::context::{EngineContext, namespace_of};
 use super::membership;
@@ -245,7 +244,7 @@ pub(super) async fn disconnect(
 
 /// Returns the current attachment of a running container.
 async fn current_attachment(context: &EngineContext, record: &Record) -> Result<Attachment, ApiError> {
-    let exited = || ApiError::new(ErrorCode::Conflict, record.object(), "exited during the operation");
+    let exited = || ApiError::conflict(record.object(), "exited during the operation");
     let pid = record.lifecycle.state.pid.ok_or_else(exited)?;
     let addresses = record.addresses;
     Ok(Attachment {

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::spec::{PortMode, PortSpec, Protocol};
-use gantry_model::{ApiError, ErrorCode, ReplicaId, system_ports};
+use gantry_model::{ApiError, ReplicaId, system_ports};
 
 /// Range for automatically assigned ports: Docker's, which is above the cluster's.
 pub(super) const EPHEMERAL: RangeInclusive<u16> = 32_768..=60_999;
@@ -110,7 +110,7 @@ impl PortAllocator {
             None => Ok(()),
             Some(why) => {
                 let reason = format!("port {number}/{} of this node {why}", port.protocol);
-                Err(ApiError::new(ErrorCode::Conflict, "", reason).hint("publish a different port"))
+                Err(ApiError::conflict("", reason).hint("publish a different port"))
             }
         }
     }
@@ -124,7 +124,7 @@ impl PortAllocator {
         let reason = format!("no port from {} to {} is free on this node", range.start(), range.end());
         range
             .find(|number| self.check(port, *number, external_owner).is_ok())
-            .ok_or_else(|| ApiError::new(ErrorCode::Conflict, "", reason).hint("publish a different port range"))
+            .ok_or_else(|| ApiError::conflict("", reason).hint("publish a different port range"))
     }
 
     fn find(&mut self, port: &PortSpec, external_owner: &TakenBy<'_>) -> Result<u16, ApiError> {
@@ -142,7 +142,7 @@ impl PortAllocator {
             }
         }
         let reason = format!("no port between {} and {} is free", EPHEMERAL.start(), EPHEMERAL.end());
-        Err(ApiError::new(ErrorCode::Exhausted, "", reason).hint("remove containers that publish ports"))
+        Err(ApiError::exhausted("", reason).hint("remove containers that publish ports"))
     }
 }
 

@@ -37,7 +37,7 @@ impl Default for TransferLimiter {
 impl TransferLimiter {
     /// Acquires a transfer slot. Other nodes fail fast and try another source; requests on behalf of users wait.
     async fn acquire(&self, wait: bool) -> Result<OwnedSemaphorePermit, ApiError> {
-        let full = || ApiError::new(ErrorCode::Exhausted, "node", "too many concurrent blob transfers");
+        let full = || ApiError::exhausted("node", "too many concurrent blob transfers");
         let semaphore = Arc::clone(&self.0);
         if wait {
             let acquired = tokio::time::timeout(BLOB_TIMEOUT.to_std(), semaphore.acquire_owned()).await;
@@ -85,7 +85,7 @@ pub(super) async fn get(
 fn parse(digest: &str) -> Result<Digest, ApiError> {
     digest
         .parse()
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, "digest", format!("{error}")))
+        .map_err(|error| ApiError::invalid("digest", format!("{error}")))
 }
 
 fn upload_id(text: &str) -> Result<UploadId, ApiError> {
@@ -145,7 +145,7 @@ fn append(store: &Store, start: &UploadStart, source: impl Read) -> Result<Uploa
     let offset = store.upload_len(id)?;
     if start.offset.is_some_and(|wanted| wanted != offset) {
         let reason = format!("has {offset} bytes: the next chunk must start at that offset");
-        return Err(ApiError::new(ErrorCode::Conflict, format!("upload {id}"), reason));
+        return Err(ApiError::conflict(format!("upload {id}"), reason));
     }
     let mut size = store.append_upload(id, offset, source)?;
     if let Some(digest) = finish {
@@ -169,9 +169,7 @@ pub(super) async fn retain_blob(service: &NodeService, request: &RetainBlobReque
             let lease = store.lease(UPLOAD_TTL)?;
             lease.retain(GcNode::Blob(digest))?;
             let size = store.blob_size(digest);
-            let size = size.ok_or_else(|| {
-                ApiError::new(ErrorCode::NotFound, format!("blob {digest}"), "not found on this node")
-            })?;
+            let size = size.ok_or_else(|| ApiError::not_found(format!("blob {digest}"), "not found on this node"))?;
             let _ = lease.detach();
             Ok(UploadReply {
                 upload: String::new(),

@@ -15,11 +15,10 @@ use gantry_dialer::Dialer;
 use gantry_env::{Env, System};
 use gantry_image_store::{ImageError, Selector};
 use gantry_model::build::{BuildEvent, BuildOutputKind, BuildRequest, BuildResult};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ImageReference};
+use gantry_model::{ApiError, DurationMs, ImageReference};
 use gantry_proto::Convert;
-use gantry_proto::api;
 use gantry_proto::api::{
-    BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
+    self, BuildInput, BuildOutput, PruneImagesReply, PruneImagesRequest, PushImageRequest, build_input, build_output,
 };
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task::{self, JoinSetExt};
@@ -256,12 +255,9 @@ async fn push_one(
 /// Removes build cache.
 pub(super) async fn prune(service: &NodeService, request: PruneImagesRequest) -> Result<PruneImagesReply, ApiError> {
     if let Some(filter) = request.filters.first() {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "build cache",
-            format!("unsupported filter '{filter}'"),
-        )
-        .hint("omit the filters"));
+        return Err(
+            ApiError::invalid("build cache", format!("unsupported filter '{filter}'")).hint("omit the filters"),
+        );
     }
     let builder = Arc::clone(&service.builder);
     let unused_for = match (request.all, request.unused_for_ms) {

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::Chunk;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_rpc::task;
@@ -48,7 +48,7 @@ pub(super) async fn receive_bytes<M: Send + 'static, T: Send + 'static>(
 }
 
 pub(super) fn read_error(error: &io::Error) -> ApiError {
-    ApiError::new(ErrorCode::Internal, "blob", format!("failed to read: {error}"))
+    ApiError::internal("blob", format!("failed to read: {error}"))
 }
 
 /// Streams the bytes that a blocking writer produces.

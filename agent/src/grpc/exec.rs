@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::FusedFuture;
 use gantry_model::container::ContainerStatus;
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 use gantry_proto::api::{ExecInput, ExecOutput, ExecStart, TerminalSize, exec_input, exec_output};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -47,7 +47,7 @@ pub(super) async fn open(
         && entry.record().lifecycle.state.status == ContainerStatus::Paused
     {
         let object = format!("container {}", target.name);
-        return Err(ApiError::new(ErrorCode::Conflict, object, "is paused").hint("unpause it with `gantry unpause`"));
+        return Err(ApiError::conflict(object, "is paused").hint("unpause it with `gantry unpause`"));
     }
     let id = target.id;
     let containers = target.containers;
@@ -149,17 +149,11 @@ async fn start_session(
     };
     // Use a dedicated thread: an exec may last for hours, and the blocking pool is limited.
     let spawned = std::thread::Builder::new().name("exec".to_string()).spawn(work);
-    spawned.map_err(|error| {
-        ApiError::new(
-            ErrorCode::Exhausted,
-            "exec",
-            format!("failed to spawn a thread: {error}"),
-        )
-    })?;
+    spawned.map_err(|error| ApiError::exhausted("exec", format!("failed to spawn a thread: {error}")))?;
     match started.await {
         Ok(Ok(started)) => Ok(Session::Running(started, exit)),
         Ok(Err(error)) => exec_failure(id, error),
-        Err(_) => Err(ApiError::new(ErrorCode::Internal, "exec", "aborted while starting")),
+        Err(_) => Err(ApiError::internal("exec", "aborted while starting")),
     }
 }
 
@@ -193,7 +187,7 @@ async fn serve(
         Ok(split) => split,
         Err(error) => {
             let reason = format!("failed to open the command's streams: {error}");
-            let error = ApiError::new(ErrorCode::Internal, "exec", reason);
+            let error = ApiError::internal("exec", reason);
             return drop(sender.send(Err(from_error(&error))).await);
         }
     };
@@ -253,8 +247,8 @@ fn final_message(result: Result<Result<i32, HandleError>, oneshot::error::RecvEr
                 output: Some(exec_output::Output::ExitCode(code)),
             });
         }
-        Ok(Err(error)) => ApiError::new(ErrorCode::Unavailable, "exec", error.to_string()),
-        Err(_) => ApiError::new(ErrorCode::Internal, "exec", "the exit code was lost"),
+        Ok(Err(error)) => ApiError::unavailable("exec", error.to_string()),
+        Err(_) => ApiError::internal("exec", "the exit code was lost"),
     };
     Err(from_error(&error))
 }

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use gantry_image_store::{Format, ImageInfo, ImportOptions, Selector, Store};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::import_image_start::Format as ImportFormat;
 use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, ImportImageStart, RemoveImageReply,
@@ -43,19 +43,11 @@ pub(super) fn export(service: &NodeService, request: ExportImageRequest) -> Resu
 fn export_files(store: Arc<Store>, images: &[Selector]) -> Result<ResponseStream<Chunk>, ApiError> {
     let digest = match images {
         [Selector::Digest(digest)] => *digest,
-        [Selector::Reference(reference)] => store.resolve(reference).ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::NotFound,
-                format!("image {}", reference.familiar()),
-                "not found on this node",
-            )
-        })?,
+        [Selector::Reference(reference)] => store
+            .resolve(reference)
+            .ok_or_else(|| ApiError::not_found(format!("image {}", reference.familiar()), "not found on this node"))?,
         _ => {
-            return Err(ApiError::new(
-                ErrorCode::Invalid,
-                "image export",
-                "expected exactly one image",
-            ));
+            return Err(ApiError::invalid("image export", "expected exactly one image"));
         }
     };
     Ok(send_bytes(move |sink| {
@@ -97,8 +89,7 @@ pub(super) async fn import(
 
 fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Result<Vec<ImageInfo>, ApiError> {
     match start.format() {
-        ImportFormat::Rootfs if start.untagged => Err(ApiError::new(
-            ErrorCode::Invalid,
+        ImportFormat::Rootfs if start.untagged => Err(ApiError::invalid(
             "image import",
             "only an archive can be imported untagged",
         )),
@@ -113,7 +104,7 @@ fn import_from(store: &Store, start: &ImportImageStart, source: impl Read) -> Re
         }
         ImportFormat::Archive if start.untagged => Ok(store.load_untagged(source)?),
         ImportFormat::Archive => Ok(store.load(source)?),
-        ImportFormat::Unspecified => Err(ApiError::new(ErrorCode::Invalid, "image import", "missing format")),
+        ImportFormat::Unspecified => Err(ApiError::invalid("image import", "missing format")),
     }
 }
 

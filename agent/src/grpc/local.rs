@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use tokio::net::UnixListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -36,7 +36,7 @@ impl LocalSocket {
         };
         let listener = bind().map_err(|error| {
             let reason = format!("failed to listen on {}: {error}", path.display());
-            ApiError::new(ErrorCode::Unavailable, "agent", reason)
+            ApiError::unavailable("agent", reason)
         })?;
         Ok(Self { listener, path })
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use gantry_model::{ApiError, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, NodeId, Timestamp};
 use gantry_proto::api::{LogRecord, LogsRequest};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -93,7 +93,7 @@ async fn open_reader(path: PathBuf, request: &LogsRequest) -> Result<Reader, Api
 }
 
 fn unreadable(error: &std::io::Error) -> ApiError {
-    ApiError::new(ErrorCode::Internal, "log", format!("failed to read: {error}"))
+    ApiError::internal("log", format!("failed to read: {error}"))
 }
 
 /// Sends log records until no more can arrive.

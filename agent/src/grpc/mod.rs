@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use gantry_model::object::{NodeCondition, Role};
 use gantry_model::spec::Resources;
-use gantry_model::{ApiError, ErrorCode, ImageReference, ReplicaId, Timestamp};
+use gantry_model::{ApiError, ImageReference, ReplicaId, Timestamp};
 use gantry_proto::api::{
     Chunk, Empty, ExecInput, ExecOutput, ExportImageRequest, ImageInfo, ImportImageChunk, ImportImageReply, LogRecord,
     LogsRequest, MeasuredNode, MemberReport, PortForwardInput, PortForwardOutput, RemoveImageReply, RemoveImageRequest,
@@ -158,7 +158,7 @@ impl NodeService {
             let all = template.init_containers.iter().chain(&template.containers);
             let names: Vec<&str> = all.map(|container| container.name.as_str()).collect();
             let reason = format!("has no container '{container}'");
-            let error = ApiError::new(ErrorCode::NotFound, format!("replica {}", record.item.name()), reason);
+            let error = ApiError::not_found(format!("replica {}", record.item.name()), reason);
             return Err(error.hint(format!("available containers: {}", names.join(", "))));
         };
         let id = record.item.id;
@@ -180,7 +180,7 @@ impl NodeService {
         let record = blocking(move || shared.disk.find_record(&wanted));
         record.await?.ok_or_else(|| {
             let reason = format!("not found on node {}", self.node);
-            ApiError::new(ErrorCode::NotFound, format!("container or replica {text}"), reason)
+            ApiError::not_found(format!("container or replica {text}"), reason)
         })
     }
 }
@@ -238,12 +238,12 @@ async fn first_message<M>(input: &mut Streaming<M>, object: &str) -> Result<M, A
 
 /// Returns the error for a request stream that begins with another message than its start.
 fn no_start(object: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, object, "expected a start message first")
+    ApiError::invalid(object, "expected a start message first")
 }
 
 fn parse_reference(text: &str) -> Result<ImageReference, ApiError> {
     text.parse::<ImageReference>()
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, "image reference", error.to_string()))
+        .map_err(|error| ApiError::invalid("image reference", error.to_string()))
 }
 
 #[tonic::async_trait]

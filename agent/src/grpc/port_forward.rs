@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
+use gantry_model::ApiError;
 use gantry_model::assignment::ReplicaAssignment;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::port_forward_input::Input;
 use gantry_proto::api::port_forward_output::Output;
 use gantry_proto::api::{PortForwardInput, PortForwardOutput};
@@ -38,7 +38,7 @@ pub(super) async fn open(
     service: &NodeService,
     mut input: Streaming<PortForwardInput>,
 ) -> Result<ResponseStream<PortForwardOutput>, ApiError> {
-    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, "port forward", reason);
+    let invalid = |reason: &str| ApiError::invalid("port forward", reason);
     let first = input.message().await.map_err(|status| to_error(&status, "server"))?;
     let Some(Input::Start(start)) = first.and_then(|first| first.input) else {
         return Err(invalid("expected a start message first"));
@@ -49,12 +49,12 @@ pub(super) async fn open(
     let item = &record.item;
     let object = format!("port {port} of replica {}/{}", item.namespace, item.name());
     if record.machine.observed().pid.is_none() {
-        return Err(ApiError::new(ErrorCode::Conflict, object, "the replica is not running"));
+        return Err(ApiError::conflict(object, "the replica is not running"));
     }
     let permit = service.forwarded.admit(item.namespace.as_str(), CONNECTIONS_MAX);
     let permit = permit.ok_or_else(|| {
         let reason = format!("its namespace already has {CONNECTIONS_MAX} forwarded connections on this node");
-        ApiError::new(ErrorCode::Exhausted, object.as_str(), reason).hint("close some, or publish the port")
+        ApiError::exhausted(object.as_str(), reason).hint("close some, or publish the port")
     })?;
     let mut socket = connect(service, item, port, &object).await?;
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
@@ -70,7 +70,7 @@ pub(super) async fn open(
             // The connection may be gone already, and so may the client.
             let _ = socket.set_zero_linger();
             drop(socket);
-            let error = ApiError::new(ErrorCode::Unavailable, object, format!("connection lost: {error}"));
+            let error = ApiError::unavailable(object, format!("connection lost: {error}"));
             drop(sender.send(Err(from_error(&error))).await);
         }
     });
@@ -103,7 +103,7 @@ async fn connect(
         }
     }
     let reason = format!("failed to connect: {}", first_error.unwrap_or(io::ErrorKind::Other));
-    Err(ApiError::new(ErrorCode::Conflict, object, reason).hint("check that a process listens on this TCP port"))
+    Err(ApiError::conflict(object, reason).hint("check that a process listens on this TCP port"))
 }
 
 /// Copies both directions until each is closed.

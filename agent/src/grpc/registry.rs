@@ -11,10 +11,9 @@ use gantry_env::Env;
 use gantry_image_spec::Platform;
 use gantry_image_store::{ImageInfo, Lease, Store};
 use gantry_model::build::RegistryAuth;
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference};
+use gantry_model::{ApiError, Digest, DurationMs, ImageReference};
 use gantry_proto::Convert;
-use gantry_proto::api;
-use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
+use gantry_proto::api::{self, ImportImageReply, PullImageRequest, PushImageRequest, TransferProgress};
 use gantry_proto::internal::FetchManifestRequest;
 use gantry_registry_client::{Client, Keychain, Options, Phase, Platforms, Progress, PullRequest, PushRequest, Step};
 use gantry_rpc::status::from_error;
@@ -180,7 +179,7 @@ impl Transfer {
             "" | ALL_PLATFORMS => None,
             platform => {
                 let parsed = platform.parse::<Platform>();
-                Some(parsed.map_err(|error| ApiError::new(ErrorCode::Invalid, "platform", error.to_string()))?)
+                Some(parsed.map_err(|error| ApiError::invalid("platform", error.to_string()))?)
             }
         };
         let platforms = match &single_platform {
@@ -299,7 +298,7 @@ impl Transfer {
         let references = tags.iter().map(|tag| format!("{repository}:{tag}").parse());
         references
             .collect::<Result<_, _>>()
-            .map_err(|error| ApiError::new(ErrorCode::Invalid, format!("tags of {repository}"), format!("{error}")))
+            .map_err(|error| ApiError::invalid(format!("tags of {repository}"), format!("{error}")))
     }
 
     /// Returns this node's references in the repository.
@@ -315,12 +314,10 @@ impl Transfer {
             .await;
         if local.is_empty() {
             let name = self.reference.familiar_repository();
-            return Err(ApiError::new(
-                ErrorCode::NotFound,
-                format!("image {name}"),
-                "no tags found on this node",
-            )
-            .hint("list images with `gantry image ls`"));
+            return Err(
+                ApiError::not_found(format!("image {name}"), "no tags found on this node")
+                    .hint("list images with `gantry image ls`"),
+            );
         }
         Ok(local)
     }

@@ -5,7 +5,7 @@ use std::fs;
 use gantry_image_spec::host_architecture;
 use gantry_model::object::NodeFacts;
 use gantry_model::spec::GenericResource;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu};
+use gantry_model::{ApiError, ByteSize, MilliCpu};
 
 use crate::config::{AGENT_PORT, AgentConfig};
 
@@ -14,7 +14,7 @@ use crate::config::{AGENT_PORT, AgentConfig};
 /// # Errors
 /// Fails if the hostname is not valid UTF-8.
 pub(crate) fn host_name() -> Result<String, ApiError> {
-    let internal_error = |reason: String| ApiError::new(ErrorCode::Internal, "host name", reason);
+    let internal_error = |reason: String| ApiError::internal("host name", reason);
     let name = nix::unistd::gethostname().map_err(|error| internal_error(error.to_string()))?;
     let name = name
         .into_string()
@@ -28,11 +28,7 @@ pub(crate) fn host_name() -> Result<String, ApiError> {
 /// Fails if the memory size or kernel version cannot be determined.
 pub(crate) fn gather(config: &AgentConfig) -> Result<NodeFacts, ApiError> {
     let unknown = |what: &str, error: &dyn std::fmt::Display| {
-        ApiError::new(
-            ErrorCode::Internal,
-            "host",
-            format!("failed to determine its {what}: {error}"),
-        )
+        ApiError::internal("host", format!("failed to determine its {what}: {error}"))
     };
     let cores = std::thread::available_parallelism().map_err(|error| unknown("CPU count", &error))?;
     let kernel = nix::sys::utsname::uname().map_err(|error| unknown("kernel version", &error))?;

@@ -28,7 +28,7 @@ use gantry_model::limits::{NAMESPACE_BACKUPS_MAX, NODE_BACKUPS_MAX};
 use gantry_model::volume_move::{
     CopyState, MoveAction, MoveAssignment, MoveReport, MoveRole, Origin, Transfer, next_action,
 };
-use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, MoveId, NodeId, Timestamp};
 use gantry_rpc::Channels;
 use gantry_rpc::task::JoinSetExt;
 use gantry_rpc::turns::Turns;
@@ -87,7 +87,7 @@ pub(crate) async fn restore(shared: &Shared, data_dir: &Path) -> Result<(), ApiE
     let load = move || store.load().map(|reports| (reports, store.all_copies()));
     let (reports, copies) = blocking(load).await.map_err(|error| {
         let reason = format!("failed to read {}/volumes/.moves: {error}", data_dir.display());
-        ApiError::new(ErrorCode::Internal, "agent", reason)
+        ApiError::internal("agent", reason)
     })?;
     shared.dynamic_info.send_modify(|info| info.copies = copies);
     for report in reports {
@@ -158,7 +158,7 @@ impl Moves {
                 biased;
                 _ = &mut inventory => return Ok(()),
                 Some(ended) = tasks.join_next() => {
-                    let crashed = |_| ApiError::new(ErrorCode::Internal, "agent", "a volume move crashed");
+                    let crashed = |_| ApiError::internal("agent", "a volume move crashed");
                     running.remove(&ended.map_err(crashed)?);
                 }
                 _ = assignments.changed() => {}
@@ -384,7 +384,7 @@ impl Moves {
 
 /// Creates an error that another attempt would repeat.
 fn conflict(transfer: &Transfer, reason: String) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, transfer.to_string(), reason)
+    ApiError::conflict(transfer.to_string(), reason)
 }
 
 fn describe(error: &ApiError) -> String {

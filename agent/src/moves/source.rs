@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 
 use futures::{StreamExt, TryStreamExt};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, Origin, Transfer};
-use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId};
+use gantry_model::{ApiError, DurationMs, MoveId};
 use gantry_pki::Peer;
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::pull_volume_request::Piece;
@@ -181,7 +181,7 @@ impl Moves {
         let admitted = tokio::time::timeout(CALL_WAIT_MAX.to_std(), admitted).await;
         admitted.map_err(|_| {
             let reason = "the source is not ready for this step";
-            ApiError::new(ErrorCode::Unavailable, format!("move {}", access.id), reason)
+            ApiError::unavailable(format!("move {}", access.id), reason)
         })?
     }
 
@@ -281,13 +281,9 @@ pub(super) async fn first_message<T>(input: &mut Streaming<T>) -> Result<T, ApiE
 }
 
 fn missing_start() -> ApiError {
-    ApiError::new(
-        ErrorCode::Unavailable,
-        "volume transfer",
-        "expected a start message first",
-    )
+    ApiError::unavailable("volume transfer", "expected a start message first")
 }
 
 pub(super) fn denied(id: MoveId, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Denied, format!("move {id}"), reason)
+    ApiError::denied(format!("move {id}"), reason)
 }

@@ -8,7 +8,7 @@ use std::io;
 use futures::StreamExt;
 use gantry_model::spec::STANDBY_INTERVAL_MIN;
 use gantry_model::volume_move::{CopyState, Origin, Transfer};
-use gantry_model::{ApiError, DurationMs, ErrorCode, MoveId, Timestamp};
+use gantry_model::{ApiError, DurationMs, MoveId, Timestamp};
 use gantry_pki::Peer;
 use gantry_proto::api::Empty;
 use gantry_proto::internal::{FreezeVolumesRequest, MovedVolume};
@@ -240,13 +240,7 @@ async fn confirmation(round: &Round<'_>, responses: &mut Streaming<Empty>) -> Re
     let next = round
         .call(async { responses.message().await.map(Response::new) })
         .await?;
-    let missing = || {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            "source",
-            "the source did not confirm the freeze",
-        )
-    };
+    let missing = || ApiError::unavailable("source", "the source did not confirm the freeze");
     next.map(drop).ok_or_else(missing)
 }
 

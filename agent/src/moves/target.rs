@@ -300,7 +300,7 @@ impl<'a> Round<'a> {
     pub(super) fn client(&self) -> Result<NodeAgentClient<Channel>, ApiError> {
         let view = self.moves.shared.cluster_view.load();
         let source = self.transfer.source;
-        let unknown = || ApiError::new(ErrorCode::Unavailable, "source", "the address of the source is unknown");
+        let unknown = || ApiError::unavailable("source", "the address of the source is unknown");
         let peer = view.peers.get(&source).ok_or_else(unknown)?;
         let address = SocketAddr::new(peer.address, peer.port).to_string();
         // A cached connection would hold its reverse tunnel, if it needs one, long after the transfer.

@@ -119,7 +119,7 @@ impl PodTokens {
     }
 
     async fn request(&self, pod: ReplicaId, projection: &TokenProjection) -> Result<IssuePodTokenReply, ApiError> {
-        let no_servers = || ApiError::new(ErrorCode::Unavailable, "cluster", "no server address is known");
+        let no_servers = || ApiError::unavailable("cluster", "no server address is known");
         let servers = self.servers.as_ref().ok_or_else(no_servers)?;
         let call = |channel: Channel| {
             let request = IssuePodTokenRequest {
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn a_token_is_kept_through_an_outage_and_replaced_after_a_rotation() {
-        let outage = || Err(ApiError::new(ErrorCode::Unavailable, "server", "is unreachable"));
+        let outage = || Err(ApiError::unavailable("server", "is unreachable"));
         let missing = Token::after(None, outage(), Timestamp(0), "old");
         assert!(missing.content.as_ref().unwrap_err().contains("is unreachable"));
 

@@ -197,7 +197,7 @@ impl Supervisor {
                 Wake::Shutdown => break,
                 Wake::Crashed => {
                     let reason = "a replica worker crashed";
-                    return Err(ApiError::new(gantry_model::ErrorCode::Internal, "agent", reason));
+                    return Err(ApiError::internal("agent", reason));
                 }
                 wake => self.apply(wake),
             }

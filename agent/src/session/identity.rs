@@ -75,7 +75,7 @@ async fn is_revoked(member: &Member) -> Result<bool, ApiError> {
 async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, ApiError> {
     let Some(join) = &config.join else {
         return Err(
-            ApiError::new(ErrorCode::Invalid, "agent", "no identity and no join token")
+            ApiError::invalid("agent", "no identity and no join token")
                 .hint("start the agent with --join HOST:PORT --token-file FILE; create a token with `gantry cluster token create agent`"),
         );
     };
@@ -104,8 +104,9 @@ async fn join(config: &AgentConfig, disk: &Disk, name: &str) -> Result<Member, A
 fn member(identity: Identity, servers: Vec<String>) -> Result<Member, ApiError> {
     if identity.role != Role::Agent {
         let reason = format!("its identity has role {}", identity.role);
-        return Err(ApiError::new(ErrorCode::Invalid, "agent", reason)
-            .hint("join with a token from `gantry cluster token create agent`"));
+        return Err(
+            ApiError::invalid("agent", reason).hint("join with a token from `gantry cluster token create agent`")
+        );
     }
     let id = gantry_proto::parse_id("node id", &identity.id)?;
     Ok(Member { id, identity, servers })
@@ -198,7 +199,7 @@ async fn replace_certificate(
     };
     replaced.map_err(|cause| {
         let reason = format!("its certificate has expired or is not valid yet, and cannot be replaced: {cause}");
-        ApiError::new(ErrorCode::Denied, format!("node {}", identity.id), reason).hint(
+        ApiError::denied(format!("node {}", identity.id), reason).hint(
             "check the clock, then restart the agent with `--join HOST:PORT --token-file FILE` and a token from `gantry cluster token \
              create agent`; it keeps its ID and volumes. If the node was removed or the CA was rotated, first delete \
              identity/identity.pem in its data directory",
@@ -215,7 +216,7 @@ pub(crate) fn advertised(config: &AgentConfig, servers: &[String]) -> Result<Str
         return Ok(config.listen.to_string());
     }
     let unknown = |reason: String| {
-        ApiError::new(ErrorCode::Invalid, "agent", reason).hint("set the address that other nodes use with --advertise")
+        ApiError::invalid("agent", reason).hint("set the address that other nodes use with --advertise")
     };
     let server = servers
         .first()

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use gantry_lifecycle::Update;
 use gantry_model::assignment_digest::BucketMask;
 use gantry_model::spec::Usage;
-use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, ServiceId, Timestamp};
-use gantry_proto::internal::{Assignments, Status as StatusItem, Statuses, agent_message, server_message};
-use gantry_proto::{Convert, internal};
+use gantry_model::{ApiError, DurationMs, ReplicaId, ServiceId, Timestamp};
+use gantry_proto::Convert;
+use gantry_proto::internal::{self, Assignments, Status as StatusItem, Statuses, agent_message, server_message};
 use gantry_rpc::session::{SessionLink, SessionLoss};
 use gantry_rpc::{Revocations, ServerPool};
 use gantry_runtime::since_boot_ms;
@@ -19,7 +20,6 @@ use crate::node::context::Shared;
 use crate::node::outbox::StatusUpdate;
 use crate::node::report::NodeDynamicInfo;
 use crate::replica::supervisor::{Ack, Incoming};
-use gantry_lifecycle::Update;
 
 /// An open session with the leader.
 pub(super) struct SessionStream<'a> {
@@ -252,13 +252,8 @@ fn update(assignments: Assignments) -> Result<Update, ApiError> {
     let (put, mut hashes): (Vec<_>, Vec<u64>) = assignments.decode_put()?.into_iter().unzip();
     let (change, change_hashes): (Vec<_>, Vec<u64>) = assignments.decode_changes()?.into_iter().unzip();
     hashes.extend(change_hashes);
-    let kept = BucketMask::from_words(&assignments.matching_buckets).ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Invalid,
-            "assignment set",
-            "invalid mask of unchanged buckets",
-        )
-    })?;
+    let kept = BucketMask::from_words(&assignments.matching_buckets)
+        .ok_or_else(|| ApiError::invalid("assignment set", "invalid mask of unchanged buckets"))?;
     Ok(Update {
         applies_to: assignments.applies_to,
         results_in: assignments.results_in,

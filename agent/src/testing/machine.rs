@@ -14,7 +14,7 @@ use gantry_model::container::AnonymousVolume;
 use gantry_model::net::Ipv4Net;
 use gantry_model::phase::Exit;
 use gantry_model::spec::{ContainerSpec, Mount, Resources};
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ReplicaId, Timestamp};
+use gantry_model::{ApiError, Digest, DurationMs, ReplicaId, Timestamp};
 use gantry_netplan::Plan;
 use tokio::sync::{Semaphore, watch};
 
@@ -255,8 +255,7 @@ impl Runtime for FakeHost {
     }
 
     async fn socket(&self, replica: ReplicaId) -> Result<tokio::net::TcpSocket, ApiError> {
-        let failed =
-            move |error: std::io::Error| ApiError::new(ErrorCode::Internal, replica.to_string(), error.to_string());
+        let failed = move |error: std::io::Error| ApiError::internal(replica.to_string(), error.to_string());
         tokio::net::TcpSocket::new_v4().map_err(failed)
     }
 
@@ -276,7 +275,7 @@ impl Runtime for FakeHost {
         let mut state = self.state();
         if state.release_failures > 0 {
             state.release_failures -= 1;
-            return Err(ApiError::new(ErrorCode::Internal, "cgroup", "is busy"));
+            return Err(ApiError::internal("cgroup", "is busy"));
         }
         state.containers.remove(&replica);
         Ok(())

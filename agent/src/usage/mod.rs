@@ -10,7 +10,7 @@ mod sampler;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ReplicaId, Timestamp};
+use gantry_model::{ApiError, DurationMs, Name, ReplicaId, Timestamp};
 use gantry_proto::api::{MeasuredNode, MeasuredService};
 use gantry_proto::internal::{UsageQuery, UsageSums};
 
@@ -118,7 +118,7 @@ impl Recorder {
 
     /// Sums the series that a query selects. The server has authorized it for its namespace.
     pub(crate) fn sum(&self, query: &UsageQuery) -> Result<UsageSums, ApiError> {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, "usage query", reason);
+        let invalid = |reason: &str| ApiError::invalid("usage query", reason);
         let replica = Some(&query.replica).filter(|id| !id.is_empty());
         let replica = replica.map(|id| id.parse::<ReplicaId>()).transpose();
         let replica = replica.map_err(|_| invalid("has an invalid replica id"))?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_raft::Topic;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_state::{State, Table};
@@ -112,7 +112,7 @@ impl OpenCall {
                 Err(status) => return status,
             };
             if matches!(tokio::time::timeout(valid_for, follower.changed()).await, Ok(Err(_))) {
-                return from_error(&ApiError::new(ErrorCode::Unavailable, "server", "is shutting down"));
+                return from_error(&ApiError::unavailable("server", "is shutting down"));
             }
         }
     }

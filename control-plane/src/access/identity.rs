@@ -6,7 +6,7 @@ use gantry_auth::Principal;
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder};
 use gantry_model::object::Role;
 use gantry_model::resource::UserRef;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_pki::{AccessSecret, Peer};
 use gantry_rpc::status::{self, Rejection};
 use gantry_state::State;
@@ -180,11 +180,11 @@ pub fn revoked(state: &State, peer: &Peer) -> Status {
 
 /// The same error for every cause, so that it does not reveal which token ids exist.
 fn invalid_token() -> Status {
-    let error = ApiError::new(ErrorCode::Denied, "bearer token", "is invalid, expired or revoked");
+    let error = ApiError::denied("bearer token", "is invalid, expired or revoked");
     status::unauthenticated(&error.hint("get a new one from `gantry user token`"))
 }
 
 fn invalid_account_token() -> Status {
     let reason = "is invalid, expired or for another audience, or its account, pod or creator no longer exists";
-    status::unauthenticated(&ApiError::new(ErrorCode::Denied, "service account token", reason))
+    status::unauthenticated(&ApiError::denied("service account token", reason))
 }

@@ -28,9 +28,9 @@ use axum::response::Response;
 use futures::FutureExt;
 use gantry_auth::resource::{REPLICAS_EXEC, REPLICAS_PORT_FORWARD};
 use gantry_auth::{GROUP_MASTERS, Principal, verb};
+use gantry_model::ApiError;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Peer;
 use gantry_rpc::Caller;
 use gantry_rpc::limiter::{Repeatable, Share};
@@ -47,14 +47,13 @@ use crate::current_call::Call;
 use crate::lookup;
 use crate::recovery::lost_nodes;
 use grant::{Admission, Grant, OpenCall};
-use identity::Identity;
-use table::{Method, Rule};
-
 pub use http::{HttpCall, Refusal, token_holder};
+use identity::Identity;
 pub use identity::{Credential, audit_name, certified};
 pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 pub use table::Audit;
+use table::{Method, Rule};
 
 /// Concurrent linearizable reads for credentials that the local state does not know. Any client can cause them.
 const UNKNOWN_CREDENTIAL_READS_MAX: usize = 8;
@@ -352,11 +351,7 @@ fn unknown_method(identity: &Identity) -> Status {
 
 fn denied(identity: &Identity, reason: &str) -> Status {
     let object = format!("user {}", identity.principal.name);
-    from_error(&ApiError::new(
-        ErrorCode::Denied,
-        object,
-        format!("permission denied: {reason}"),
-    ))
+    from_error(&ApiError::denied(object, format!("permission denied: {reason}")))
 }
 
 /// Checks the part of a rule that depends only on the kind of credential.

@@ -16,7 +16,7 @@ use gantry_model::build::BuildRequest;
 use gantry_model::object::Role;
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
 use gantry_model::spec::{DataKind, IngressRule, ReplicaTemplate, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference, Name, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ImageReference, Name, ReplicaId, ServiceId};
 use gantry_proto::{Convert, api};
 
 use super::identity::Identity;
@@ -100,7 +100,7 @@ impl Requirement {
 }
 
 fn missing_start(object: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, object, "the first message must be a start message")
+    ApiError::invalid(object, "the first message must be a start message")
 }
 
 /// A permission on one service. Rules see the name unless it could be the id of another service.
@@ -172,7 +172,7 @@ fn application(application: &api::Application, prune: bool) -> Derived {
 }
 
 pub fn apply(request: api::ApplyRequest) -> Derived {
-    let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
+    let missing = || ApiError::invalid("application", "is missing from the request");
     Ok(Requirement {
         is_dry_run: request.dry_run,
         ..application(request.application.as_ref().ok_or_else(missing)?, request.prune)?
@@ -293,7 +293,7 @@ fn add_image(changes_no_name: bool) -> Requirement {
 
 fn normalize(reference: &str) -> Result<String, ApiError> {
     let parsed = reference.parse::<ImageReference>();
-    let parsed = parsed.map_err(|error| ApiError::new(ErrorCode::Invalid, "image", error.to_string()))?;
+    let parsed = parsed.map_err(|error| ApiError::invalid("image", error.to_string()))?;
     Ok(parsed.to_string())
 }
 
@@ -483,7 +483,7 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
             });
         }
         Some(api::resource::Spec::Replica(_) | api::resource::Spec::Revision(_) | api::resource::Spec::Node(_)) => {
-            return Err(ApiError::new(ErrorCode::Invalid, "resource", "is read-only"));
+            return Err(ApiError::invalid("resource", "is read-only"));
         }
         Some(api::resource::Spec::Config(_)) => Kind::Config,
         Some(api::resource::Spec::Secret(_)) => Kind::Secret,
@@ -502,7 +502,7 @@ fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
                 ..on_generic(verb, generic.generic_type.as_ref(), &metadata.namespace, &metadata.name)?
             });
         }
-        None => return Err(ApiError::new(ErrorCode::Invalid, "resource", "has no spec")),
+        None => return Err(ApiError::invalid("resource", "has no spec")),
     };
     Ok(Requirement {
         is_dry_run: request.dry_run,

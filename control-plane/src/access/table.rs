@@ -9,9 +9,9 @@ use gantry_auth::resource::{
 };
 use gantry_auth::verb::{CREATE, DELETE, GET, LIST, UPDATE, WATCH};
 use gantry_auth::{Attributes, Scope};
+use gantry_model::ApiError;
 use gantry_model::object::Role;
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::METHOD_PATHS;
 use prost::Message;
 
@@ -233,8 +233,7 @@ fn relayed(name: &str) -> Method {
 /// Returns the rule of a method whose first message and caller determine its requirement.
 fn by_caller<T: Message + Default + 'static>(derive: impl Fn(T, &Identity) -> Derived + Send + Sync + 'static) -> Rule {
     Rule::ByRequest(Box::new(move |message: Bytes, identity: &Identity| {
-        let request =
-            T::decode(message).map_err(|error| ApiError::new(ErrorCode::Invalid, "request", error.to_string()));
+        let request = T::decode(message).map_err(|error| ApiError::invalid("request", error.to_string()));
         derive(request?, identity)
     }))
 }

@@ -50,7 +50,7 @@ pub fn encrypt(plain: &[u8], encryption: Encryption<'_>) -> Result<Vec<u8>, ApiE
         Encryption::Passphrase(passphrase) => for_passphrase(passphrase, WORK_FACTOR),
         Encryption::RandomKey(key) => for_passphrase(key, WORK_FACTOR_RANDOM_KEY),
     };
-    let failed = |reason: String| ApiError::new(ErrorCode::Invalid, "backup", format!("failed to encrypt: {reason}"));
+    let failed = |reason: String| ApiError::invalid("backup", format!("failed to encrypt: {reason}"));
     let encryptor = encryptor.map_err(|error| failed(error.to_string()))?;
     let file = encryptor.wrap_output(Vec::new()).and_then(|mut writer| {
         writer.write_all(plain)?;
@@ -74,7 +74,7 @@ pub fn decrypt(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
 }
 
 fn decrypt_with(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
-    let corrupt = || ApiError::new(ErrorCode::Invalid, "backup", "is corrupt or truncated");
+    let corrupt = || ApiError::invalid("backup", "is corrupt or truncated");
     let decryptor = Decryptor::new_buffered(file).map_err(|_| corrupt())?;
     let (opened, hint) = if decryptor.is_scrypt() {
         let mut identity = scrypt::Identity::new(secret.to_string().into());
@@ -90,7 +90,7 @@ fn decrypt_with(file: &[u8], secret: &str) -> Result<Vec<u8>, ApiError> {
     };
     let mut reader = opened.map_err(|error| match error {
         DecryptError::DecryptionFailed | DecryptError::NoMatchingKeys => {
-            ApiError::new(ErrorCode::Denied, "backup", "the key does not decrypt it").hint(hint)
+            ApiError::denied("backup", "the key does not decrypt it").hint(hint)
         }
         _ => corrupt(),
     })?;

@@ -7,7 +7,7 @@
 use std::io::{self, BufWriter};
 
 use gantry_model::version::{ClusterVersion, VersionRange};
-use gantry_model::{ApiError, ErrorCode, ServerId, Timestamp};
+use gantry_model::{ApiError, ServerId, Timestamp};
 use gantry_state::State;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -52,7 +52,7 @@ impl Backup {
     /// # Errors
     /// Fails if the file is not an intact backup, or its cluster version is not among `versions`.
     pub fn decode(object: &str, file: &[u8], versions: VersionRange) -> Result<Self, ApiError> {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, object, reason);
+        let invalid = |reason: &str| ApiError::invalid(object, reason);
         if !file.starts_with(MAGIC) {
             return Err(invalid("is not a backup of a cluster").hint("create one with `gantry cluster backup FILE`"));
         }

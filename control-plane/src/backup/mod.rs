@@ -8,7 +8,7 @@ mod file;
 mod schedule;
 
 use gantry_leader::admission::{Decision, unchanged};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_rpc::task::spawn_blocking;
 use gantry_state::{Key, Op, State, Transaction};
 use tokio::sync::Semaphore;
@@ -92,5 +92,5 @@ pub(crate) async fn record(context: &Context, taken_at: Timestamp) -> Result<(),
 }
 
 fn internal(error: impl std::fmt::Display) -> ApiError {
-    ApiError::new(ErrorCode::Internal, "backup", error.to_string())
+    ApiError::internal("backup", error.to_string())
 }

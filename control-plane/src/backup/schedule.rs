@@ -12,7 +12,7 @@ use gantry_env::{WriteOptions, write_atomic};
 use gantry_leader::admission::Decision;
 use gantry_leader::record_once;
 use gantry_model::event::EventKind;
-use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectKind, ObjectRef, ServerId, Timestamp};
+use gantry_model::{ApiError, DurationMs, ObjectKind, ObjectRef, ServerId, Timestamp};
 use gantry_rpc::task::spawn_blocking;
 use gantry_state::{NewEvent, State, Transaction};
 use tokio_util::sync::CancellationToken;
@@ -72,7 +72,7 @@ async fn back_up(context: &Context, schedule: &BackupSchedule) -> Result<(), Api
     let stored = spawn_blocking(move || store(&own, server, taken_at, &taken.file));
     let path = stored.await.map_err(internal)?.map_err(|error| {
         let object = format!("backup directory {}", schedule.dir.display());
-        ApiError::new(ErrorCode::Internal, object, error.to_string()).hint("check its permissions and free space")
+        ApiError::internal(object, error.to_string()).hint("check its permissions and free space")
     })?;
     tracing::info!(path = %path.display(), "wrote a backup");
     record(context, taken_at).await

@@ -85,7 +85,7 @@ impl Context {
         let ops: Vec<Op> = records.iter().cloned().map(Box::new).map(Op::Audit).collect();
         match self.raft.propose(Transaction::new(self.env.now(), ops)).await?.outcome {
             Outcome::Committed { .. } => Ok(()),
-            Outcome::Rejected(rejection) => Err(ApiError::new(ErrorCode::Internal, "audit log", rejection.to_string())),
+            Outcome::Rejected(rejection) => Err(ApiError::internal("audit log", rejection.to_string())),
         }
     }
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use gantry_env::Env;
 use gantry_model::object::{ClusterConfig, ClusterRecord};
-use gantry_model::{ApiError, DurationMs, ErrorCode, ServerId};
+use gantry_model::{ApiError, DurationMs, ServerId};
 use gantry_raft::Replicated;
 use gantry_rpc::Channels;
 use gantry_state::State;
@@ -141,8 +141,8 @@ impl Context {
     /// # Errors
     /// Fails until the first server has written the record.
     pub fn cluster<'a>(&self, state: &'a State) -> Result<&'a ClusterRecord, ApiError> {
-        state.cluster().ok_or_else(|| {
-            ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialized").hint("try again in a moment")
-        })
+        state
+            .cluster()
+            .ok_or_else(|| ApiError::unavailable("cluster", "is being initialized").hint("try again in a moment"))
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::api::backups_server::Backups;
 use gantry_proto::api::{BackupPart, BackupSummary, ConfirmBackupRequest, CreateBackupRequest, Empty};
 use gantry_rpc::status::from_error;
@@ -53,7 +53,7 @@ impl Backups for BackupService {
 
     async fn confirm(&self, request: Request<ConfirmBackupRequest>) -> RpcResult<Empty> {
         let recorded = match request.get_ref().taken_at_ms {
-            0 => Err(ApiError::new(ErrorCode::Invalid, "backup", "taken_at_ms is required")),
+            0 => Err(ApiError::invalid("backup", "taken_at_ms is required")),
             taken_at => backup::record(&self.0, Timestamp(taken_at)).await,
         };
         respond(recorded.map(|()| Empty {}))

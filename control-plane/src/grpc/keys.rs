@@ -6,7 +6,7 @@ use futures::future::join_all;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Role, UnlockKey};
-use gantry_model::{ApiError, ErrorCode, ObjectKind, ObjectRef};
+use gantry_model::{ApiError, ObjectKind, ObjectRef};
 use gantry_proto::api::keys_client::KeysClient;
 use gantry_proto::api::keys_server::Keys;
 use gantry_proto::api::{
@@ -77,11 +77,7 @@ impl KeysService {
 
     async fn rotate(&self, request: &RotateDataKeysRequest) -> Result<Empty, ApiError> {
         if request.generation == 0 {
-            return Err(ApiError::new(
-                ErrorCode::Invalid,
-                "generation",
-                "must be the current one plus 1",
-            ));
+            return Err(ApiError::invalid("generation", "must be the current one plus 1"));
         }
         let unlock_key: Option<Option<UnlockKey>> = match request.unlock_key.as_deref() {
             None => None,
@@ -99,10 +95,8 @@ impl KeysService {
             let mut ops = Vec::new();
             if after != *before {
                 if request.generation - 1 != before.keys.data_key_generation {
-                    return Err(
-                        ApiError::new(ErrorCode::Conflict, object, "its keys were rotated by another request")
-                            .hint("see `gantry cluster encryption status`, and try again"),
-                    );
+                    return Err(ApiError::conflict(object, "its keys were rotated by another request")
+                        .hint("see `gantry cluster encryption status`, and try again"));
                 }
                 let message = match &unlock_key {
                     None => "rotating the data keys",

@@ -84,7 +84,7 @@ impl ManifestsService {
         check_size(&request)?;
         let call = Call::required()?;
         let Ok(turn) = timeout(WAIT_TIMEOUT, self.turns.acquire(&call.authenticated)).await else {
-            let error = ApiError::new(ErrorCode::Unavailable, "server", "is busy with other manifests");
+            let error = ApiError::unavailable("server", "is busy with other manifests");
             return Err(error.hint("try again"));
         };
         let trial_program = self.trial_program.clone();
@@ -154,12 +154,12 @@ async fn with_deadline<T>(requests: impl Future<Output = Result<T, ApiError>>) -
 }
 
 fn too_large(reason: String) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, "manifest", reason).hint("deploy it with `gantry apply`")
+    ApiError::invalid("manifest", reason).hint("deploy it with `gantry apply`")
 }
 
 fn panicked(error: JoinError) -> ApiError {
     tracing::error!(%error, "failed to process a manifest");
-    ApiError::new(ErrorCode::Internal, "manifest", "failed to process it").hint("see the server's log")
+    ApiError::internal("manifest", "failed to process it").hint("see the server's log")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::task::{Context as TaskContext, Poll};
 
 use gantry_leader::admission::policy::ExecOptions;
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_model::{ApiError, Name, ReplicaId};
 use gantry_proto::MethodType;
 use gantry_rpc::Remote;
 use gantry_rpc::status::{from_error, to_error};
@@ -82,7 +82,7 @@ impl EngineRelay {
         channel.oneshot(request).await.map_err(|error| {
             let cause = to_error(&Status::from_error(Box::new(error)), "").reason;
             let reason = format!("failed to reach its agent: {cause}");
-            from_error(&ApiError::new(ErrorCode::Unavailable, format!("node {name}"), reason))
+            from_error(&ApiError::unavailable(format!("node {name}"), reason))
         })
     }
 }
@@ -95,7 +95,7 @@ fn node_of_replica<'a>(
     call: &Call,
 ) -> Result<&'a Node, ApiError> {
     let replica = state.replica(*id).filter(|replica| replica.namespace == *namespace);
-    let missing = || ApiError::new(ErrorCode::NotFound, format!("replica {namespace}/{id}"), "not found");
+    let missing = || ApiError::not_found(format!("replica {namespace}/{id}"), "not found");
     let replica = replica.ok_or_else(missing)?;
     if method == "StatsContainers" {
         return exec::node_of(state, replica);
@@ -116,12 +116,8 @@ fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'
     match (ready.next(), ready.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => lookup::node(state, requested),
-        (Some(_), Some(_)) => {
-            Err(
-                ApiError::new(ErrorCode::Invalid, "node", "must be specified in a multi-node cluster")
-                    .hint("pass --node; run `gantry node ls` to list nodes"),
-            )
-        }
+        (Some(_), Some(_)) => Err(ApiError::invalid("node", "must be specified in a multi-node cluster")
+            .hint("pass --node; run `gantry node ls` to list nodes")),
     }
 }
 

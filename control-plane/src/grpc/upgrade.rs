@@ -6,8 +6,8 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_model::ApiError;
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::upgrade_client::UpgradeClient;
 use gantry_proto::api::upgrade_server::Upgrade;
 use gantry_proto::api::{Empty, StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
@@ -69,8 +69,7 @@ impl UpgradeService {
             Some(("server", id)) => {
                 let members = self.context.raft.members();
                 let server = members.servers.iter().find(|server| server.id.to_string() == id);
-                let server =
-                    server.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("server {id}"), "not found"))?;
+                let server = server.ok_or_else(|| ApiError::not_found(format!("server {id}"), "not found"))?;
                 if server.id == self.context.server {
                     return Ok(None);
                 }
@@ -83,7 +82,7 @@ impl UpgradeService {
             }
             Some(_) | None => {
                 let reason = format!("invalid member '{member}': expected server/ID or node/NAME");
-                return Err(ApiError::new(ErrorCode::Invalid, "upgrade", reason));
+                return Err(ApiError::invalid("upgrade", reason));
             }
         };
         Ok(Some(Peer {
@@ -114,7 +113,7 @@ impl UpgradeService {
         let from_server = std::mem::take(&mut options.from_server);
         if from_server && (peer.is_none() || self.upgrader.digest().await?.to_string() != options.digest) {
             let object = format!("binary {}", options.digest);
-            return Err(ApiError::new(ErrorCode::NotFound, object, "must be uploaded"));
+            return Err(ApiError::not_found(object, "must be uploaded"));
         }
         let Some(mut peer) = peer else {
             return self.upgrade_self(&options, input).await;
@@ -148,7 +147,7 @@ impl UpgradeService {
         check_servers(&self.context).await?;
         if self.keys.waits_for_unlock() {
             let object = format!("server {}", self.context.server);
-            return Err(ApiError::new(ErrorCode::Invalid, object, LOCKED).hint("add the key to that file"));
+            return Err(ApiError::invalid(object, LOCKED).hint("add the key to that file"));
         }
         self.upgrader.activate(&staged)?;
         Ok(Empty {})
@@ -177,10 +176,8 @@ async fn check_servers(context: &Context) -> Result<(), ApiError> {
         None => return Ok(()),
     };
     let object = format!("server {}", context.server);
-    Err(
-        ApiError::new(ErrorCode::Conflict, object, format!("cannot restart while {reason}"))
-            .hint("repair or remove the servers that `gantry cluster status` flags"),
-    )
+    Err(ApiError::conflict(object, format!("cannot restart while {reason}"))
+        .hint("repair or remove the servers that `gantry cluster status` flags"))
 }
 
 /// If either side fails, the stream ends early, and the member rejects the digest.

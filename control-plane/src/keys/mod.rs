@@ -10,11 +10,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use gantry_model::ApiError;
 use gantry_model::object::{ClusterRecord, KeyPolicy};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::ServerKeys;
-use gantry_rpc::Credentials;
-use gantry_rpc::task;
+use gantry_rpc::{Credentials, task};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -128,7 +127,7 @@ impl LocalKeys {
         let raft = &self.context.raft;
         let failed = |error: std::io::Error| {
             let object = format!("data directory {}", self.data_dir.display());
-            ApiError::new(ErrorCode::Internal, object, format!("failed to encrypt: {error}"))
+            ApiError::internal(object, format!("failed to encrypt: {error}"))
                 .hint("check the free space, which must hold a copy of the log and the snapshot")
         };
         if let Some(policy) = policy {

@@ -76,12 +76,12 @@ pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), ApiError> {
     let object = format!("data directory {}", data_dir.display());
     match exchange.await {
         Ok(response) if response == UNLOCKED => Ok(()),
-        Ok(response) if response == WRONG_KEY => Err(ApiError::new(ErrorCode::Denied, object, "wrong unlock key")
+        Ok(response) if response == WRONG_KEY => Err(ApiError::denied(object, "wrong unlock key")
             .hint("a server that was down while the key was changed needs the previous one")),
-        Ok(_) => Err(ApiError::new(ErrorCode::Internal, object, "the server stopped").hint("see its log")),
+        Ok(_) => Err(ApiError::internal(object, "the server stopped").hint("see its log")),
         Err(error) => {
             let reason = format!("no server waits for an unlock key: {error}");
-            Err(ApiError::new(ErrorCode::NotFound, object, reason)
+            Err(ApiError::not_found(object, reason)
                 .hint("start the server if it is not running, and run this as root with its --data-dir"))
         }
     }
@@ -91,7 +91,7 @@ async fn wait_for_key(data_dir: &Path) -> Result<Keyring, ApiError> {
     let path = data_dir.join(SOCKET);
     let failed = |error: io::Error| {
         let reason = format!("failed to wait for the unlock key: {error}");
-        ApiError::new(ErrorCode::Internal, path.display().to_string(), reason)
+        ApiError::internal(path.display().to_string(), reason)
             .hint("stop any other server of this directory, or use --unlock-key-file")
     };
     let (_dir, address) = socket_address(data_dir).map_err(failed)?;

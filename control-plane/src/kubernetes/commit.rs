@@ -81,7 +81,7 @@ impl Commit<'_> {
         let principal = &self.request.call.principal;
         let ports = context.server_ports();
         let mut decided = Decided::Stale;
-        let declined = ApiError::new(ErrorCode::Invalid, "", "");
+        let declined = ApiError::invalid("", "");
         let decide = |state: &State| {
             let mut write = Write::new(state, context.env.as_ref(), principal, &ports);
             decided = match self.is_current(state).then(|| step(&mut write)) {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use gantry_leader::tasks::certificate::{self, DueCertificate, OrderQueue};
+use gantry_model::ApiError;
 use gantry_model::object::NodeStatus;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Validity;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
@@ -220,10 +220,6 @@ impl AcmeOrder<'_> {
     }
 
     fn error(&self, reason: &str) -> ApiError {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            format!("certificate for {}", self.due.host),
-            reason,
-        )
+        ApiError::unavailable(format!("certificate for {}", self.due.host), reason)
     }
 }

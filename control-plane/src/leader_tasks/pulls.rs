@@ -211,7 +211,7 @@ fn find_in_cluster(state: &State, pull: &Pull, name: &str) -> Result<String, Api
             "is not in the cluster's registry, or not shared with namespace {}",
             pull.namespace
         );
-        ApiError::new(ErrorCode::NotFound, format!("image {name}"), reason).hint("push it first")
+        ApiError::not_found(format!("image {name}"), reason).hint("push it first")
     })
 }
 
@@ -222,7 +222,7 @@ async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &
         return Ok(digest);
     }
     let service = state.service(pull.service);
-    let service = service.ok_or_else(|| ApiError::new(ErrorCode::Conflict, "", "the service was deleted"))?;
+    let service = service.ok_or_else(|| ApiError::conflict("", "the service was deleted"))?;
     let node = pull.node(&state, service)?.clone();
     let resolver = Pull::resolver(&state, service)?.cloned();
     drop(state);
@@ -245,7 +245,7 @@ async fn obtain(context: &Context, pull: &Pull, turn: &Mutex<()>, resolutions: &
 
 /// An error of the node, unlike one of the registry, does not concern the image, so the next attempt may succeed.
 fn node_failure(node: &Node, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Unavailable, "", format!("node {}: {reason}", node.name))
+    ApiError::unavailable("", format!("node {}: {reason}", node.name))
 }
 
 fn check_digest(node: &Node, reported: &str, expected: Digest) -> Result<(), ApiError> {

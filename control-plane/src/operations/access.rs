@@ -9,7 +9,7 @@ use gantry_leader::admission::{Decision, resources};
 use gantry_model::audit::AuditRecord;
 use gantry_model::object::Role;
 use gantry_model::resource::{API_GROUP, AccessTokenSpec, Kind};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_pki::{AccessSecret, CertificateAuthority, Token};
 use gantry_proto::{Convert, api};
 use gantry_state::State;
@@ -79,7 +79,7 @@ pub async fn issue_token(
                 (token.to_string(), token.id, expires_at, transaction)
             }
             api::TokenType::Unspecified => {
-                return Err(ApiError::new(ErrorCode::Invalid, "token_type", "is missing or unknown"));
+                return Err(ApiError::invalid("token_type", "is missing or unknown"));
             }
         };
         let response = api::CreateTokenResponse {
@@ -157,7 +157,7 @@ fn token_ttl(requested_ms: u64, limit: DurationMs) -> Result<DurationMs, ApiErro
         0 => Ok(TOKEN_TTL_DEFAULT.min(limit)),
         _ if requested_ms <= limit.0 => Ok(DurationMs(requested_ms)),
         _ => {
-            let error = ApiError::new(ErrorCode::Invalid, "ttl", format!("must not exceed {limit}"));
+            let error = ApiError::invalid("ttl", format!("must not exceed {limit}"));
             Err(error.hint("an admin can raise the limit with `gantry cluster update --max-token-ttl`"))
         }
     }
@@ -167,7 +167,7 @@ fn token_ttl(requested_ms: u64, limit: DurationMs) -> Result<DurationMs, ApiErro
 fn attributes(request: &api::ReviewAccessRequest) -> Result<Attributes, ApiError> {
     if request.verb.is_empty() || request.resource.is_empty() {
         let reason = "requires a verb and a resource";
-        return Err(ApiError::new(ErrorCode::Invalid, "access review", reason));
+        return Err(ApiError::invalid("access review", reason));
     }
     let requested = Scope::of(&request.namespace);
     let mut attributes = Attributes::new(&request.verb, &request.resource, requested).named(&request.name);
@@ -193,7 +193,7 @@ fn attributes(request: &api::ReviewAccessRequest) -> Result<Attributes, ApiError
 fn matcher(search: &str) -> Result<impl Fn(&[&str]) -> bool + use<>, ApiError> {
     if search.len() > SEARCH_BYTES_MAX {
         let reason = format!("must not exceed {SEARCH_BYTES_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::Invalid, "search", reason));
+        return Err(ApiError::invalid("search", reason));
     }
     let words: Vec<String> = search.split_whitespace().map(str::to_ascii_lowercase).collect();
     Ok(move |fields: &[&str]| {
@@ -208,7 +208,7 @@ fn select_records(
     request: &api::ListAuditRecordsRequest,
 ) -> Result<api::ListAuditRecordsResponse, ApiError> {
     let outcome = api::AuditOutcome::try_from(request.outcome)
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, "outcome", error.to_string()))?;
+        .map_err(|error| ApiError::invalid("outcome", error.to_string()))?;
     let previous: Option<u64> = match request.page_token.as_str() {
         "" => None,
         token => Some(token.parse().map_err(|_| invalid_page_token())?),

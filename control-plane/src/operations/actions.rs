@@ -1,7 +1,7 @@
 //! Converts rollout and cron job actions from their protobuf representation.
 
 use gantry_leader::admission::{CronAction, RolloutAction};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::{control_cron_job_request, control_rollout_request};
 
 /// # Errors
@@ -31,6 +31,5 @@ pub fn cron_action(action: control_cron_job_request::Action) -> Result<CronActio
 }
 
 fn unknown(object: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, object, "missing or unknown action")
-        .hint("use the same version of gantry as the servers")
+    ApiError::invalid(object, "missing or unknown action").hint("use the same version of gantry as the servers")
 }

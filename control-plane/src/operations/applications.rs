@@ -117,7 +117,7 @@ fn estimate_cost(context: &Context, application: &Application, bytes: usize, pru
 
 /// Decodes an application and resolves its images.
 pub fn decode(context: &Context, message: Option<api::Application>) -> Result<Application, ApiError> {
-    let missing = || ApiError::new(ErrorCode::Invalid, "application", "is missing from the request");
+    let missing = || ApiError::invalid("application", "is missing from the request");
     let mut application = Application::from_proto(message.ok_or_else(missing)?)?;
     for spec in application.services.values_mut() {
         resolve_images(context, spec);

@@ -8,7 +8,7 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, Role};
 use gantry_model::resource::{Kind, Spec};
-use gantry_model::{ApiError, ErrorCode, ObjectKind, ObjectRef, Timestamp};
+use gantry_model::{ApiError, ObjectKind, ObjectRef, Timestamp};
 use gantry_pki::{CaDigest, CertificateAuthority};
 use gantry_proto::Convert;
 use gantry_proto::api::rotate_ca_request::Step;
@@ -41,7 +41,7 @@ pub async fn rotate(context: &Context, request: &RotateCaRequest) -> Result<CaSt
         let status = describe(context, state, &call.credential)?;
         let mut ops = Vec::new();
         let message = match request.step() {
-            Step::Unspecified => return Err(ApiError::new(ErrorCode::Invalid, "step", "is required")),
+            Step::Unspecified => return Err(ApiError::invalid("step", "is required")),
             Step::Start => start(context, &mut cluster)?,
             Step::SwitchMembers | Step::Retire if request.new_root == status.root => None,
             Step::SwitchMembers | Step::Retire if request.new_root != status.new_root => {
@@ -204,5 +204,5 @@ fn some_of(mut names: Vec<String>) -> String {
 }
 
 fn conflict(reason: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, "CA rotation", reason)
+    ApiError::conflict("CA rotation", reason)
 }

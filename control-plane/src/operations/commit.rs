@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use gantry_leader::admission::{Decision, policy};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
 use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
@@ -33,7 +33,7 @@ impl Context {
     /// quotas. The current [`Call`] must be allowed by the same view, and its audit record is committed with the decision.
     ///
     /// # Errors
-    /// Returns errors from `decide`, the policy or the write, and [`ErrorCode::Conflict`] if every attempt conflicts with another
+    /// Returns errors from `decide`, the policy or the write, and `ErrorCode::Conflict` if every attempt conflicts with another
     /// write.
     pub async fn commit<F>(&self, mut decide: F) -> Result<Committed, ApiError>
     where
@@ -174,19 +174,12 @@ impl Context {
             match self.raft.propose(decision.transaction.clone()).await?.outcome {
                 Outcome::Committed { revision } => return Ok(Committed { decision, revision }),
                 Outcome::Rejected(rejection @ PreconditionFailure::Failed) => {
-                    return Err(
-                        ApiError::new(ErrorCode::Internal, "", rejection.to_string()).hint("see the server log")
-                    );
+                    return Err(ApiError::internal("", rejection.to_string()).hint("see the server log"));
                 }
                 Outcome::Rejected(rejection) => last = rejection.to_string(),
             }
         }
-        Err(ApiError::new(
-            ErrorCode::Conflict,
-            "",
-            format!("{last} ({ATTEMPTS_MAX} consecutive attempts)"),
-        )
-        .hint("try again"))
+        Err(ApiError::conflict("", format!("{last} ({ATTEMPTS_MAX} consecutive attempts)")).hint("try again"))
     }
 
     /// Fast path on the leader that skips the read-index round, because the write itself confirms the view. Returns

@@ -11,7 +11,7 @@ use gantry_leader::admission::{Decision, policy, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::{ApiError, ErrorCode, Name, ObjectKind, ObjectRef};
+use gantry_model::{ApiError, Name, ObjectKind, ObjectRef};
 use gantry_state::{Key, NewEvent, Object, Op, Precondition, State};
 
 /// The users and groups whom a write makes root on every node.
@@ -39,7 +39,7 @@ struct Change<'a> {
 /// one of another sort.
 ///
 /// # Errors
-/// [`ErrorCode::Denied`], naming the editors, if a namespace that no user has made privileged would have any.
+/// `ErrorCode::Denied`, naming the editors, if a namespace that no user has made privileged would have any.
 pub(super) fn check(state: &State, decision: &mut Decision) -> Result<(), ApiError> {
     let written = written_resources(&decision.transaction.ops);
     let is_raised = |resource: &&Resource| {
@@ -203,7 +203,7 @@ fn check_accepted(additions: &[NewEditors], alternative: &str) -> Result<(), Api
     let causes = policy::list(&causes);
     let editors = policy::list(&Vec::from_iter(editors));
     let reason = format!("the host access of {causes} would make these editors root on every node: {editors}");
-    Err(ApiError::new(ErrorCode::Denied, object, reason).hint(format!(
+    Err(ApiError::denied(object, reason).hint(format!(
         "{alternative}; only if they may be root, run `gantry namespace update {name} --pod-security privileged`"
     )))
 }

@@ -4,8 +4,8 @@
 
 use futures::stream::{self, Stream, StreamExt};
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
+use gantry_model::ApiError;
 use gantry_model::object::{Node, NodeStatus, Replica};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{
     ExecInput, ExecOutput, ExecStart, PortForwardInput, PortForwardOutput, exec_input, port_forward_input,
 };
@@ -26,16 +26,11 @@ pub fn agent_error(status: &Status) -> ApiError {
 /// Returns the node of a replica, unless it is down.
 pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Node, ApiError> {
     let node = replica.node.and_then(|id| state.node(id)).ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            replica.object(),
-            "has not been placed on a node",
-        )
-        .hint(format!("run `gantry explain {}` for details", replica.id))
+        ApiError::unavailable(replica.object(), "has not been placed on a node")
+            .hint(format!("run `gantry explain {}` for details", replica.id))
     })?;
     if node.status == NodeStatus::Down {
-        return Err(ApiError::new(
-            ErrorCode::Unavailable,
+        return Err(ApiError::unavailable(
             replica.object(),
             format!("its node {} is down", node.name),
         ));
@@ -50,11 +45,7 @@ pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Nod
 pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<ResponseStream<ExecOutput>, ApiError> {
     let first = first_message(&mut input).await?;
     let Some(exec_input::Input::Start(start)) = first.and_then(|message| message.input) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "exec",
-            "the first message must start a command",
-        ));
+        return Err(ApiError::invalid("exec", "the first message must start a command"));
     };
     let state = context.raft.linearizable().await?;
     let options = ExecOptions {
@@ -87,8 +78,8 @@ fn entered_replica<'a>(
     options: ExecOptions,
 ) -> Result<(&'a Replica, &'a Node), ApiError> {
     let replicas = lookup::replicas(state, namespace, name)?;
-    let replica = lookup::current(&replicas)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("replica {name}"), "not found"))?;
+    let replica =
+        lookup::current(&replicas).ok_or_else(|| ApiError::not_found(format!("replica {name}"), "not found"))?;
     let call = Call::required()?;
     call.check_audited(&replica.namespace, replica.object())?;
     Ok((replica, enter(state, replica, options, &call)?))
@@ -105,7 +96,7 @@ pub async fn port_forward(
     let first = first_message(&mut input).await?;
     let Some(port_forward_input::Input::Start(mut start)) = first.and_then(|message| message.input) else {
         let reason = "the first message must be a start message";
-        return Err(ApiError::new(ErrorCode::Invalid, "port forward", reason));
+        return Err(ApiError::invalid("port forward", reason));
     };
     let state = context.raft.linearizable().await?;
     let (replica, node) = entered_replica(&state, &start.namespace, &start.replica, ExecOptions::default())?;

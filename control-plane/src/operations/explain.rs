@@ -69,7 +69,7 @@ fn explain_in(context: &Context, state: &State, request: &ExplainRequest) -> Res
         },
     };
     let explanation = gantry_reconcile::explain(state, target)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, request.object.clone(), "no longer exists"))?;
+        .ok_or_else(|| ApiError::not_found(request.object.clone(), "no longer exists"))?;
     let mut reasons = explanation.reasons;
     if let Target::Service(id) = target
         && let Some(service) = state.service(id)

@@ -6,7 +6,7 @@ use futures::stream::{self, StreamExt};
 use gantry_leader::catalog::digest_of;
 use gantry_leader::image_access::default_builder;
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
+use gantry_model::{ApiError, Digest, ImageReference};
 use gantry_proto::api::import_image_start::Format;
 use gantry_proto::api::{
     Chunk, ExportImageRequest, ImportImageChunk, ImportImageReply, SetTagsRequest, import_image_chunk,
@@ -33,11 +33,7 @@ pub async fn import_image(
 ) -> Result<ImportImageReply, ApiError> {
     let first = first_message(&mut input).await?;
     let Some(import_image_chunk::Chunk::Start(start)) = first.and_then(|message| message.chunk) else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "image",
-            "the first message must be a start message",
-        ));
+        return Err(ApiError::invalid("image", "the first message must be a start message"));
     };
     let state = context.raft.linearizable().await?;
     let node = select_storage_node(&state, &start.node, caller)?.clone();
@@ -78,11 +74,7 @@ pub fn select_storage_node<'a>(
         let node = lookup::node(state, requested)?;
         return match node.status {
             NodeStatus::Ready => Ok(node),
-            NodeStatus::Down => Err(ApiError::new(
-                ErrorCode::Unavailable,
-                format!("node {}", node.name),
-                "is down",
-            )),
+            NodeStatus::Down => Err(ApiError::unavailable(format!("node {}", node.name), "is down")),
         };
     }
     let is_local = |node: &&Node| {
@@ -91,12 +83,8 @@ pub fn select_storage_node<'a>(
     };
     let local = state.nodes().find(is_local);
     local.or_else(|| default_builder(state)).ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            "image",
-            "no ready node is available to store it",
-        )
-        .hint("start an agent with `gantry agent --join`")
+        ApiError::unavailable("image", "no ready node is available to store it")
+            .hint("start an agent with `gantry agent --join`")
     })
 }
 
@@ -126,7 +114,7 @@ pub async fn export_image(
     }
     let node = most_trusted(holders).ok_or_else(|| {
         let object = format!("images {}", request.images.join(", "));
-        ApiError::new(ErrorCode::Unavailable, object, "no ready node has all of them").hint("save them separately")
+        ApiError::unavailable(object, "no ready node has all of them").hint("save them separately")
     })?;
     let response = agent(context, node)
         .export_image(request)

@@ -144,11 +144,7 @@ async fn removed(
     request: &LogsRequest,
 ) -> Result<ResponseStream<LogRecord>, ApiError> {
     if request.sources_max > 0 {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "sources_max",
-            "cannot be combined with `removed`",
-        ));
+        return Err(ApiError::invalid("sources_max", "cannot be combined with `removed`"));
     }
     let (namespace, name) = qualify(&request.namespace, &request.replica);
     let request = LogsRequest {
@@ -238,8 +234,7 @@ fn merge(opened: Vec<Opened>) -> Result<ResponseStream<LogRecord>, ApiError> {
         Some(error) if warnings.len() > 1 && error.code != ErrorCode::Exhausted => {
             let nodes: Vec<String> = warnings.into_keys().collect();
             let object = format!("nodes {}", nodes.join(", "));
-            Err(ApiError::new(
-                ErrorCode::Unavailable,
+            Err(ApiError::unavailable(
                 object,
                 "are unreachable, and no other node has the logs",
             ))
@@ -358,11 +353,7 @@ async fn open_on(connections: &Connections, node: &Node, request: LogsRequest) -
         Box::new(OpenFailure { node, error })
     };
     if node.status == NodeStatus::Down {
-        return Err(failure(ApiError::new(
-            ErrorCode::Unavailable,
-            object,
-            "the node is down",
-        )));
+        return Err(failure(ApiError::unavailable(object, "the node is down")));
     }
     let (mut client, memory) = connections.client(node).map_err(failure)?;
     let response = match tokio::time::timeout(OPEN_TIMEOUT, client.logs(request)).await {
@@ -450,7 +441,7 @@ impl LogFollower {
                     true
                 }
                 None => {
-                    let error = ApiError::new(ErrorCode::Unavailable, "logs", "server is shutting down");
+                    let error = ApiError::unavailable("logs", "server is shutting down");
                     let _ = records.send(Err(from_error(&error))).await;
                     return;
                 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use gantry_model::object::{NodeStatus, Role};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode, ServerId};
+use gantry_model::{ApiError, ServerId};
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
 use gantry_proto::api::cluster_client::ClusterClient;
@@ -163,8 +163,7 @@ pub async fn change(context: &Context, request: &ChangeServerRequest) -> Result<
     raft.linearizable().await?;
     match request.action() {
         Action::Unspecified => {
-            return Err(ApiError::new(
-                ErrorCode::Invalid,
+            return Err(ApiError::invalid(
                 format!("server {}", request.server),
                 "no action specified",
             ));
@@ -216,7 +215,7 @@ async fn add(context: &Context, request: &ChangeServerRequest) -> Result<(), Api
     versions.check_cluster(context.cluster(&state)?.config.version)?;
     if let Some(hold) = state.recovery_hold() {
         let reason = format!("accepts no server until its recovery is complete: {}", hold.reason);
-        return Err(ApiError::new(ErrorCode::Conflict, "cluster", reason));
+        return Err(ApiError::conflict("cluster", reason));
     }
     let predecessor = predecessor(context, id, &request.address).await?;
     context.raft.add_server(id, request.address.clone()).await?;
@@ -246,7 +245,7 @@ async fn predecessor(context: &Context, id: ServerId, address: &str) -> Result<O
             member.id
         );
         let hint = format!("correct --advertise, or run `gantry cluster remove {}`", member.id);
-        ApiError::new(ErrorCode::Conflict, format!("address {address}"), reason).hint(hint)
+        ApiError::conflict(format!("address {address}"), reason).hint(hint)
     })?;
     Ok(Some(member.id))
 }
@@ -266,16 +265,10 @@ fn find(context: &Context, name: &str) -> Result<ServerId, ApiError> {
         .collect();
     match found.as_slice() {
         [only] => Ok(*only),
-        [] => Err(ApiError::new(
-            ErrorCode::NotFound,
-            format!("server {name}"),
-            "is not a member of the cluster",
-        )
-        .hint("run `gantry cluster status` to list members")),
-        _ => Err(ApiError::new(
-            ErrorCode::Invalid,
-            format!("server {name}"),
-            "matches multiple servers",
-        )),
+        [] => Err(
+            ApiError::not_found(format!("server {name}"), "is not a member of the cluster")
+                .hint("run `gantry cluster status` to list members"),
+        ),
+        _ => Err(ApiError::invalid(format!("server {name}"), "matches multiple servers")),
     }
 }

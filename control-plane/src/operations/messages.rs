@@ -1,7 +1,7 @@
 //! The parts that many requests and replies share: pages, and the changes of a decision.
 
 use gantry_leader::admission::{Action, Change};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api;
 use gantry_proto::api::change::Action as WireAction;
 
@@ -18,11 +18,7 @@ pub fn page_size(requested: u32) -> usize {
 
 /// Returns the error for a page token that no response contained.
 pub fn invalid_page_token() -> ApiError {
-    ApiError::new(
-        ErrorCode::Invalid,
-        "page_token",
-        "expected next_page_token of the previous page",
-    )
+    ApiError::invalid("page_token", "expected next_page_token of the previous page")
 }
 
 /// Converts the changes of a decision.

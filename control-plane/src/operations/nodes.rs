@@ -4,7 +4,7 @@ use gantry_leader::admission::{Decision, unchanged};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Availability, Node, NodeStatus, Role, VolumeRecord, check_label};
 use gantry_model::volume_copy::CopyKind;
-use gantry_model::{ApiError, ErrorCode, ObjectRef};
+use gantry_model::{ApiError, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::{RemoveNodeRequest, UpdateNodeRequest};
 use gantry_reconcile::copies::Located;
@@ -40,8 +40,7 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
         node.keeps_volumes = request.keep_volumes;
     }
     if request.keep_volumes && (request.availability.is_none() || node.availability != Availability::Drain) {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
+        return Err(ApiError::invalid(
             object,
             "keep_volumes requires the availability drain",
         ));
@@ -55,18 +54,14 @@ fn edit(node: &mut Node, request: &UpdateNodeRequest) -> Result<(), ApiError> {
     for label in &request.labels {
         match label.split_once('=') {
             Some((key, value)) if !key.is_empty() => {
-                check_label(key, value).map_err(|reason| ApiError::new(ErrorCode::Invalid, object.clone(), reason))?;
+                check_label(key, value).map_err(|reason| ApiError::invalid(object.clone(), reason))?;
                 node.labels.insert(key.to_string(), value.to_string());
             }
             None if !label.is_empty() => {
                 node.labels.remove(label);
             }
             _ => {
-                return Err(ApiError::new(
-                    ErrorCode::Invalid,
-                    object,
-                    format!("label '{label}' has no key"),
-                ));
+                return Err(ApiError::invalid(object, format!("label '{label}' has no key")));
             }
         }
     }
@@ -91,10 +86,8 @@ fn decide_removal(context: &Context, state: &State, request: &RemoveNodeRequest)
     Call::set_target(&format!("{} (agent {})", node.id, node.name));
     let object = format!("node {}", node.name);
     if node.status == NodeStatus::Ready && !request.force {
-        return Err(
-            ApiError::new(ErrorCode::Conflict, object, "is ready: its agent is still running")
-                .hint("drain it and stop its agent first, or use --force"),
-        );
+        return Err(ApiError::conflict(object, "is ready: its agent is still running")
+            .hint("drain it and stop its agent first, or use --force"));
     }
     let abandoned = abandoned_volumes(state, node, request)?;
     let mut ops: Vec<Op> = state
@@ -170,7 +163,7 @@ fn abandoned_volumes(state: &State, node: &Node, request: &RemoveNodeRequest) ->
     let hint = "move its volumes with `gantry node drain`, or add --abandon-volumes: the replicas then start elsewhere without their data, except those that mount a project directory";
     let hint =
         recovery_hint(state, node).map_or_else(|| hint.to_string(), |first| format!("{first}; otherwise {hint}"));
-    Err(ApiError::new(ErrorCode::Conflict, object, format!("removing it would abandon {list}")).hint(hint))
+    Err(ApiError::conflict(object, format!("removing it would abandon {list}")).hint(hint))
 }
 
 /// Names the commands that can recover the volumes of a lost node.

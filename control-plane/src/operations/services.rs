@@ -2,9 +2,9 @@
 
 use gantry_env::Env;
 use gantry_leader::admission::{self, Decision, ServiceEdit};
+use gantry_model::ApiError;
 use gantry_model::object::Service;
 use gantry_model::spec::UpdateConfig;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, ControlCronJobRequest, ControlRolloutRequest, ServiceReply};
 use gantry_state::State;
@@ -93,7 +93,7 @@ where
         let service = lookup::service(state, namespace, name)?;
         Call::required()?.check_audited(&service.namespace, service.object())?;
         if service.deleting {
-            return Err(ApiError::new(ErrorCode::Conflict, service.object(), "is being deleted"));
+            return Err(ApiError::conflict(service.object(), "is being deleted"));
         }
         decide(state, context.env.as_ref(), service)
     });
@@ -116,7 +116,7 @@ fn decode_edit(request: &api::UpdateServiceRequest) -> Result<ServiceEdit, ApiEr
     let constraints = |texts: &[String]| {
         let parse = |text: &String| {
             text.parse()
-                .map_err(|error| ApiError::new(ErrorCode::Invalid, format!("constraint {text}"), format!("{error}")))
+                .map_err(|error| ApiError::invalid(format!("constraint {text}"), format!("{error}")))
         };
         texts.iter().map(parse).collect::<Result<Vec<_>, ApiError>>()
     };

@@ -11,7 +11,7 @@ use gantry_model::object::{ClusterConfig, ClusterRecord};
 use gantry_model::pools::POOLS_MAX;
 use gantry_model::system_ports::host_of;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectKind, ObjectRef};
+use gantry_model::{ApiError, DurationMs, ObjectKind, ObjectRef};
 use gantry_proto::Convert;
 use gantry_proto::api::UpdateClusterRequest;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
@@ -145,7 +145,7 @@ fn set<T: Convert<i32>>(setting: &mut T, field: &str, requested: Option<i32>) ->
 }
 
 fn invalid(reason: impl Display) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, "cluster settings", reason.to_string())
+    ApiError::invalid("cluster settings", reason.to_string())
 }
 
 fn differences(before: &ClusterConfig, after: &ClusterConfig) -> impl Iterator<Item = String> + use<> {

@@ -13,7 +13,7 @@ use gantry_leader::image_access;
 use gantry_model::limits::{IDENTIFIER_BYTES_MAX, truncate};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::resource::image_namespace;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name};
+use gantry_model::{ApiError, Digest, ImageReference, Name};
 use gantry_proto::api::{Empty, NamedImage, SetTagsRequest};
 use gantry_state::{State, Transaction};
 
@@ -50,7 +50,7 @@ pub(crate) async fn set(context: &Context, request: &SetTagsRequest, actor: &str
             }
             if state.image(digest).is_none() {
                 let reason = format!("no node has reported {}", truncate(digest, IDENTIFIER_BYTES_MAX));
-                return Err(ApiError::new(ErrorCode::NotFound, object, reason)
+                return Err(ApiError::not_found(object, reason)
                     .hint("check that the node is connected to this cluster, and its events for a quarantined image"));
             }
             set_removal_mark(state, digest, None, &mut transaction);
@@ -68,7 +68,7 @@ fn object(reference: &str) -> String {
 fn normalize(reference: &str) -> Result<String, ApiError> {
     match reference.parse::<ImageReference>() {
         Ok(parsed) => Ok(parsed.to_string()),
-        Err(error) => Err(ApiError::new(ErrorCode::Invalid, object(reference), error.to_string())),
+        Err(error) => Err(ApiError::invalid(object(reference), error.to_string())),
     }
 }
 
@@ -134,10 +134,8 @@ fn check_capacity(state: &State, tags: &[NamedImage]) -> Result<(), ApiError> {
             .filter(|tag| image_namespace(&tag.reference) == Some(namespace.as_str()));
         if stored.count() + count > NAMESPACE_TAGS_MAX {
             let reason = format!("would have more than {NAMESPACE_TAGS_MAX} image tags");
-            return Err(
-                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-                    .hint("reuse a tag, or remove unused ones with `gantry image rm`"),
-            );
+            return Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
+                .hint("reuse a tag, or remove unused ones with `gantry image rm`"));
         }
     }
     Ok(())
@@ -161,15 +159,14 @@ async fn require_node_name(context: &Context, state: &State, reference: &str, di
             "{} was not built under this name, and is not shared with the namespace",
             truncate(digest, IDENTIFIER_BYTES_MAX)
         );
-        ApiError::new(ErrorCode::Denied, object(reference), reason).hint("ask an administrator to tag the image")
+        ApiError::denied(object(reference), reason).hint("ask an administrator to tag the image")
     }))
 }
 
 async fn has_name(context: &Context, node: &Node, reference: &str, digest: &str) -> Result<bool, ApiError> {
     let mut client = engine(context, node);
     let Ok(reply) = tokio::time::timeout(LIST_TIMEOUT, client.list_images(Empty {})).await else {
-        return Err(ApiError::new(
-            ErrorCode::Unavailable,
+        return Err(ApiError::unavailable(
             format!("node {}", node.name),
             "timed out listing its images",
         ));

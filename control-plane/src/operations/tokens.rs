@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::limits::IDENTIFIER_BYTES_MAX;
 use gantry_model::object::{RegistryAction, RegistryToken, RepositoryPattern, Role, TokenRecord};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_pki::{CertificateAuthority, RegistrySecret, Token};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateRegistryTokenRequest, CreateTokenReply, RevokeTokensRequest};
@@ -21,7 +21,7 @@ use crate::current_call::Call;
 pub async fn create(context: &Context, request: &CreateJoinTokenRequest) -> Result<CreateTokenReply, ApiError> {
     let role = Role::from_proto(request.role).map_err(|error| error.within("role"))?;
     if role == Role::User {
-        return Err(ApiError::new(ErrorCode::Invalid, "role user", "requires a named user")
+        return Err(ApiError::invalid("role user", "requires a named user")
             .hint("create a user and its token with `gantry user add NAME --role ROLE`"));
     }
     let ttl = if request.ttl_ms == 0 {
@@ -50,7 +50,7 @@ pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<
     let role = request.role.map(Role::from_proto).transpose();
     let role = role.map_err(|error| error.within("role"))?;
     if role.is_none() && request.id.is_empty() {
-        return Err(ApiError::new(ErrorCode::Invalid, "token", "requires an ID or a role"));
+        return Err(ApiError::invalid("token", "requires an ID or a role"));
     }
     Call::set_target(match role {
         Some(role) if request.id.is_empty() => role.as_str(),
@@ -67,7 +67,7 @@ pub async fn revoke(context: &Context, request: &RevokeTokensRequest) -> Result<
             .collect()
     };
     let object = format!("token {}{}", role.map_or("", Role::as_str), request.id);
-    delete(context, select, ApiError::new(ErrorCode::NotFound, object, "not found")).await
+    delete(context, select, ApiError::not_found(object, "not found")).await
 }
 
 /// Creates a registry token. The secret is returned only in this response.
@@ -80,10 +80,10 @@ pub async fn create_for_registry(
 ) -> Result<CreateTokenReply, ApiError> {
     if request.name.len().max(request.repositories.len()) > IDENTIFIER_BYTES_MAX {
         let reason = format!("name and repository pattern must not exceed {IDENTIFIER_BYTES_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::Invalid, "registry token", reason));
+        return Err(ApiError::invalid("registry token", reason));
     }
     let object = || format!("registry token {}", request.name);
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, object(), reason);
+    let invalid = |reason: String| ApiError::invalid(object(), reason);
     let actions = BTreeSet::<RegistryAction>::from_proto(request.actions.clone());
     let actions = actions.map_err(|error| error.within("actions"))?;
     if actions.is_empty() || request.repositories.is_empty() {
@@ -126,7 +126,7 @@ pub async fn revoke_for_registry(context: &Context, id_or_name: &str) -> Result<
             .map(|token| Key::Registry(RegistryKey::Token(token.id)))
             .collect()
     };
-    let missing = ApiError::new(ErrorCode::NotFound, format!("registry token {id_or_name}"), "not found");
+    let missing = ApiError::not_found(format!("registry token {id_or_name}"), "not found");
     let missing = missing.hint("run `gantry registry token ls` to list tokens");
     delete(context, select, missing).await
 }

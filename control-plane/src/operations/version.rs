@@ -1,7 +1,7 @@
 //! Decides whether the cluster version can be raised.
 
+use gantry_model::ApiError;
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::ServerStatus;
 use gantry_state::State;
 
@@ -26,7 +26,7 @@ pub fn check_change(
     }
     if target < current {
         let reason = format!("cannot be lowered from {current} to {target}");
-        return Err(ApiError::new(ErrorCode::Invalid, "cluster version", reason));
+        return Err(ApiError::invalid("cluster version", reason));
     }
     let mut members: Vec<String> = obstacles(state, servers, target).collect();
     if members.is_empty() {
@@ -37,7 +37,7 @@ pub fn check_change(
         members.push(format!("and {more} more"));
     }
     let reason = format!("cannot be raised to {target}: {}", members.join("; "));
-    Err(ApiError::new(ErrorCode::Conflict, "cluster version", reason)
+    Err(ApiError::conflict("cluster version", reason)
         .hint("upgrade and start these members, or remove them from the cluster"))
 }
 

@@ -38,7 +38,7 @@ pub async fn back_up(
     volume_backups::policy(&state, record)?;
     let phase = state.move_of(&record.key).map(|volume_move| volume_move.phase);
     if phase.is_some_and(|phase| !phase.has_outcome() && phase != MovePhase::Copying) {
-        let error = ApiError::new(ErrorCode::Conflict, record.describe(), "is being moved or replaced");
+        let error = ApiError::conflict(record.describe(), "is being moved or replaced");
         return Err(error.hint("try again when `gantry volume ls` shows it as bound"));
     }
     let context = context.clone();
@@ -54,13 +54,7 @@ pub async fn back_up(
     let volume = key.clone();
     let backup = async move { volume_backups::back_up(&context, &key, options).await };
     let task = start_in_turn(turns, &volume, backup).await?;
-    let interrupted = |_| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            object,
-            "the server stopped waiting for the backup",
-        )
-    };
+    let interrupted = |_| ApiError::unavailable(object, "the server stopped waiting for the backup");
     let reply = task.await.map_err(interrupted)??;
     Ok(api::VolumeBackupReply {
         snapshot: reply.snapshot,
@@ -171,10 +165,10 @@ pub async fn restore(
     let id = MoveId(context.env.random_u64());
     let snapshots = volume_backups::prepare_restore(context, &node, id, volumes).await?;
     let oldest = snapshots.iter().map(|snapshot| Timestamp(snapshot.taken_at_ms)).min();
-    let oldest = oldest.ok_or_else(|| ApiError::new(ErrorCode::Internal, &object, "the node selected no snapshot"))?;
+    let oldest = oldest.ok_or_else(|| ApiError::internal(&object, "the node selected no snapshot"))?;
     let decide = |state: &State| {
         if !is_same(&plan, &admission::plan_restore(state, &restore)?) {
-            let error = ApiError::new(ErrorCode::Conflict, &object, "changed while its snapshot was looked up");
+            let error = ApiError::conflict(&object, "changed while its snapshot was looked up");
             return Err(error.hint("try again"));
         }
         admission::restore(state, context.env.now(), id, &restore, oldest).map(|(_, decision)| decision)

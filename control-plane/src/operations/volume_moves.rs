@@ -8,7 +8,7 @@ use gantry_leader::admission::volume_moves::{self, MoveRequest};
 use gantry_model::object::VolumeRecord;
 use gantry_model::spec::{LocalKind, MountKind};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId};
+use gantry_model::{ApiError, ByteSize, MoveId, NodeId};
 use gantry_proto::{Convert, api};
 use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{self, MoveGroup};
@@ -24,7 +24,7 @@ const CANDIDATES_MAX: usize = 10;
 /// Serves `Cluster.MoveVolume`.
 pub async fn start(context: &Context, request: &api::MoveVolumeRequest) -> Result<api::VolumeMoveReply, ApiError> {
     if request.rate_limit_bytes == Some(0) {
-        let error = ApiError::new(ErrorCode::Invalid, "rate limit", "must not be 0");
+        let error = ApiError::invalid("rate limit", "must not be 0");
         return Err(error.hint("omit it to copy without a limit"));
     }
     let fresh = MoveId(context.env.random_u64());
@@ -49,7 +49,7 @@ pub async fn cancel(
         let unfinished = state
             .move_of(&record.key)
             .filter(|volume_move| !volume_move.phase.has_outcome());
-        let idle = || ApiError::new(ErrorCode::Conflict, record.describe(), "is not moving");
+        let idle = || ApiError::conflict(record.describe(), "is not moving");
         let id = unfinished.ok_or_else(idle)?.id();
         Ok((id, volume_moves::cancel(state, context.env.now(), id)?))
     };
@@ -60,11 +60,7 @@ pub async fn cancel(
 pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Result<api::AdoptVolumeReply, ApiError> {
     let is_choice = !request.node.is_empty() || !request.copy.is_empty();
     if is_choice && request.empty {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "empty",
-            "cannot be combined with a node or a copy",
-        ));
+        return Err(ApiError::invalid("empty", "cannot be combined with a node or a copy"));
     }
     let id = MoveId(context.env.random_u64());
     let mut reply = api::AdoptVolumeReply::default();
@@ -91,7 +87,7 @@ pub async fn adopt(context: &Context, request: &api::AdoptVolumeRequest) -> Resu
         if reply.is_confirmed {
             if request.node.is_empty() || !request.copy.is_empty() {
                 let reason = "no replica has created it, so only the volume on a node can be chosen";
-                return Err(ApiError::new(ErrorCode::Invalid, record.describe(), reason)
+                return Err(ApiError::invalid(record.describe(), reason)
                     .hint("pass only --node; to start empty, delete the volume with `gantry volume rm`"));
             }
             return volume_adoption::confirm(state, now, record, lookup::node(state, &request.node)?);
@@ -158,7 +154,7 @@ fn find_unconfirmed(state: &State, namespace: &str, name: &str) -> Option<Volume
 pub async fn get(context: &Context, id: MoveId) -> Result<api::VolumeMoveReply, ApiError> {
     let state = context.raft.linearizable().await?;
     let missing = || {
-        ApiError::new(ErrorCode::NotFound, format!("volume move {id}"), "not found")
+        ApiError::not_found(format!("volume move {id}"), "not found")
             .hint("a move is kept for an hour after its end; see `gantry events`")
     };
     Ok(reply(&state, state.volume_move(id).ok_or_else(missing)?))
@@ -264,7 +260,7 @@ pub fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<
     match found[..] {
         [only] => Ok(only),
         [] => Err(
-            ApiError::new(ErrorCode::NotFound, object, "not found among the volumes of services")
+            ApiError::not_found(object, "not found among the volumes of services")
                 .hint("use a name that `gantry volume ls` shows with a status; that of a slot or a claim differs from the manifest"),
         ),
         _ => {
@@ -275,7 +271,7 @@ pub fn find_volume<'a>(state: &'a State, namespace: &str, name: &str) -> Result<
             };
             let candidates: Vec<String> = found.iter().take(CANDIDATES_MAX).map(describe).collect();
             let reason = format!("matches {} volumes: {}", found.len(), candidates.join(", "));
-            Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use one of these names"))
+            Err(ApiError::invalid(object, reason).hint("use one of these names"))
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::{ApiError, ErrorCode, ServerId};
+use gantry_model::{ApiError, ServerId};
 use gantry_proto::internal::recovery_server::Recovery;
 use gantry_proto::internal::{AnnounceRecoveryReply, AnnounceRecoveryRequest};
 use gantry_rpc::task::spawn_blocking;
@@ -47,7 +47,7 @@ impl Fence {
 
     fn error(&self) -> ApiError {
         let reason = "was revoked by a restore or by --force-new-cluster on another server";
-        ApiError::new(ErrorCode::Denied, format!("server {}", self.server), reason).hint(format!(
+        ApiError::denied(format!("server {}", self.server), reason).hint(format!(
             "move its data directory away and join the recovered cluster with a new token; to use its state instead, stop the \
              recovered cluster, delete {}, start this server, and restore a backup of it",
             self.marker.display()

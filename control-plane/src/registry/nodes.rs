@@ -1,7 +1,7 @@
 //! Node selection for the registry.
 
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::internal::Holder;
 use gantry_registry_server::{Code, RegistryError};
 use gantry_state::State;
@@ -31,11 +31,7 @@ pub(super) fn ready(state: &State, id: NodeId) -> Result<&Node, RegistryError> {
 
 /// Returns the error for a push to a cluster without ready nodes.
 pub(super) fn no_ready_node() -> RegistryError {
-    let error = ApiError::new(
-        ErrorCode::Unavailable,
-        "registry",
-        "no ready node is available for storage",
-    )
-    .hint("start an agent with `gantry agent --join`");
+    let error = ApiError::unavailable("registry", "no ready node is available for storage")
+        .hint("start an agent with `gantry agent --join`");
     RegistryError::from(error)
 }

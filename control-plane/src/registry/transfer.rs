@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use gantry_model::object::Node;
-use gantry_model::{ApiError, Digest, ErrorCode, NodeId};
+use gantry_model::{ApiError, Digest, NodeId};
 use gantry_proto::api::Chunk;
 use gantry_proto::internal::GetBlobRequest;
 use gantry_registry_server::{ByteStream, RegistryError};
@@ -99,11 +99,8 @@ impl Transfer {
 
     /// Opens a stream from the first holder that responds, starting at a random one to spread the load.
     async fn open(&mut self) -> Result<(Node, Streaming<Chunk>), ApiError> {
-        let mut last_error = ApiError::new(
-            ErrorCode::Unavailable,
-            format!("blob {}", self.digest),
-            "no node that holds it is available",
-        );
+        let mut last_error =
+            ApiError::unavailable(format!("blob {}", self.digest), "no node that holds it is available");
         loop {
             let state = self.context.raft.state();
             let mut candidates: Vec<Node> = holders(&state, self.digest).into_iter().cloned().collect();

@@ -103,7 +103,7 @@ impl Registry {
             tokio::select! {
                 biased;
                 () = aborted.notify.notified() => {
-                    return Err(ApiError::new(ErrorCode::Unavailable, "upload", aborted.reason()));
+                    return Err(ApiError::unavailable("upload", aborted.reason()));
                 }
                 reply = &mut call => {
                     return reply.map(tonic::Response::into_inner).map_err(|status| node_error(&status, node));

@@ -4,23 +4,23 @@ use std::net::SocketAddr;
 
 use gantry_leader::NodeInfo;
 use gantry_model::limits::IDENTIFIER_BYTES_MAX;
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::internal::Hello;
 
 /// Decodes the node information in a hello.
 pub(super) fn parse_node_info(id: NodeId, hello: Hello) -> Result<NodeInfo, ApiError> {
     if hello.name.len().max(hello.address.len()) > IDENTIFIER_BYTES_MAX {
         let reason = format!("name and address must not exceed {IDENTIFIER_BYTES_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason));
+        return Err(ApiError::invalid(format!("hello of node {id}"), reason));
     }
     if hello.address.parse::<SocketAddr>().is_err() {
         let reason = format!("invalid address '{}': expected IP:PORT", hello.address.escape_debug());
-        let error = ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), reason);
+        let error = ApiError::invalid(format!("hello of node {id}"), reason);
         return Err(error.hint("correct the agent's --advertise"));
     }
     let facts = hello
         .decode_facts()
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, format!("hello of node {id}"), error.to_string()))?;
+        .map_err(|error| ApiError::invalid(format!("hello of node {id}"), error.to_string()))?;
     facts
         .validate()
         .map_err(|violations| violations.into_error("node facts"))?;

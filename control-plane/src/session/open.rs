@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gantry_leader::NodeInfo;
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId};
+use gantry_model::{ApiError, DurationMs, NodeId};
 use gantry_proto::decode_frame;
 use gantry_proto::internal::{Hello, agent_message};
 use gantry_raft::Leader;
@@ -166,9 +166,5 @@ async fn read_hello(node: NodeId, incoming: &mut Incoming) -> Result<(Bytes, Hel
         return Ok((frame, hello));
     }
     let object = format!("session of node {node}");
-    Err(ApiError::new(
-        ErrorCode::Invalid,
-        object,
-        "must start with a hello message",
-    ))
+    Err(ApiError::invalid(object, "must start with a hello message"))
 }

@@ -9,7 +9,7 @@ use gantry_leader::{NodeInfo, admission, record_once};
 use gantry_model::event::EventKind;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::system_ports::host_of;
-use gantry_model::{ApiError, DurationMs, ErrorCode, ObjectRef};
+use gantry_model::{ApiError, DurationMs, ObjectRef};
 use gantry_rpc::status::Rejection;
 use gantry_state::{NewEvent, State, Transaction};
 use tonic::Status;
@@ -65,7 +65,7 @@ pub(super) async fn check_unique(
             }
             Decision::Wait => {
                 let reason = format!("waiting for the lease of the machine at {} to expire", known.address);
-                let error = ApiError::new(ErrorCode::Unavailable, format!("node {}", known.name), reason);
+                let error = ApiError::unavailable(format!("node {}", known.name), reason);
                 return Err(Rejection::Contested.status(&error));
             }
             Decision::InUse => String::new(),
@@ -91,7 +91,7 @@ async fn reject(context: &Context, known: &Node, source: IpAddr, detail: &str) -
         "to add this machine as a new node, get a new token from `gantry cluster token create agent` and start the agent with \
          `--join HOST:PORT --token-file FILE` and a name of its own{detail}"
     );
-    Rejection::Duplicate.status(&ApiError::new(ErrorCode::Conflict, object, reason).hint(hint))
+    Rejection::Duplicate.status(&ApiError::conflict(object, reason).hint(hint))
 }
 
 /// Records the event for a machine that would run pinned replicas on its own copy of their data. The agent retries.
@@ -108,7 +108,7 @@ async fn require_confirmation(context: &Context, known: &Node, request: &NodeInf
         host_of(&request.address)
     );
     record_duplicate(context, known, &format!("{reason}; {hint}")).await;
-    Rejection::Contested.status(&ApiError::new(ErrorCode::Conflict, object, reason).hint(hint))
+    Rejection::Contested.status(&ApiError::conflict(object, reason).hint(hint))
 }
 
 /// Records a `duplicate` event unless it repeats a recent one.
@@ -141,10 +141,8 @@ pub(super) async fn verify(context: &Context, declared: &NodeInfo, source: IpAdd
             "its address {} belongs to node {}, and it connects from {source}",
             declared.address, owner.name
         );
-        return Err(
-            ApiError::new(ErrorCode::Conflict, format!("node {}", declared.id), reason)
-                .hint("correct the agent's --advertise, or remove the other node with `gantry node rm`"),
-        );
+        return Err(ApiError::conflict(format!("node {}", declared.id), reason)
+            .hint("correct the agent's --advertise, or remove the other node with `gantry node rm`"));
     }
     if let Some(ip) = ip.filter(|ip| is_unproven_claim(state.node(declared.id), *ip, source))
         && is_server_address(context, ip, HostNames::Resolve).await
@@ -153,10 +151,8 @@ pub(super) async fn verify(context: &Context, declared: &NodeInfo, source: IpAdd
             "its address {} belongs to a server, and it connects from {source}",
             declared.address
         );
-        return Err(
-            ApiError::new(ErrorCode::Conflict, format!("node {}", declared.id), reason)
-                .hint("correct the agent's --advertise; on a server behind NAT, join through 127.0.0.1"),
-        );
+        return Err(ApiError::conflict(format!("node {}", declared.id), reason)
+            .hint("correct the agent's --advertise; on a server behind NAT, join through 127.0.0.1"));
     }
     // Host names are resolved only for nodes that declare a server, so that a failover does not cause a DNS query per node.
     let host_names = if declared.facts.runs_server {

@@ -6,7 +6,7 @@ use gantry_leader::{MetricSample, Report, record_once, report};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
-use gantry_model::{ApiError, ByteSize, ErrorCode, MilliCpu, NodeId, ObjectRef, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ByteSize, MilliCpu, NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
 use gantry_state::{NewEvent, Op, State};
 
@@ -37,7 +37,7 @@ pub fn statuses(state: &State, node: NodeId, statuses: &Statuses) -> Vec<Op> {
             Err(error) => {
                 tracing::warn!(%node, replica = %id, %error, "failed to decode replica status");
                 let object = format!("status of replica {id}");
-                rejected.push(ApiError::new(ErrorCode::Invalid, object, error.to_string()));
+                rejected.push(ApiError::invalid(object, error.to_string()));
                 continue;
             }
         };

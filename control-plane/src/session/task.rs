@@ -12,11 +12,11 @@ use gantry_leader::dispatch::AssignmentDelta;
 use gantry_leader::{NodeInfo, SessionUpdate};
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::object::{RevocationList, Role};
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
+use gantry_model::{ApiError, DurationMs, NodeId, SessionId};
+use gantry_proto::Convert;
 use gantry_proto::internal::{
-    AgentMessage, Assignments, Renewed, ServerMessage, Welcome, agent_message, server_message,
+    self, AgentMessage, Assignments, Renewed, ServerMessage, Welcome, agent_message, server_message,
 };
-use gantry_proto::{Convert, internal};
 use gantry_rpc::status::revoked;
 use gantry_rpc::task;
 use tokio::sync::{mpsc, watch};
@@ -28,8 +28,7 @@ use super::udp_heartbeat::{HeartbeatSource, UdpHeartbeats};
 use super::{registration, report};
 use crate::context::{Context, Timing};
 use crate::leader_state::{Permit, Priority, SessionNotifier, TermHandle, Waiter};
-use crate::node_images;
-use crate::recovery;
+use crate::{node_images, recovery};
 
 /// Maximum number of queued messages per agent. When the queue is full, the session task blocks and changes coalesce.
 const OUTGOING_MAX: usize = 16;
@@ -255,11 +254,7 @@ impl SessionTask {
                     waiter.run_without_permit(self.send(message)).await?;
                 }
                 Wake::TermEnded => {
-                    return Err(ApiError::new(
-                        ErrorCode::Unavailable,
-                        "session",
-                        "this server is no longer the leader",
-                    ));
+                    return Err(ApiError::unavailable("session", "this server is no longer the leader"));
                 }
             }
             self.session.check_current(&self.term.leases())?;
@@ -307,7 +302,7 @@ impl SessionTask {
             .outgoing
             .send(gantry_proto::encode_frames(ServerMessage { message: Some(message) }))
             .await;
-        sent.map_err(|_| ApiError::new(ErrorCode::Unavailable, "session", "connection closed"))
+        sent.map_err(|_| ApiError::unavailable("session", "connection closed"))
     }
 
     /// Queues the first message before the response is returned, so that it shares a write with the response headers.
@@ -410,11 +405,7 @@ impl SessionTask {
             // The agent does not learn of this renewal, so it only keeps the node ready.
             self.session
                 .renew_lease(&state, now + RECONNECT_GRACE, &mut self.term.leases())?;
-            return Err(ApiError::new(
-                ErrorCode::Unavailable,
-                "session",
-                "the cluster's timing has changed",
-            ));
+            return Err(ApiError::unavailable("session", "the cluster's timing has changed"));
         }
         let deadline = now + self.timing.lease;
         self.session.renew_lease(&state, deadline, &mut self.term.leases())?;
@@ -499,7 +490,7 @@ impl SessionTask {
             return Ok(());
         }
         let sent = self.term.reports.send(ops).await;
-        sent.map_err(|_| ApiError::new(ErrorCode::Unavailable, "session", "this server is no longer the leader"))
+        sent.map_err(|_| ApiError::unavailable("session", "this server is no longer the leader"))
     }
 }
 

@@ -47,7 +47,7 @@ const WARNINGS_MAX: usize = 4;
 /// Returns the backup policy of a volume, and the namespace of its secret.
 pub fn policy<'a>(state: &'a State, record: &'a VolumeRecord) -> Result<(&'a Name, &'a BackupPolicy), ApiError> {
     state.backup_policy(record).ok_or_else(|| {
-        ApiError::new(ErrorCode::Invalid, record.describe(), "has no backup policy")
+        ApiError::invalid(record.describe(), "has no backup policy")
             .hint("set x-gantry.backup on the volume, and apply the manifest")
     })
 }
@@ -133,7 +133,7 @@ pub async fn back_up(context: &Context, key: &str, options: BackupOptions) -> Re
     }
     if reply.is_cancelled {
         let reason = "the backup was cancelled";
-        return Err(ApiError::new(ErrorCode::Conflict, format!("volume {key}"), reason));
+        return Err(ApiError::conflict(format!("volume {key}"), reason));
     }
     if let Err(error) = recorded {
         tracing::warn!(%error, volume = key, "failed to record the outcome of a backup");
@@ -175,7 +175,7 @@ pub async fn cancel(context: &Context, node: &Node, volume: String) -> Result<()
 }
 
 fn find<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
-    let missing = || ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found");
+    let missing = || ApiError::not_found(format!("volume {key}"), "not found");
     state.volume(key).ok_or_else(missing)
 }
 
@@ -331,7 +331,7 @@ async fn snapshots(
 
 /// Returns a node, unless it is down or was removed.
 pub fn ready_node(state: &State, id: NodeId) -> Result<&Node, ApiError> {
-    let conflict = |name: &str, reason| ApiError::new(ErrorCode::Conflict, format!("node {name}"), reason);
+    let conflict = |name: &str, reason| ApiError::conflict(format!("node {name}"), reason);
     match state.node(id) {
         Some(node) if state.is_ready(id) => Ok(node),
         Some(node) => Err(conflict(&node.name, "is down")),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_raft::{ChangeFeed, FeedError, Topic, Update};
 use gantry_rpc::status::from_error;
 use gantry_state::State;
@@ -100,7 +100,7 @@ impl Follower {
 
 fn shutting_down() -> Status {
     let reason = "server is shutting down";
-    from_error(&ApiError::new(ErrorCode::Unavailable, "watch", reason))
+    from_error(&ApiError::unavailable("watch", reason))
 }
 
 /// Returns a timer that first ticks after one period, and does not make up for missed ticks.

@@ -56,7 +56,7 @@ pub async fn copy(cluster: &dyn Cluster, application: &mut Application) -> Resul
                 copied_bytes += spec.content.as_ref().map_or(0, |content| content.0.len());
                 if copied_bytes > COPIED_BYTES_MAX {
                     let reason = format!("the shared configs and secrets exceed {} MiB", COPIED_BYTES_MAX >> 20);
-                    let error = ApiError::new(ErrorCode::Invalid, format!("{word} {namespace}/{key}"), reason);
+                    let error = ApiError::invalid(format!("{word} {namespace}/{key}"), reason);
                     return Err(error.hint("create them in this namespace"));
                 }
                 spec.labels

@@ -11,7 +11,7 @@ use gantry_model::assignment_digest::{AssignmentDigest, BucketMask};
 use gantry_model::id_map::IdMap;
 use gantry_model::object::Slot;
 use gantry_model::phase::{Desired, Observed, Phase};
-use gantry_model::{ApiError, DataId, ErrorCode, ReplicaId, ServiceId, Timestamp};
+use gantry_model::{ApiError, DataId, ReplicaId, ServiceId, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::internal::{Assignments, HashedPeers, ReplicaGroup, Status};
 use prost::Message;
@@ -48,7 +48,7 @@ fn decode_header<T: Message + Default>(encoded: &Bytes) -> Result<T, ApiError> {
 }
 
 fn invalid_set(reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, "assignment set", reason)
+    ApiError::invalid("assignment set", reason)
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use gantry_model::ApiError;
 use gantry_model::spec::{ContainerSpec, DeviceSpec, Propagation};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_runtime::plan::HookPlan;
 use gantry_runtime::{LaunchInput, ResolvedMount, ResolvedMountKind};
 use serde::Deserialize;
@@ -130,7 +130,7 @@ fn unknown(name: &str, known: &[Specification], unreadable: &[String], dirs: &[&
         [] => format!("use the vendor's toolkit to generate a spec in {}", dirs.join(" or ")),
         all => format!("use one of {}", all.join(", ")),
     };
-    ApiError::new(ErrorCode::Invalid, "", reason).hint(hint)
+    ApiError::invalid("", reason).hint(hint)
 }
 
 fn read(dir: &Path, unreadable: &mut Vec<String>) -> Vec<Specification> {

@@ -62,7 +62,7 @@ impl NodeImages {
         if info.kind == ManifestKind::Index {
             let child = own_platform(&info).filter(|_| depth > 0).ok_or_else(|| {
                 let reason = format!("has no manifest for {}", Platform::host());
-                ApiError::new(ErrorCode::NotFound, format!("image index {digest}"), reason)
+                ApiError::not_found(format!("image index {digest}"), reason)
             })?;
             Box::pin(self.fetch_image(child, depth - 1)).await?;
         } else {
@@ -88,7 +88,7 @@ impl NodeImages {
         let index = self.fetch_manifest(pinned, &Origin::default()).await?;
         if index.manifests.iter().all(|member| member.digest != image) {
             let reason = format!("{image} is not the pinned image");
-            return Err(ApiError::new(ErrorCode::Invalid, format!("image {reference}"), reason));
+            return Err(ApiError::invalid(format!("image {reference}"), reason));
         }
         self.with_store(move |store| store.commit_image(pinned)).await?;
         Ok(())
@@ -122,8 +122,7 @@ impl NodeImages {
             ..LocateImageRequest::default()
         };
         match self.locate(request).await?.digest.is_empty() {
-            true => Err(ApiError::new(
-                ErrorCode::NotFound,
+            true => Err(ApiError::not_found(
                 format!("manifest {digest}"),
                 "was removed from the cluster during the transfer",
             )),
@@ -172,8 +171,7 @@ impl NodeImages {
         let digest = committed.await?;
         self.refresh();
         self.describe(digest).ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Internal,
+            ApiError::internal(
                 format!("manifest {digest}"),
                 "disappeared immediately after being stored",
             )
@@ -213,12 +211,8 @@ impl NodeImages {
         mut blobs: Vec<Descriptor>,
         known: &Origin,
     ) -> Result<(), ApiError> {
-        let mut last = ApiError::new(
-            ErrorCode::NotFound,
-            format!("content {wanted}"),
-            "is not available on any running node",
-        )
-        .hint("add the image again with `gantry image pull`, `load` or `import`");
+        let mut last = ApiError::not_found(format!("content {wanted}"), "is not available on any running node")
+            .hint("add the image again with `gantry image pull`, `load` or `import`");
         self.check_disk_space(&blobs)?;
         for round in 0..FETCH_ROUNDS_MAX {
             let origin = self.complete(known, wanted).await?;
@@ -256,7 +250,7 @@ impl NodeImages {
             return Ok(());
         }
         let reason = format!("not enough disk space: {} required, {free} available", ByteSize(needed));
-        Err(ApiError::new(ErrorCode::Exhausted, "image store", reason)
+        Err(ApiError::exhausted("image store", reason)
             .hint("free up disk space on the node, for example with `gantry image prune -a`"))
     }
 

@@ -4,13 +4,12 @@
 //! **Invariant:** every listed manifest is a GC root, so it is never collected.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
 
 use gantry_image_store::{GcNode, Store};
-use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_model::{ApiError, Digest};
 
 /// Owner name of the GC roots in the store.
 const OWNER: &str = "registry";
@@ -64,7 +63,7 @@ impl PinnedImages {
         store.set_roots(OWNER, roots).map_err(ApiError::from)?;
         save(&self.path, &changed).map_err(|error| {
             let reason = format!("failed to write: {error}");
-            ApiError::new(ErrorCode::Internal, self.path.display().to_string(), reason)
+            ApiError::internal(self.path.display().to_string(), reason)
         })?;
         *digests = changed;
         Ok(())

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use gantry_model::{ApiError, Digest, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Digest, Timestamp};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 use crate::limits::UPLOAD_GRACE;
@@ -43,7 +43,7 @@ impl RecentUploads {
     /// # Errors
     /// Fails if an upload is running or the image is in its grace period. The leader retries.
     pub(crate) fn lock_for_unpin(&self, digest: Digest, now: Timestamp) -> Result<OwnedRwLockWriteGuard<()>, ApiError> {
-        let conflict = |reason: &str| ApiError::new(ErrorCode::Conflict, format!("image {digest}"), reason);
+        let conflict = |reason: &str| ApiError::conflict(format!("image {digest}"), reason);
         let Ok(guard) = Arc::clone(&self.running).try_write_owned() else {
             return Err(conflict("cannot be unpinned during an upload"));
         };

@@ -5,9 +5,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gantry_lifecycle::{Attempt, ContainerAction, ContainerEvent, Operation};
+use gantry_model::ApiError;
 use gantry_model::container::{ContainerStatus, NetworkMembership, NetworkMode};
 use gantry_model::spec::{Resources, RestartCondition, RestartPolicy, SwapLimit};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_rpc::task::JoinSetExt;
 use nix::libc;
 
@@ -178,7 +178,7 @@ impl Actor {
         };
         let Some(index) = networks.iter().position(|known| known.network == network) else {
             let reason = format!("is not connected to network {network}");
-            let error = ApiError::new(ErrorCode::NotFound, self.record.object(), reason);
+            let error = ApiError::not_found(self.record.object(), reason);
             return respond(reply, Err(error.hint("list its networks with `gantry inspect`")));
         };
         let left = networks.remove(index);

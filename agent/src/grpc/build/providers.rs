@@ -8,7 +8,7 @@ use gantry_build::{BaseImageRequest, BaseImages, CacheRequest, NetworkAttachment
 use gantry_datapath::LocalAttachment;
 use gantry_env::{FreshIds, System};
 use gantry_model::build::RegistryAuth;
-use gantry_model::{ApiError, Digest, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, Digest, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{ImportImageReply, PullImageRequest, TransferProgress};
 use gantry_registry_client::Keychain;
@@ -90,11 +90,7 @@ impl BaseImageProvider {
                 None => progress(&step.what, step.current, step.total),
             }
         }
-        Err(ApiError::new(
-            ErrorCode::Internal,
-            object,
-            "the transfer finished without a result",
-        ))
+        Err(ApiError::internal(object, "the transfer finished without a result"))
     }
 }
 
@@ -139,7 +135,7 @@ impl BaseImages for BaseImageProvider {
         let image = pulled.images.first().and_then(|image| image.digest.parse().ok());
         image.ok_or_else(|| {
             let object = format!("image {}", wanted.reference.familiar());
-            ApiError::new(ErrorCode::Internal, object, "the pull returned no digest")
+            ApiError::internal(object, "the pull returned no digest")
         })
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use gantry_build::{Cancel, Client, Contents, Incoming};
 use gantry_env::System;
 use gantry_model::build::{BuildEvent, BuildRequest, ContextEntry};
-use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_model::{ApiError, Digest};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     BuildInput, BuildOutput, CachePart, ContextEntries, FileChunk, NeedFiles, SecretReply, SshData, build_input,
@@ -109,11 +109,7 @@ impl RemoteClient {
                     }
                 }
                 Ok(None) => {
-                    break Some(ApiError::new(
-                        ErrorCode::Unavailable,
-                        "build",
-                        "the client closed its stream",
-                    ));
+                    break Some(ApiError::unavailable("build", "the client closed its stream"));
                 }
                 Err(status) => break Some(gantry_rpc::status::to_error(&status, "build")),
             }
@@ -148,9 +144,7 @@ impl RemoteClient {
                 self.handle_ssh(data);
                 Ok(())
             }
-            Some(build_input::Input::Start(_)) | None => {
-                Err(ApiError::new(ErrorCode::Invalid, "build", "unexpected message"))
-            }
+            Some(build_input::Input::Start(_)) | None => Err(ApiError::invalid("build", "unexpected message")),
         }
     }
 
@@ -171,7 +165,7 @@ impl RemoteClient {
     }
 
     fn handle_file(&self, chunk: FileChunk) -> Result<(), ApiError> {
-        let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, "build context", reason);
+        let invalid = |reason: String| ApiError::invalid("build context", reason);
         let digest: Digest = chunk.digest.parse().map_err(|error| invalid(format!("{error}")))?;
         if !chunk.error.is_empty() {
             return Err(invalid(chunk.error));
@@ -222,7 +216,7 @@ impl RemoteClient {
         let message = BuildOutput { output: Some(output) };
         self.output.blocking_send(Ok(message)).map_err(|_| {
             self.cancel.set();
-            ApiError::new(ErrorCode::Unavailable, "build", "the client disconnected")
+            ApiError::unavailable("build", "the client disconnected")
         })
     }
 
@@ -244,11 +238,7 @@ impl RemoteClient {
                 return Err(cause.clone());
             }
             if self.cancel.is_set() {
-                return Err(ApiError::new(
-                    ErrorCode::Unavailable,
-                    "build",
-                    "the build was cancelled",
-                ));
+                return Err(ApiError::unavailable("build", "the build was cancelled"));
             }
             inbox = self
                 .changed

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use gantry_model::container::Container;
 use gantry_model::phase::Phase;
-use gantry_model::{ApiError, ErrorCode, ReplicaId};
+use gantry_model::{ApiError, ReplicaId};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachInput, AttachOutput, AttachStart, attach_input, attach_output};
 use gantry_rpc::status::from_error;
@@ -129,7 +129,7 @@ async fn start_one_off(
 ) -> Result<Attached, ApiError> {
     let target = service.target(&start.container).await?;
     let container = service.inspect(&target.id.to_string())?;
-    let refused = |reason: &str| ApiError::new(ErrorCode::Conflict, format!("replica {}", target.name), reason);
+    let refused = |reason: &str| ApiError::conflict(format!("replica {}", target.name), reason);
     let (client, starting) = attach_request(start);
     let handover = service.shared.one_offs.get(target.id);
     let handover = handover.filter(|handover| handover.offer(client));
@@ -176,11 +176,7 @@ async fn attach_standalone(
         if start.start_existing {
             return start_standalone(service, start, id, entry, sender).await;
         }
-        let error = ApiError::new(
-            ErrorCode::Conflict,
-            format!("container {}", start.container),
-            "is not running",
-        );
+        let error = ApiError::conflict(format!("container {}", start.container), "is not running");
         return Err(error.hint("start it with `gantry start --attach`"));
     }
     send_container(sender, service.engine.to_container(&entry)).await;
@@ -266,7 +262,7 @@ async fn forward_streams(
 ) -> Result<(), ApiError> {
     let unusable = |error: std::io::Error| {
         let reason = format!("failed to open the container's streams: {error}");
-        ApiError::new(ErrorCode::Internal, "attach", reason)
+        ApiError::internal("attach", reason)
     };
     let is_terminal = matches!(streams.output, AttachedOutput::Terminal(_));
     let is_wanted = |output| match output {
@@ -297,7 +293,7 @@ async fn forward_streams(
                     Some(_) => "the agent is shutting down",
                     None => "the agent is shutting down; the container keeps running",
                 };
-                return Err(ApiError::new(ErrorCode::Unavailable, "attach", reason));
+                return Err(ApiError::unavailable("attach", reason));
             }
         }
     };
@@ -336,13 +332,8 @@ async fn end(session: &AttachTarget) -> Result<(i32, Option<String>), ApiError> 
         .wait_for(|view| view.is_removed || view.record.lifecycle.exits > before)
         .await;
     let record = seen.map(|view| Arc::clone(&view.record));
-    let record = record.map_err(|_| {
-        ApiError::new(
-            ErrorCode::Unavailable,
-            "attach",
-            "the agent is shutting down; the container keeps running",
-        )
-    })?;
+    let record = record
+        .map_err(|_| ApiError::unavailable("attach", "the agent is shutting down; the container keeps running"))?;
     let failure = Some(failed_start(&record)).filter(|_| !record.lifecycle.state.error.is_empty());
     Ok((record.lifecycle.state.exit_code.unwrap_or(0), failure))
 }

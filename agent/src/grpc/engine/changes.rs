@@ -2,8 +2,8 @@
 //! `docker commit --change` and `docker import --change`. This module is pure.
 
 use gantry_image_store::{ImportOptions, RuntimeConfig};
+use gantry_model::ApiError;
 use gantry_model::spec::{ContainerSpec, EnvVar};
-use gantry_model::{ApiError, ErrorCode};
 use serde_json::{Map, Value};
 
 /// The instructions that only affect the image config.
@@ -77,7 +77,7 @@ pub(super) fn apply_all(config: &mut RuntimeConfig, changes: &[String]) -> Resul
 /// Applies one instruction.
 fn apply(config: &mut RuntimeConfig, change: &str) -> Result<(), ApiError> {
     let invalid = |reason: String| {
-        ApiError::new(ErrorCode::Invalid, format!("change '{change}'"), reason).hint(format!("use one of {SUPPORTED}"))
+        ApiError::invalid(format!("change '{change}'"), reason).hint(format!("use one of {SUPPORTED}"))
     };
     let (word, rest) = change
         .trim()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use gantry_archive::{CopyMode, copy_tree};
 use gantry_image_store::{ConfigDocument, HistoryEntry, ImageDraft, ImageInfo, Store, UpperLayer};
 use gantry_model::container::ContainerStatus;
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode, ImageReference, Timestamp};
+use gantry_model::{ApiError, Digest, DurationMs, ImageReference, Timestamp};
 use gantry_proto::api::{CommitContainerRequest, ImportImageReply};
 
 use super::super::{NodeService, parse_reference};
@@ -66,24 +66,18 @@ pub(super) async fn commit(
 
 impl Commit {
     fn write(&self, store: &Store) -> Result<ImageInfo, ApiError> {
-        let base: Digest = self.record.image_digest.parse().map_err(|error| {
-            ApiError::new(
-                ErrorCode::Internal,
-                self.record.object(),
-                format!("invalid image digest: {error}"),
-            )
-        })?;
+        let base: Digest = self
+            .record
+            .image_digest
+            .parse()
+            .map_err(|error| ApiError::internal(self.record.object(), format!("invalid image digest: {error}")))?;
         let mut config = store.config_document(base)?;
         let lease = store.lease(LEASE_TTL)?;
         let workspace = store.workspace();
         let upper = workspace.create_subdir("upper")?;
         if self.upper.is_dir() {
             copy_tree(&self.upper, &upper, CopyMode::Copy).map_err(|error| {
-                ApiError::new(
-                    ErrorCode::Internal,
-                    self.record.object(),
-                    format!("failed to copy its files: {error}"),
-                )
+                ApiError::internal(self.record.object(), format!("failed to copy its files: {error}"))
             })?;
         }
         // The base image's layers must be unpacked before a layer can be added on top.

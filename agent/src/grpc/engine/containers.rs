@@ -26,7 +26,7 @@ const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Decodes the spec of a request.
 pub(super) fn spec(spec: Option<api::RunSpec>) -> Result<RunSpec, ApiError> {
-    let missing = || ApiError::new(ErrorCode::Invalid, "container", "missing spec");
+    let missing = || ApiError::invalid("container", "missing spec");
     Ok(RunSpec::from_proto(spec.ok_or_else(missing)?)?)
 }
 
@@ -53,8 +53,7 @@ pub(super) async fn start(service: &NodeService, container: &str) -> Result<Cont
 
 fn parse_signal(text: &str) -> Result<i32, ApiError> {
     signal::number(text).ok_or_else(|| {
-        ApiError::new(ErrorCode::Invalid, format!("signal '{text}'"), "unknown signal")
-            .hint("use a name such as SIGTERM, or a number")
+        ApiError::invalid(format!("signal '{text}'"), "unknown signal").hint("use a name such as SIGTERM, or a number")
     })
 }
 
@@ -70,7 +69,7 @@ pub(super) async fn restart_replica(
         let reason =
             "cannot be restarted in place: it is a job, or the request overrides its stop signal or grace period";
         let object = format!("replica {}", record.item.name());
-        return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use `gantry service restart`"));
+        return Err(ApiError::invalid(object, reason).hint("use `gantry service restart`"));
     }
     shared.restarts.send_modify(|restarts| {
         restarts.retain(|other, _| shared.outbox.phase(*other).is_some());
@@ -122,7 +121,7 @@ async fn signal_replica(service: &NodeService, name: &str, signal: i32) -> Resul
     let record = service.record(name).await?;
     if record.machine.observed().pid.is_none() {
         let object = format!("replica {}", record.item.name());
-        return Err(ApiError::new(ErrorCode::Conflict, object, "is not running"));
+        return Err(ApiError::conflict(object, "is not running"));
     }
     // The replica may be gone after the signal.
     let reply = service.inspect(&record.item.id.to_string())?;
@@ -148,7 +147,7 @@ pub(super) async fn wait(
 
 pub(super) async fn connect(service: &NodeService, request: ConnectNetworkRequest) -> Result<Container, ApiError> {
     let aliases = request.aliases.iter().map(|alias| {
-        let invalid = |error: NameError| ApiError::new(ErrorCode::Invalid, format!("alias {alias}"), error.to_string());
+        let invalid = |error: NameError| ApiError::invalid(format!("alias {alias}"), error.to_string());
         alias.parse::<Name>().map_err(invalid)
     });
     let joined = NetworkMembership {

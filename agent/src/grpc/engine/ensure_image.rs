@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_image_store::Selector;
 use gantry_model::container::{PullPolicy, RunSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ImageReference};
 use gantry_proto::api::{AttachOutput, PullImageRequest, RegistryAuth, TransferProgress, attach_output};
 use gantry_rpc::status::to_error;
 use tokio::sync::mpsc;
@@ -57,13 +57,13 @@ pub(super) async fn image(
         }
         PullPolicy::Never | PullPolicy::Build if !is_here && !fetch_from_cluster(service, spec).await? => {
             let reason = "not found in the cluster, and the pull policy forbids pulling";
-            return Err(ApiError::new(ErrorCode::NotFound, format!("image {reference}"), reason)
+            return Err(ApiError::not_found(format!("image {reference}"), reason)
                 .hint(format!("pull it with `gantry image pull {reference}`, or build it")));
         }
         PullPolicy::Missing | PullPolicy::Every(_) | PullPolicy::Never | PullPolicy::Build => {}
     }
     let ready = service.shared.drivers.images.ensure(&spec.container).await;
-    ready.map_err(|failure| ApiError::new(ErrorCode::Unavailable, String::new(), failure.reason))
+    ready.map_err(|failure| ApiError::unavailable(String::new(), failure.reason))
 }
 
 /// Tries to fetch the image from other nodes. The cluster's platforms are unknown, so a request for a specific platform

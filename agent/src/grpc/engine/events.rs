@@ -1,6 +1,6 @@
 //! Container, image and volume events of this node.
 
-use gantry_model::{ApiError, EngineEvent, ErrorCode, Subject};
+use gantry_model::{ApiError, EngineEvent, Subject};
 use gantry_proto::Convert;
 use gantry_proto::api::{EngineEvents, ImageInfo, WatchEventsRequest};
 use gantry_rpc::status::from_error;
@@ -40,7 +40,7 @@ pub(super) fn watch(
                 Err(RecvError::Closed) => return,
                 Err(RecvError::Lagged(missed)) => {
                     let reason = format!("the client is too slow: {missed} events were dropped");
-                    let error = ApiError::new(ErrorCode::Unavailable, "events", reason);
+                    let error = ApiError::unavailable("events", reason);
                     Err(from_error(&error.hint("retry, and narrow the events with --filter")))
                 }
             };

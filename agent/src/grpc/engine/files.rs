@@ -30,7 +30,7 @@ fn admit(service: &NodeService, container: &str) -> Result<Option<Permit>, ApiEr
     };
     service.copies.admit(namespace, COPIES_MAX).map(Some).ok_or_else(|| {
         let reason = format!("its namespace already has {COPIES_MAX} copies in progress on this node");
-        ApiError::new(ErrorCode::Exhausted, format!("replica {container}"), reason).hint("try again when one has ended")
+        ApiError::exhausted(format!("replica {container}"), reason).hint("try again when one has ended")
     })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use gantry_image_store::{Finding, GcPolicy, ImageInfo, PruneOptions, Selector, Store};
 use gantry_model::object::LocalImage;
-use gantry_model::{ApiError, ByteSize, Digest, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ByteSize, Digest, DurationMs, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     self, Empty, PruneImagesReply, PruneImagesRequest, PullImageRequest, PushImageRequest, TagImageRequest,
@@ -15,8 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::super::{NodeService, ResponseStream, STREAM_BUFFER};
-use super::super::{image_users, parse_reference};
+use super::super::{NodeService, ResponseStream, STREAM_BUFFER, image_users, parse_reference};
 use super::events;
 use crate::drivers::images::wire_info;
 use crate::engine::filters;
@@ -35,7 +34,7 @@ fn find(store: &Store, text: &str) -> Result<Digest, ApiError> {
         Selector::Digest(digest) => Ok(digest),
         Selector::Reference(reference) => {
             let found = store.resolve(&reference);
-            found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("image {text}"), "not found on this node"))
+            found.ok_or_else(|| ApiError::not_found(format!("image {text}"), "not found on this node"))
         }
     }
 }
@@ -143,12 +142,10 @@ pub(super) async fn tag(service: &NodeService, request: TagImageRequest) -> Resu
     let reference = parse_reference(&request.reference)?;
     if reference.digest().is_some() {
         let reason = "a reference with a digest cannot be used as a tag";
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            format!("image reference {}", request.reference),
-            reason,
-        )
-        .hint("omit the @ and the digest"));
+        return Err(
+            ApiError::invalid(format!("image reference {}", request.reference), reason)
+                .hint("omit the @ and the digest"),
+        );
     }
     let named = with_store(service, move |store| {
         let image = find(store, &request.source)?;
@@ -209,7 +206,7 @@ impl Filters {
         for text in texts {
             let invalid = |reason: &str| {
                 let hint = "use label=KEY[=VALUE], label!=KEY[=VALUE], until=24h or dangling=true";
-                ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), reason).hint(hint)
+                ApiError::invalid(format!("filter '{text}'"), reason).hint(hint)
             };
             match text.split_once('=') {
                 Some(("label", label)) => filters.labels.push((label.to_string(), true)),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gantry_cgroup::Stats;
 use gantry_model::container::ContainerStats;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     StatsContainersReply, StatsContainersRequest, TopContainerReply, TopContainerRequest, TopProcess,
@@ -138,8 +138,7 @@ fn traffic(devices: &str) -> (u64, u64) {
 pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> Result<TopContainerReply, ApiError> {
     let target = service.target(&request.container).await?;
     if target.pid.is_none() {
-        return Err(ApiError::new(
-            ErrorCode::Conflict,
+        return Err(ApiError::conflict(
             format!("container {}", target.name),
             "is not running",
         ));
@@ -166,16 +165,15 @@ fn run_ps(options: &[String], pids: &[i32]) -> Result<TopContainerReply, ApiErro
     let ran = Command::new("ps").args(options).stdin(Stdio::null()).output();
     let output = ran.map_err(|error| {
         let reason = format!("failed to run on this node: {error}");
-        ApiError::new(ErrorCode::Unavailable, object.clone(), reason)
-            .hint("install procps on the node, or omit the options")
+        ApiError::unavailable(object.clone(), reason).hint("install procps on the node, or omit the options")
     })?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_string();
-        return Err(ApiError::new(ErrorCode::Invalid, object, stderr));
+        return Err(ApiError::invalid(object, stderr));
     }
     filter_ps_output(&String::from_utf8_lossy(&output.stdout), pids).ok_or_else(|| {
         let reason = "the output has no PID column, which is needed to select the container's processes";
-        ApiError::new(ErrorCode::Invalid, object, reason).hint("add it, as in -o pid,comm")
+        ApiError::invalid(object, reason).hint("add it, as in -o pid,comm")
     })
 }
 

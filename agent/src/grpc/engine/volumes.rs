@@ -58,7 +58,7 @@ fn check_unused(service: &NodeService, volume: &str) -> Result<(), ApiError> {
         true => "scale their service to 0, or delete it",
         false => "remove these containers first; stopped containers also keep their volumes in use",
     };
-    Err(ApiError::new(ErrorCode::Conflict, format!("volume {volume}"), reason).hint(hint))
+    Err(ApiError::conflict(format!("volume {volume}"), reason).hint(hint))
 }
 
 async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, ApiError> {
@@ -68,7 +68,7 @@ async fn find(service: &NodeService, name: &str, sizes: bool) -> Result<Volume, 
         .find(|volume| volume.name == name);
     found.ok_or_else(|| {
         let reason = format!("not found on node {}", service.node);
-        ApiError::new(ErrorCode::NotFound, format!("volume {name}"), reason)
+        ApiError::not_found(format!("volume {name}"), reason)
             .hint("each node has its own volumes; list them with `gantry volume ls --node NODE`")
     })
 }
@@ -98,10 +98,10 @@ pub(super) async fn create(service: &NodeService, request: CreateVolumeRequest) 
     };
     if name.parse::<Name>().is_err() {
         let reason = "invalid name: expected a-z, A-Z, 0-9, '_', '.', '-', starting with a letter or digit";
-        return Err(ApiError::new(ErrorCode::Invalid, format!("volume '{name}'"), reason));
+        return Err(ApiError::invalid(format!("volume '{name}'"), reason));
     }
     let device = VolumeDevice::from_options(&request.options.into_iter().collect())
-        .map_err(|(reason, hint)| ApiError::new(ErrorCode::Invalid, format!("volume {name}"), reason).hint(hint))?;
+        .map_err(|(reason, hint)| ApiError::invalid(format!("volume {name}"), reason).hint(hint))?;
     let labels = request.labels.into_iter().collect();
     let is_new = find(service, &name, false).await.is_err();
     service.volumes.create(name.clone(), labels, device).await?;
@@ -130,7 +130,7 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
                 "is the {} of volume {}, which is kept for recovery",
                 copy.kind, copy.volume
             );
-            let error = ApiError::new(ErrorCode::Conflict, volume.name.clone(), reason);
+            let error = ApiError::conflict(volume.name.clone(), reason);
             return Err(error.hint("to remove its data for good, add --now"));
         }
         service.volumes.purge(volume.name).await?;
@@ -154,11 +154,7 @@ pub(super) async fn remove(service: &NodeService, request: &RemoveVolumeRequest)
 pub(super) async fn undelete(service: &NodeService, name: &str) -> Result<LocalVolume, ApiError> {
     let copy = find(service, name, false).await?;
     if CopyKind::of(name) == CopyKind::Current {
-        return Err(ApiError::new(
-            ErrorCode::Conflict,
-            format!("volume {name}"),
-            "is not deleted",
-        ));
+        return Err(ApiError::conflict(format!("volume {name}"), "is not deleted"));
     }
     let name = service.volumes.undelete(copy.name).await?;
     emit(service, &name, "create");
@@ -254,7 +250,7 @@ fn filter(texts: &[String]) -> Result<impl Fn(&Volume) -> bool, ApiError> {
             Some(("dangling", "true" | "1")) => dangling = Some(true),
             Some(("dangling", "false" | "0")) => dangling = Some(false),
             _ => {
-                let error = ApiError::new(ErrorCode::Invalid, format!("filter '{text}'"), "unknown filter");
+                let error = ApiError::invalid(format!("filter '{text}'"), "unknown filter");
                 return Err(error.hint("use name=TEXT, label=KEY[=VALUE] or dangling=true|false"));
             }
         }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use gantry_auth::{Scope, resource, verb};
 use gantry_doctor::{ServerView, Status, Survey};
 use gantry_model::object::{Node, NodeStatus};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_proto::api::diagnostics_client::DiagnosticsClient;
 use gantry_proto::api::{DiagnoseRequest, DoctorStatus, GetFindingsReply, GetFindingsRequest};
 use gantry_raft::Member;
@@ -63,7 +63,7 @@ pub(super) async fn get(
         run.survey.ca_rotation_started_at = rotation_started_at;
         last.insert(run).reply()
     });
-    let failed = |error: tokio::task::JoinError| ApiError::new(ErrorCode::Internal, "checks", error.to_string());
+    let failed = |error: tokio::task::JoinError| ApiError::internal("checks", error.to_string());
     judged.await.map_err(failed)
 }
 

@@ -34,7 +34,7 @@ impl Loopback {
     /// Takes the credential of a request.
     pub(super) fn for_caller<T>(api: Router, request: &Request<T>) -> Result<Self, ApiError> {
         let caller = request.extensions().get::<Caller>().cloned();
-        let caller = caller.ok_or_else(|| ApiError::new(ErrorCode::Internal, "request", "has no caller"))?;
+        let caller = caller.ok_or_else(|| ApiError::internal("request", "has no caller"))?;
         let mut headers = HeaderMap::new();
         let mut extensions = Extensions::new();
         extensions.insert(caller);

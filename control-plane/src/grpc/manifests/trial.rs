@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::ManifestRequest;
 use nix::sys::prctl::set_dumpable;
 use nix::sys::resource::{Resource, setrlimit};
@@ -45,7 +45,7 @@ pub(super) async fn run(program: &Path, request: &ManifestRequest) -> Result<(),
     };
     tracing::error!(failure, "failed to check a manifest in a child process");
     let reason = format!("the process that checks it failed: {failure}");
-    Err(ApiError::new(ErrorCode::Internal, "manifest", reason).hint("run `gantry check` on it"))
+    Err(ApiError::internal("manifest", reason).hint("run `gantry check` on it"))
 }
 
 async fn supervise(program: &Path, request: &ManifestRequest) -> io::Result<ExitStatus> {

@@ -5,7 +5,7 @@
 use gantry_leader::admission::resources;
 use gantry_leader::dispatch::EndpointStatus;
 use gantry_model::resource::{Kind, ResourceKey};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_proto::api;
 use gantry_rpc::status::from_error;
 use gantry_state::{Claimant, State};
@@ -44,7 +44,7 @@ fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiE
         _ => (namespace, name),
     };
     if name.is_empty() {
-        return Err(ApiError::new(ErrorCode::Invalid, "name", "is required"));
+        return Err(ApiError::invalid("name", "is required"));
     }
     let query = api::ListRequest {
         kind: request.kind,
@@ -70,7 +70,7 @@ fn current(view: &View, request: &api::GetRequest) -> Result<api::Resource, ApiE
         )?;
     }
     let object = format!("{kind:?} ").to_lowercase() + &format!("{namespace}/{name}");
-    Err(ApiError::new(ErrorCode::NotFound, object, "not found"))
+    Err(ApiError::not_found(object, "not found"))
 }
 
 /// Returns one page.

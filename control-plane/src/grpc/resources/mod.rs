@@ -17,8 +17,8 @@ use gantry_kube_objects::ResourceType;
 use gantry_kube_translate::{ObjectKey, document};
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_leader::admission::{Decision, frontends};
+use gantry_model::ApiError;
 use gantry_model::resource::{Kind, Resource, ResourceKey};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api;
 use gantry_proto::api::resources_server::Resources;
 use gantry_state::{Key, State};
@@ -48,7 +48,7 @@ impl ResourcesService {
         F: Fn(&State, &dyn Env, &Resource, u64) -> Result<Admitted, ApiError> + Sync,
     {
         let call = Call::required()?;
-        let missing = || ApiError::new(ErrorCode::Invalid, "resource", "is required");
+        let missing = || ApiError::invalid("resource", "is required");
         let message = request.resource.ok_or_else(missing)?;
         let version = message.resource_version();
         let requested = Resource::try_from(message)?;
@@ -74,11 +74,7 @@ impl ResourcesService {
         match request.kind() {
             api::Kind::Service => return services::delete(&self.context, &request).await,
             api::Kind::Replica | api::Kind::Revision | api::Kind::Node => {
-                return Err(ApiError::new(
-                    ErrorCode::Invalid,
-                    "kind",
-                    "resources of this kind are read-only",
-                ));
+                return Err(ApiError::invalid("kind", "resources of this kind are read-only"));
             }
             _ => {}
         }
@@ -172,7 +168,7 @@ fn reject_document(state: &State, key: &ResourceKey) -> Result<(), ApiError> {
     if !is_document {
         return Ok(());
     }
-    let error = ApiError::new(ErrorCode::Invalid, key.to_string(), "is a Kubernetes object");
+    let error = ApiError::invalid(key.to_string(), "is a Kubernetes object");
     Err(error.hint("change it through the Kubernetes API"))
 }
 

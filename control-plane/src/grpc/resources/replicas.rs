@@ -6,7 +6,7 @@ use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_leader::admission::{Decision, replicas};
 use gantry_model::object::{MapDiff, Replica, ReplicaExtra, ReplicaMetadata};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
-use gantry_model::{ApiError, ErrorCode, Uid};
+use gantry_model::{ApiError, Uid};
 use gantry_proto::{Convert, api};
 use gantry_state::{Key, State, Transaction};
 
@@ -25,7 +25,7 @@ pub async fn update(context: &Context, request: api::WriteRequest) -> Result<api
     let call = Call::required()?;
     let resource = request.resource.unwrap_or_default();
     let version = resource.resource_version();
-    let missing = || ApiError::new(ErrorCode::Invalid, "metadata", "is required");
+    let missing = || ApiError::invalid("metadata", "is required");
     let requested = ObjectMeta::try_from(resource.metadata.ok_or_else(missing)?)?;
     let extra = match resource.spec {
         Some(api::resource::Spec::Replica(replica)) => replica.extra,
@@ -40,7 +40,7 @@ pub async fn update(context: &Context, request: api::WriteRequest) -> Result<api
         metadata.conditions.clone_from(&extra.metadata.conditions);
         // Status reports since the caller's read are no conflict.
         if version != 0 && !(metadata.version..=state.revision()).contains(&version) {
-            let error = ApiError::new(ErrorCode::Conflict, replica.object(), "was modified since it was read");
+            let error = ApiError::conflict(replica.object(), "was modified since it was read");
             return Err(error.hint("read it again and retry"));
         }
         if metadata.owners != replica.metadata().owners {
@@ -83,7 +83,7 @@ fn named<'a>(state: &'a State, requested: &ObjectMeta) -> Result<&'a Replica, Ap
 }
 
 fn not_found(requested: &ObjectMeta) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("replica {}", requested.name), "not found")
+    ApiError::not_found(format!("replica {}", requested.name), "not found")
 }
 
 /// Returns how the requested metadata differs from what the replica has through its template and its service.
@@ -92,7 +92,7 @@ fn own_metadata(state: &State, replica: &Replica, requested: &ObjectMeta) -> Res
     let revision = state.revision_of(replica.service, replica.revision);
     let (service, revision) = service.zip(revision).ok_or_else(|| not_found(requested))?;
     if service.metadata.single_replica.is_some() && !replicas::is_released(service) {
-        let error = ApiError::new(ErrorCode::Invalid, replica.object(), "has the metadata of a stored Pod");
+        let error = ApiError::invalid(replica.object(), "has the metadata of a stored Pod");
         return Err(error.hint("change it through the Kubernetes API"));
     }
     let mut template = revision.spec.template.labels.clone();

@@ -8,7 +8,7 @@ use gantry_auth::built_in_role;
 use gantry_leader::admission::networks;
 use gantry_model::object::Service;
 use gantry_model::resource::{BUILT_IN_ROLES, GenericType, LabelSelector, NamespaceSpec, Resource, ResourceKey, Spec};
-use gantry_model::{ApiError, ErrorCode, Name, NodeId};
+use gantry_model::{ApiError, Name, NodeId};
 use gantry_proto::api;
 use gantry_raft::Topic;
 use gantry_state::{Key, Object, State, Stored, Table};
@@ -52,7 +52,7 @@ impl Selection {
     pub fn new(state: &State, request: &api::ListRequest) -> Result<Self, ApiError> {
         let kind = request.kind();
         let namespace = request.namespace.as_str();
-        let invalid = |field: &str, reason: &str| ApiError::new(ErrorCode::Invalid, field, reason);
+        let invalid = |field: &str, reason: &str| ApiError::invalid(field, reason);
         let fields = request.field_selector.clone().unwrap_or_default();
         let sources = views::sources(kind);
         if sources.is_empty() {

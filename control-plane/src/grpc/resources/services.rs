@@ -35,7 +35,7 @@ pub fn is_service(request: &api::WriteRequest) -> bool {
 
 /// Creates or updates the service of a request for which [`is_service`] holds.
 pub async fn write(context: &Context, verb: Verb, request: api::WriteRequest) -> Result<api::Resource, ApiError> {
-    let required = |field: &str| ApiError::new(ErrorCode::Invalid, field, "is required");
+    let required = |field: &str| ApiError::invalid(field, "is required");
     let resource = request.resource.unwrap_or_default();
     let version = resource.resource_version();
     let metadata = ObjectMeta::try_from(resource.metadata.ok_or_else(|| required("metadata"))?)?;
@@ -127,7 +127,7 @@ async fn commit(
 }
 
 fn named<'a>(state: &'a State, namespace: &Name, name: &Name) -> Result<&'a Service, ApiError> {
-    let not_found = || ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found");
+    let not_found = || ApiError::not_found(format!("service {namespace}/{name}"), "not found");
     state.service_named(namespace, name).ok_or_else(not_found)
 }
 
@@ -148,6 +148,6 @@ fn check_version(view: &View, namespace: &Name, name: &Name, expected: u64) -> R
     if expected == 0 || (is_current && expected <= view.version) {
         return Ok(());
     }
-    let error = ApiError::new(ErrorCode::Conflict, service.object(), "was modified since it was read");
+    let error = ApiError::conflict(service.object(), "was modified since it was read");
     Err(error.hint("read it again and retry"))
 }

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use gantry_leader::admission::networks;
+use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service};
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 use gantry_raft::{Replicated, ResourceHistory, Topic};
@@ -72,7 +72,7 @@ impl View {
         let state = state.map_err(|error| from_error(&ApiError::from(error)))?;
         if version > state.revision() {
             let reason = format!("{version} is newer than the cluster's version");
-            let error = ApiError::new(ErrorCode::Invalid, "resource_version", reason);
+            let error = ApiError::invalid("resource_version", reason);
             return Err(from_error(&error.hint("list again, and use the version of that list")));
         }
         let mut view = Self::of(raft, state);

@@ -1,8 +1,8 @@
 //! The retained events, newest first.
 
 use gantry_auth::resource::EVENTS;
+use gantry_model::ApiError;
 use gantry_model::event::{Event, EventKind, Severity};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{EventSummaries, EventSummariesRequest, EventSummary, SummaryCondition};
 
@@ -12,11 +12,7 @@ use super::window::Window;
 pub fn list(reader: &Reader<'_>, request: &EventSummariesRequest) -> Result<EventSummaries, ApiError> {
     let window = Window::new(request.window.as_ref())?;
     if request.namespace.is_empty() && !request.service.is_empty() {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "namespace",
-            "is required with a service",
-        ));
+        return Err(ApiError::invalid("namespace", "is required with a service"));
     }
     let rows = readable(reader, &request.namespace).filter(|event| {
         let searched = || format!("{} {} {} {}", event.object, event.kind, event.message, event.actor);

@@ -3,7 +3,7 @@
 use gantry_auth::resource::REPLICAS;
 use gantry_model::object::{Replica, Service};
 use gantry_model::phase::Desired;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{self, ReplicaSummaries, ReplicaSummary, SlotSummary};
 use gantry_reconcile::replica_name;
@@ -26,7 +26,7 @@ pub fn list(reader: &Reader<'_>, request: &api::ReplicasRequest) -> Result<Repli
         }
         _ => {
             let reason = "must have either a service or a node";
-            return Err(ApiError::new(ErrorCode::Invalid, "request", reason));
+            return Err(ApiError::invalid("request", reason));
         }
     };
     let namespaces = reader.namespaces(&[REPLICAS], &request.namespace);

@@ -8,8 +8,8 @@ use gantry_auth::Scope;
 use gantry_auth::resource::REPLICAS;
 use gantry_auth::verb::WATCH;
 use gantry_leader::admission::{self, ServiceEdit};
+use gantry_model::ApiError;
 use gantry_model::object::{RolloutKind, Service};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::control_rollout_request::Action;
 use gantry_proto::api::{self, RevisionSummary, RevisionText, ServiceDetail};
@@ -70,14 +70,10 @@ pub fn revision_text(state: &State, request: &api::RevisionTextRequest) -> Resul
         number => number,
     };
     let revision = state.revision_of(service.id, number).ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotFound,
-            service.object(),
-            format!("has no revision {number}"),
-        )
-        .hint("only the newest revisions are kept")
+        ApiError::not_found(service.object(), format!("has no revision {number}"))
+            .hint("only the newest revisions are kept")
     })?;
-    let internal = |reason: String| ApiError::new(ErrorCode::Internal, service.object(), reason);
+    let internal = |reason: String| ApiError::internal(service.object(), reason);
     let spec = serde_json::to_value(&*revision.spec).map_err(|error| internal(error.to_string()))?;
     let text = serde_saphyr::to_string(&spec).map_err(|error| internal(error.to_string()))?;
     Ok(RevisionText { text })

@@ -6,10 +6,12 @@ use gantry_auth::resource::SERVICES;
 use gantry_model::object::Service;
 use gantry_model::resource::OwnerKind;
 use gantry_model::spec::{Mode, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_proto::Convert;
-use gantry_proto::api::{self, ApplicationSummaries, ApplicationSummary, ServiceSummaries, ServiceSummary};
-use gantry_proto::api::{SummariesRequest, SummaryCondition};
+use gantry_proto::api::{
+    self, ApplicationSummaries, ApplicationSummary, ServiceSummaries, ServiceSummary, SummariesRequest,
+    SummaryCondition,
+};
 use gantry_state::State;
 
 use super::exposure::Exposure;
@@ -59,7 +61,7 @@ pub fn list(reader: &Reader<'_>, request: &SummariesRequest) -> Result<ServiceSu
 /// Fails if a name is invalid or the service does not exist.
 pub fn named<'a>(state: &'a State, namespace: &str, name: &str) -> Result<&'a Service, ApiError> {
     let service = state.service_named(&lookup::name(namespace, "namespace")?, &lookup::name(name, "service")?);
-    service.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found"))
+    service.ok_or_else(|| ApiError::not_found(format!("service {namespace}/{name}"), "not found"))
 }
 
 pub fn summary<'a>(state: &State, exposure: &Exposure<'a>, service: &'a Service) -> ServiceSummary {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_proto::api::{self, ClusterStatusReply, Freshness};
 use gantry_rpc::status::from_error;
 use gantry_rpc::task;
@@ -189,7 +189,7 @@ impl<T: Summary> Stream<T> {
             let result = query(&Reader::new(&state, &index, &call.principal_in(&state), env));
             (result, env.monotonic_us().saturating_sub(started_us))
         });
-        let panicked = |error: JoinError| ApiError::new(ErrorCode::Internal, "summary", error.to_string());
+        let panicked = |error: JoinError| ApiError::internal("summary", error.to_string());
         let (result, cost_us) = computing.await.unwrap_or_else(|error| (Err(panicked(error)), 0));
         // One slow computation may have built the index, or have been preempted.
         let pause = DurationMs(cost_us.min(self.cost_us).saturating_mul(PAUSE_FACTOR) / 1000);

@@ -1,6 +1,6 @@
 //! Searching and paging of the rows of a list.
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::{self, SummaryCondition};
 
 use super::status::is_problem;
@@ -26,7 +26,7 @@ impl Window {
     /// Fails if the limit or the search is too large.
     pub fn new(window: Option<&api::Window>) -> Result<Self, ApiError> {
         let window = window.cloned().unwrap_or_default();
-        let invalid = |field: &str, reason: String| ApiError::new(ErrorCode::Invalid, field, reason);
+        let invalid = |field: &str, reason: String| ApiError::invalid(field, reason);
         if window.limit > LIMIT_MAX {
             return Err(invalid("window.limit", format!("exceeds {LIMIT_MAX}")).hint("request several windows"));
         }

@@ -11,7 +11,7 @@ mod selection;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, Timestamp};
+use gantry_model::{ApiError, DurationMs, NodeId, Timestamp};
 use gantry_proto::api::usage_server::Usage;
 use gantry_proto::api::{
     ListNodeUsageReply, ListNodeUsageRequest, MeasuredNode, ResourceHistory, ResourceHistoryRequest, TrafficHistory,
@@ -147,11 +147,11 @@ impl UsageService {
     async fn node_usage(&self, request: ListNodeUsageRequest) -> Result<ListNodeUsageReply, ApiError> {
         if request.nodes.len() > NODES_MAX {
             let reason = format!("has {} entries, but the maximum is {NODES_MAX}", request.nodes.len());
-            return Err(ApiError::new(ErrorCode::Invalid, "nodes", reason).hint("request one page of nodes at a time"));
+            return Err(ApiError::invalid("nodes", reason).hint("request one page of nodes at a time"));
         }
         let mut measuring = Vec::new();
         for text in &request.nodes {
-            let invalid = |_| ApiError::new(ErrorCode::Invalid, "nodes", "has an entry that is not a node id");
+            let invalid = |_| ApiError::invalid("nodes", "has an entry that is not a node id");
             let id: NodeId = text.parse().map_err(invalid)?;
             measuring.push(self.reuse(&self.nodes, id, self.measure(id)));
         }
@@ -244,7 +244,7 @@ impl UsageService {
 fn check_lengths(names: &[&String]) -> Result<(), ApiError> {
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let reason = format!("has a name of more than {NAME_BYTES_MAX} bytes");
-        return Err(ApiError::new(ErrorCode::Invalid, "request", reason));
+        return Err(ApiError::invalid("request", reason));
     }
     Ok(())
 }
@@ -255,7 +255,7 @@ fn window_seconds(requested: u32) -> Result<u32, ApiError> {
         1..=WINDOW_SECONDS_MAX => Ok(requested),
         _ => {
             let reason = format!("is {requested}, but the maximum is {WINDOW_SECONDS_MAX}");
-            Err(ApiError::new(ErrorCode::Invalid, "window_seconds", reason).hint("use Prometheus for a longer history"))
+            Err(ApiError::invalid("window_seconds", reason).hint("use Prometheus for a longer history"))
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{IngressNodes, Node, NodeStatus, Service};
 use gantry_model::resource::Kind;
-use gantry_model::{ApiError, ErrorCode, Name, NodeId, ReplicaId};
+use gantry_model::{ApiError, Name, NodeId, ReplicaId};
 use gantry_proto::api::{ResourceHistoryRequest, TrafficHistoryRequest};
 use gantry_proto::internal::UsageQuery;
 use gantry_state::State;
@@ -165,7 +165,7 @@ fn node_count(state: &State) -> usize {
 }
 
 fn invalid(field: &str, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, field, reason)
+    ApiError::invalid(field, reason)
 }
 
 /// Returns the namespace and the service of a request, each unless its field is empty.
@@ -181,7 +181,7 @@ fn resolve<'a>(
         (_, _) => {
             let namespace = lookup::name(namespace, "namespace")?;
             let name = lookup::name(service, "service")?;
-            let missing = || ApiError::new(ErrorCode::NotFound, format!("service {namespace}/{name}"), "not found");
+            let missing = || ApiError::not_found(format!("service {namespace}/{name}"), "not found");
             let service = state.service_named(&namespace, &name).ok_or_else(missing)?;
             Ok((Some(namespace), Some(service)))
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 
 use crate::built_in::aggregation_labels;
 use crate::principal::GROUP_TASKS;
@@ -65,7 +65,7 @@ impl<'a> Authorizer<'a> {
     /// Checks that the principal has the permission.
     ///
     /// # Errors
-    /// [`ErrorCode::Denied`], naming the missing permission.
+    /// `ErrorCode::Denied`, naming the missing permission.
     pub fn authorize(&self, principal: &Principal, attributes: &Attributes) -> Result<(), ApiError> {
         if self.allows(principal, attributes) {
             return Ok(());
@@ -165,5 +165,5 @@ fn hint(attributes: &Attributes, allowed_in: Option<&Name>) -> String {
 
 pub(crate) fn denied(principal: &Principal, attributes: &Attributes) -> ApiError {
     let reason = format!("permission denied: cannot {attributes}");
-    ApiError::new(ErrorCode::Denied, format!("user {}", principal.name), reason)
+    ApiError::denied(format!("user {}", principal.name), reason)
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_pki::{AccessSecret, CaDigest, Identity};
 use gantry_proto::api::ClusterStatusReply;
 use serde::{Deserialize, Serialize};
@@ -86,13 +86,8 @@ impl Context {
     pub fn read(dir: &Path) -> Result<Self, ApiError> {
         let path = dir.join(SERVERS_FILE);
         let text = fs::read(&path).map_err(|error| file_error("be read", &path, &error))?;
-        serde_json::from_slice(&text).map_err(|error| {
-            ApiError::new(
-                ErrorCode::Internal,
-                path.display().to_string(),
-                format!("is corrupt: {error}"),
-            )
-        })
+        serde_json::from_slice(&text)
+            .map_err(|error| ApiError::internal(path.display().to_string(), format!("is corrupt: {error}")))
     }
 
     /// Saves the identity and the servers to the context directory, and returns its path.
@@ -144,7 +139,7 @@ impl Config {
     /// `ca` is the digest of the target cluster's CA, or `None` for a new cluster.
     ///
     /// # Errors
-    /// Returns [`ErrorCode::Conflict`] if the directory holds another cluster's identity.
+    /// Returns `ErrorCode::Conflict` if the directory holds another cluster's identity.
     pub fn check_overwrite(&self, ca: Option<CaDigest>) -> Result<(), ApiError> {
         let dir = self.write_dir_path();
         let existing = Identity::load(&dir).ok().and_then(|identity| identity.roots().ok());
@@ -152,9 +147,7 @@ impl Config {
             return Ok(());
         }
         let object = format!("context {}", dir.display());
-        Err(ApiError::new(
-            ErrorCode::Conflict,
-            object,
+        Err(ApiError::conflict(object,
             "already contains an identity for another cluster",
         )
         .hint("use a different directory with --context, or remove this one if its cluster no longer exists or has another CA"))
@@ -163,17 +156,15 @@ impl Config {
     /// Checks that joining as a user would not overwrite an admin identity, which may be the cluster's only one.
     ///
     /// # Errors
-    /// Returns [`ErrorCode::Conflict`] if the directory holds an admin identity.
+    /// Returns `ErrorCode::Conflict` if the directory holds an admin identity.
     pub fn check_not_admin(&self) -> Result<(), ApiError> {
         let dir = self.write_dir_path();
         if !Identity::load(&dir).is_ok_and(|identity| identity.role == Role::Admin) {
             return Ok(());
         }
         let object = format!("context {}", dir.display());
-        Err(
-            ApiError::new(ErrorCode::Conflict, object, "already contains an admin identity")
-                .hint("name a new context with --context NAME"),
-        )
+        Err(ApiError::conflict(object, "already contains an admin identity")
+            .hint("name a new context with --context NAME"))
     }
 
     /// Returns the CA certificate that the environment names, or else that of the context.
@@ -224,18 +215,13 @@ pub(crate) fn access_token() -> Result<Option<AccessSecret>, ApiError> {
         return Ok(None);
     };
     text.to_str().and_then(AccessSecret::parse).map(Some).ok_or_else(|| {
-        ApiError::new(ErrorCode::Invalid, TOKEN_VARIABLE, "invalid bearer token")
+        ApiError::invalid(TOKEN_VARIABLE, "invalid bearer token")
             .hint("create one with `gantry user token USER`, or unset the variable to use the context")
     })
 }
 
 fn missing(dir: &Path) -> ApiError {
-    ApiError::new(
-        ErrorCode::NotFound,
-        format!("context {}", dir.display()),
-        "no cluster identity found",
-    )
-    .hint(
+    ApiError::not_found(format!("context {}", dir.display()), "no cluster identity found").hint(
         "create a cluster with `gantry cluster init`, join one with `gantry cluster join --token-file FILE HOST:PORT`, \
          or select another directory with --context",
     )

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use gantry_model::container::Container;
 use gantry_model::object::Replica;
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, NodeId};
 use gantry_proto::Convert;
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{self, ContainerRequest};
@@ -63,7 +63,7 @@ impl Engine {
         }
         let header = node.map(|name| {
             name.parse()
-                .map_err(|_| ApiError::new(ErrorCode::Invalid, format!("node {name}"), "invalid node name"))
+                .map_err(|_| ApiError::invalid(format!("node {name}"), "invalid node name"))
         });
         let client = Client::open(config).await.map_err(|error| match node {
             Some(_) => error,
@@ -196,7 +196,7 @@ async fn connect(socket: &Path) -> Result<BearerChannel, ApiError> {
         while let Some(inner) = source.source() {
             source = inner;
         }
-        ApiError::new(ErrorCode::Unavailable, object, format!("failed to connect: {source}")).hint(
+        ApiError::unavailable(object, format!("failed to connect: {source}")).hint(
             "start it with `gantry agent` or `gantry dev`, or select a cluster node with --node; the local agent requires root",
         )
     })
@@ -207,7 +207,7 @@ fn no_agent(error: &ApiError) -> ApiError {
         "no agent is running on this machine, and no cluster is configured: {}",
         error.reason
     );
-    ApiError::new(ErrorCode::Unavailable, "node", reason)
+    ApiError::unavailable("node", reason)
         .hint("start one with `gantry dev`, or join a cluster with `gantry cluster join`")
 }
 

@@ -40,7 +40,7 @@ pub fn ensure_private_dir(dir: &Path) -> Result<(), ApiError> {
     let is_shared = mode & STICKY != 0 && fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_shared {
         let reason = "is shared with other users, and would hold private keys";
-        return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("set --data-dir to a subdirectory of it"));
+        return Err(ApiError::invalid(object, reason).hint("set --data-dir to a subdirectory of it"));
     }
     fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|error| failed("set mode 0700", error))
 }

@@ -4,7 +4,7 @@
 //! each direction, which cost the leader 60 KiB per node.
 
 use bytes::{BufMut, Bytes};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use prost::Message as _;
 
 use crate::internal::{AgentMessage, ServerMessage};
@@ -28,13 +28,13 @@ pub fn encode_frames(message: ServerMessage) -> Bytes {
 /// Decodes a frame that [`FrameDecoder::read`] returned.
 ///
 /// # Errors
-/// [`ErrorCode::Invalid`] if the message is malformed.
+/// `ErrorCode::Invalid` if the message is malformed.
 pub fn decode_frame(frame: &Bytes) -> Result<AgentMessage, ApiError> {
     AgentMessage::decode(frame.slice(HEADER_BYTES..)).map_err(|error| invalid(error.to_string()))
 }
 
 fn invalid(reason: String) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, "agent message", reason)
+    ApiError::invalid("agent message", reason)
 }
 
 /// Splits an agent's stream into frames.
@@ -47,7 +47,7 @@ impl FrameDecoder {
     /// Consumes `input` up to the end of the next frame and returns that frame, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`ErrorCode::Invalid`] if the message is compressed or longer than `bytes_max`.
+    /// `ErrorCode::Invalid` if the message is compressed or longer than `bytes_max`.
     pub fn read(&mut self, input: &mut Bytes, bytes_max: usize) -> Result<Option<Bytes>, ApiError> {
         self.fill(input, HEADER_BYTES);
         let Some(&[is_compressed, length @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {

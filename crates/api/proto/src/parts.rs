@@ -4,7 +4,7 @@
 //! frees an assignment set from the message size limit.
 
 use bytes::Bytes;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use prost::Message as _;
 
 use crate::internal::server_message::Message;
@@ -44,12 +44,12 @@ impl Reassembler {
     /// Consumes a received message, and returns a complete message if one is available.
     ///
     /// # Errors
-    /// [`ErrorCode::Invalid`] if the parts do not form a valid message.
+    /// `ErrorCode::Invalid` if the parts do not form a valid message.
     pub fn join(&mut self, received: ServerMessage) -> Result<Option<ServerMessage>, ApiError> {
         let Some(Message::Part(part)) = received.message else {
             return Ok(Some(received));
         };
-        let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, "leader message", reason);
+        let invalid = |reason: String| ApiError::invalid("leader message", reason);
         if self.buffer.len() + part.bytes.len() > MESSAGE_BYTES_MAX {
             return Err(invalid(format!("is larger than {MESSAGE_BYTES_MAX} bytes")));
         }
@@ -66,6 +66,8 @@ impl Reassembler {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use super::*;
     use crate::internal::{Assignments, HashedFrontend};
 

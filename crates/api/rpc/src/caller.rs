@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 
 use axum::response::{IntoResponse, Response};
+use gantry_model::ApiError;
 use gantry_model::object::Role;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_pki::Peer;
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
@@ -52,9 +52,7 @@ impl Caller {
                 "use an admin identity: join with a token from `gantry cluster token create admin`"
             }
         };
-        Err(status::from_error(
-            &ApiError::new(ErrorCode::Denied, peer.object(), reason).hint(hint),
-        ))
+        Err(status::from_error(&ApiError::denied(peer.object(), reason).hint(hint)))
     }
 
     /// Returns the response that rejects a request for `path`, or `None` if the request may be routed. Runs before the

@@ -11,8 +11,8 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use gantry_model::ApiError;
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::MethodType;
 use hyper::body::Frame;
 use tonic::service::Routes;
@@ -111,7 +111,7 @@ impl Messages {
                 } else {
                     error.path.as_str()
                 };
-                ApiError::new(ErrorCode::Invalid, object, error.reason)
+                ApiError::invalid(object, error.reason)
                     .hint("the request uses a newer API than this server or agent: upgrade it, or leave the field out")
             })?;
             start += HEADER_BYTES + length;

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use rustls::CertificateError;
 
 use crate::limits::CONNECT_TIMEOUT;
@@ -49,19 +49,17 @@ impl ConnectFailure {
     #[must_use]
     pub fn to_error(&self, object: &str) -> ApiError {
         match self {
-            Self::Network { source, .. } => ApiError::new(ErrorCode::Unavailable, object, describe_io_error(source))
+            Self::Network { source, .. } => ApiError::unavailable(object, describe_io_error(source))
                 .hint("check the address, that gantry is running there, and that no firewall blocks the connection"),
             Self::Timeout { .. } => {
                 let reason = format!("no response within {} s", CONNECT_TIMEOUT.as_secs());
-                ApiError::new(ErrorCode::Unavailable, object, reason)
-                    .hint("check the address, and that no firewall drops the packets")
+                ApiError::unavailable(object, reason).hint("check the address, and that no firewall drops the packets")
             }
-            Self::Tls { source, expected, .. } => {
-                ApiError::new(ErrorCode::Unavailable, object, describe_tls_error(source, expected)).hint(
+            Self::Tls { source, expected, .. } => ApiError::unavailable(object, describe_tls_error(source, expected))
+                .hint(
                     "check that the address is a server of this cluster and that both machines' clocks are correct; \
                      whatever missed a CA rotation must join again",
-                )
-            }
+                ),
             Self::NoTunnel { direct, reason } => {
                 let mut error = direct.to_error(object);
                 error.reason = format!("{}; a reverse tunnel failed too: {reason}", error.reason);

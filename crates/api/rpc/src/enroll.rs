@@ -33,7 +33,7 @@ pub struct Enrolled {
 pub fn enroll_channel(address: &str, ca_digest: CaDigest) -> Result<Channel, ApiError> {
     connect::pinned(address, ca_digest).map_err(|error| {
         let reason = format!("failed to set up TLS: {error}");
-        ApiError::new(ErrorCode::Internal, "this client", reason)
+        ApiError::internal("this client", reason)
     })
 }
 
@@ -114,8 +114,8 @@ async fn send(servers: &[String], mut request: EnrollRequest, policy: RetryPolic
 
 /// Tries each server once. The result is final unless it is [`ErrorCode::Unavailable`].
 async fn enroll_once(servers: &[String], token: &Token, request: &EnrollRequest) -> Result<EnrollReply, ApiError> {
-    let mut last = ApiError::new(ErrorCode::Invalid, "join", "no server address was given")
-        .hint("specify the address of any server as HOST:PORT");
+    let mut last =
+        ApiError::invalid("join", "no server address was given").hint("specify the address of any server as HOST:PORT");
     let mut not_ready = None;
     for address in servers {
         match enroll_at(address, token, request).await {
@@ -169,7 +169,7 @@ fn classify_failure(status: &Status, object: &str) -> EnrollFailure {
     if !status::is_foreign_ca(status) {
         return EnrollFailure::from(error);
     }
-    let error = ApiError::new(ErrorCode::Denied, error.object, error.reason).hint(
+    let error = ApiError::denied(error.object, error.reason).hint(
         "check the address; if it is correct, the token belongs to another cluster or predates a CA rotation: \
          create one for this cluster with `gantry cluster token create`",
     );
@@ -181,18 +181,12 @@ async fn enroll_at(address: &str, token: &Token, request: &EnrollRequest) -> Res
     let object = Remote::AnyServer.object(address);
     let reply = tokio::time::timeout(CALL_TIMEOUT, client.enroll(request.clone()))
         .await
-        .map_err(|_| {
-            ApiError::new(
-                ErrorCode::Unavailable,
-                object.as_str(),
-                "no response to the join request",
-            )
-        })?
+        .map_err(|_| ApiError::unavailable(object.as_str(), "no response to the join request"))?
         .map_err(|status| classify_failure(&status, &object))?
         .into_inner();
     if CaDigest::from_pem(&reply.ca_pem).map_err(ApiError::from)? != token.ca_digest {
         let reason = "responded with a CA that does not match the token";
-        return Err(ApiError::new(ErrorCode::Denied, object, reason).into());
+        return Err(ApiError::denied(object, reason).into());
     }
     Ok(reply)
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use gantry_model::{ApiError, ByteSize, DurationMs, ErrorCode};
+use gantry_model::{ApiError, ByteSize, DurationMs};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -386,7 +386,7 @@ impl Reservation {
     /// Changes the number of bytes. Shrinking always succeeds.
     ///
     /// # Errors
-    /// [`status::overloaded`] if the bytes do not fit now, and [`ErrorCode::Invalid`] if they never will. The reservation is then unchanged.
+    /// [`status::overloaded`] if the bytes do not fit now, and `ErrorCode::Invalid` if they never will. The reservation is then unchanged.
     pub fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         let limit = self.share.limits().account;
         if bytes <= self.bytes {
@@ -394,7 +394,7 @@ impl Reservation {
         } else if bytes > limit {
             let [needed, limit] = [bytes, limit].map(|bytes| ByteSize(bytes as u64));
             let reason = format!("needs {needed} of memory, but the limit per caller is {limit}");
-            return Err(ApiError::new(ErrorCode::Invalid, "request", reason).hint("split it into several"));
+            return Err(ApiError::invalid("request", reason).hint("split it into several"));
         } else if !self.share.add(bytes - self.bytes) {
             self.share.subtract(bytes - self.bytes);
             return Err(self.share.overloaded());

@@ -210,8 +210,7 @@ impl ServerPool {
     /// Returns the error for an empty pool.
     #[must_use]
     pub fn no_address(&self) -> ApiError {
-        ApiError::new(ErrorCode::Invalid, "cluster", "no server address is known")
-            .hint("specify one with --server HOST:PORT")
+        ApiError::invalid("cluster", "no server address is known").hint("specify one with --server HOST:PORT")
     }
 }
 

@@ -114,7 +114,7 @@ async fn accept(
     let identity = request.into_identity(&reply.certificate_pem, &reply.ca_pem)?;
     if !identity.peer()?.is_valid_at(System.now()) {
         let reason = "is not valid by this machine's clock, so the previous one stays in use";
-        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "new certificate", reason);
+        let error = ApiError::invalid("new certificate", reason);
         return Err(error.hint("correct the clock of this machine or of the servers; see `gantry doctor`"));
     }
     activate(credentials, dir, identity).await
@@ -134,7 +134,7 @@ async fn save(credentials: &Credentials, dir: &Path, identity: Identity) -> Resu
     let dir = dir.to_path_buf();
     tokio::task::spawn_blocking(move || credentials.save(&identity, &dir))
         .await
-        .map_err(|error| ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string()))?
+        .map_err(|error| ApiError::internal("identity", error.to_string()))?
 }
 
 async fn activate(credentials: &Credentials, dir: &Path, identity: Identity) -> Result<(), ApiError> {

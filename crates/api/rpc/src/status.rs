@@ -119,7 +119,7 @@ pub const fn error_code(grpc_code: Code) -> ErrorCode {
 /// use gantry_model::{ApiError, ErrorCode};
 /// use gantry_rpc::status::{from_error, to_error};
 ///
-/// let error = ApiError::new(ErrorCode::NotFound, "node alpha", "not found").hint("run `gantry node ls`");
+/// let error = ApiError::not_found("node alpha", "not found").hint("run `gantry node ls`");
 /// let status = from_error(&error);
 /// assert_eq!(status.message(), "node alpha: not found");
 /// assert_eq!(to_error(&status, "server"), error);
@@ -138,7 +138,7 @@ pub fn unauthenticated(error: &ApiError) -> Status {
 /// Returns the status for a resource version that the server's history no longer reaches.
 #[must_use]
 pub fn version_too_old(version: u64) -> Status {
-    let error = ApiError::new(ErrorCode::Invalid, format!("resource version {version}"), "is too old");
+    let error = ApiError::invalid(format!("resource version {version}"), "is too old");
     let error = error
         .caused_by(Cause::VersionTooOld)
         .hint("list again from the first page, and watch from the version of that list");
@@ -154,13 +154,9 @@ pub fn is_version_too_old(error: &ApiError) -> bool {
 /// Returns the error for a request that had no effect and should be repeated later. Its status has a `RetryInfo`.
 #[must_use]
 pub fn overloaded(caller: &str) -> ApiError {
-    ApiError::new(
-        ErrorCode::Exhausted,
-        caller,
-        "has too many requests or too much data in flight",
-    )
-    .caused_by(Cause::Overloaded)
-    .hint("try again, or keep fewer requests and streams open")
+    ApiError::exhausted(caller, "has too many requests or too much data in flight")
+        .caused_by(Cause::Overloaded)
+        .hint("try again, or keep fewer requests and streams open")
 }
 
 /// Returns whether an error was made by [`overloaded`].
@@ -178,7 +174,7 @@ pub fn retry_delay(status: &Status) -> Option<Duration> {
 /// Returns the status for a caller without credentials.
 #[must_use]
 pub fn no_certificate() -> Status {
-    let error = ApiError::new(ErrorCode::Denied, "this client", "presented no cluster certificate");
+    let error = ApiError::denied("this client", "presented no cluster certificate");
     unauthenticated(&error.hint(
         "join first: `gantry cluster join --token-file FILE ADDRESS`, with a token from `gantry cluster token create`",
     ))
@@ -209,7 +205,7 @@ pub fn revoked(role: Role, id: &str) -> ApiError {
         "to join again, get a new token from `{}` and {command}",
         token_command(role)
     );
-    ApiError::new(ErrorCode::Denied, format!("{kind} {id}"), reason).hint(hint)
+    ApiError::denied(format!("{kind} {id}"), reason).hint(hint)
 }
 
 /// Returns the error for an identity that a recovered cluster does not know, with instructions for joining again.
@@ -246,7 +242,7 @@ pub fn token_command(role: Role) -> String {
 /// Returns the status of a server that is not the leader: `FAILED_PRECONDITION`.
 #[must_use]
 pub fn not_leader() -> Status {
-    let error = ApiError::new(ErrorCode::Unavailable, "this server", "is not the leader");
+    let error = ApiError::unavailable("this server", "is not the leader");
     with_code(Code::FailedPrecondition, &error)
 }
 
@@ -320,9 +316,7 @@ pub fn to_error(status: &Status, object: &str) -> ApiError {
         return failure.to_error(object);
     }
     if let Some(alert) = certificate_alert(status) {
-        return ApiError::new(
-            ErrorCode::Denied,
-            object,
+        return ApiError::denied(object,
             format!("rejected this client's certificate ({alert})"),
         )
         .hint("the certificate is from another cluster, expired or revoked: check the clocks, or join again with a new token");
@@ -389,8 +383,7 @@ fn too_large(object: &str, message: &str) -> ApiError {
         (Some(actual), Some(limit)) => format!("the message of {actual} is larger than the limit of {limit}"),
         _ => "the message is too large".to_string(),
     };
-    ApiError::new(ErrorCode::Exhausted, object, reason)
-        .hint("split the application into several, or move large configs out of it")
+    ApiError::exhausted(object, reason).hint("split the application into several, or move large configs out of it")
 }
 
 fn describe_transport_error(message: &str) -> String {
@@ -470,7 +463,7 @@ mod tests {
 
     #[test]
     fn details_survive_the_headers() {
-        let error = ApiError::new(ErrorCode::Invalid, "metadata.name", "'%41 ä' is invalid\n").hint("rename it");
+        let error = ApiError::invalid("metadata.name", "'%41 ä' is invalid\n").hint("rename it");
         let mut headers = tonic::codegen::http::HeaderMap::new();
         from_error(&error).add_header(&mut headers).expect("valid headers");
         let status = Status::from_header_map(&headers).expect("a status");
@@ -482,14 +475,14 @@ mod tests {
             .field_violations;
         assert_eq!(violations[0].field, "metadata.name");
 
-        let status = from_error(&ApiError::new(ErrorCode::Invalid, "user alice", "is invalid"));
+        let status = from_error(&ApiError::invalid("user alice", "is invalid"));
         assert!(status.get_details_bad_request().is_none());
         assert_eq!(to_error(&not_leader(), "server x").code, ErrorCode::Unavailable);
     }
 
     #[test]
     fn oversized_error_is_truncated() {
-        let error = ApiError::new(ErrorCode::Invalid, "x", "ä".repeat(100_000));
+        let error = ApiError::invalid("x", "ä".repeat(100_000));
         let received = to_error(&from_error(&error), "server x");
         assert!(received.reason.ends_with('…') && received.reason.len() < TEXT_BYTES_MAX + 8);
     }

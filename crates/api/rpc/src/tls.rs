@@ -184,6 +184,6 @@ pub enum CredentialsError {
 
 impl From<CredentialsError> for ApiError {
     fn from(error: CredentialsError) -> Self {
-        ApiError::new(gantry_model::ErrorCode::Internal, "identity", error.to_string())
+        ApiError::internal("identity", error.to_string())
     }
 }

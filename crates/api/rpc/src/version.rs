@@ -1,7 +1,7 @@
 //! The cluster versions that this process supports.
 
+use gantry_model::ApiError;
 use gantry_model::version::{ClusterVersion, VersionRange};
-use gantry_model::{ApiError, ErrorCode};
 
 /// Makes a debug build claim to support the next cluster version too, so that an upgrade can be tested with one binary.
 const EMULATED_VERSION: &str = "GANTRY_EMULATED_VERSION";
@@ -18,7 +18,7 @@ pub fn supported_versions() -> Result<VersionRange, ApiError> {
         return Ok(VersionRange::CURRENT);
     };
     let next = ClusterVersion::LATEST.next();
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, EMULATED_VERSION, reason).hint("unset it");
+    let invalid = |reason: String| ApiError::invalid(EMULATED_VERSION, reason).hint("unset it");
     if !cfg!(debug_assertions) {
         return Err(invalid("is supported only by debug builds".to_string()));
     }

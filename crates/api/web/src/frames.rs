@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use futures::stream;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_rpc::status::from_error;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::HeaderMap;
@@ -77,11 +77,7 @@ impl Messages {
 }
 
 fn interrupted() -> Status {
-    from_error(&ApiError::new(
-        ErrorCode::Unavailable,
-        "server",
-        "the connection was lost",
-    ))
+    from_error(&ApiError::unavailable("server", "the connection was lost"))
 }
 
 #[cfg(test)]

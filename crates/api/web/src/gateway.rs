@@ -11,7 +11,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::future::BoxFuture;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::METHOD_PATHS;
 use gantry_proto::api::WhoAmIResponse;
 use gantry_rpc::status::from_error;
@@ -184,7 +184,7 @@ fn check_origin(head: &Parts) -> Result<(), Status> {
     if session::is_same_origin(head) {
         return Ok(());
     }
-    let error = ApiError::new(ErrorCode::Denied, "request", "does not come from the console's origin");
+    let error = ApiError::denied("request", "does not come from the console's origin");
     let hint = "a reverse proxy must keep the Host header; other clients must send a bearer token with each call";
     Err(from_error(&error.hint(hint)))
 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use gantry_client::{Client, Config};
 use gantry_env::System;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::AccessSecret;
 use gantry_rpc::status::{from_error, unauthenticated};
 use gantry_rpc::{Idempotency, REQUEST_BYTES_MAX};
@@ -209,7 +209,7 @@ impl Upstream {
             true => (MISSING_REASON, MISSING_HINT),
             false => ("this server is older than the web console", "upgrade the servers"),
         };
-        Err(ApiError::new(ErrorCode::NotFound, "console", reason).hint(hint))
+        Err(ApiError::not_found("console", reason).hint(hint))
     }
 
     /// Returns the client for a secret, after adding a user's token to the request. Without a session, a caller can only have a
@@ -243,7 +243,7 @@ impl Upstream {
         } else {
             let body = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(|error| {
                 let reason = format!("is incomplete or larger than {} MiB: {error}", REQUEST_BYTES_MAX >> 20);
-                from_error(&ApiError::new(ErrorCode::Invalid, "request", reason))
+                from_error(&ApiError::invalid("request", reason))
             })?;
             let repeat = idempotency(head.uri.path());
             client.forward(repeat, &Request::from_parts(head, body)).await
@@ -273,11 +273,7 @@ impl Backend for Upstream {
         }
         let uid = || extensions.get::<Connection>()?.client_uid();
         self.links().redeem(&System, &presented, uid).ok_or_else(|| {
-            let error = ApiError::new(
-                ErrorCode::Denied,
-                "link or token",
-                "is invalid, expired or already used",
-            );
+            let error = ApiError::denied("link or token", "is invalid, expired or already used");
             unauthenticated(&error.hint("for a new link, run `gantry console` again or press Enter in its terminal"))
         })
     }

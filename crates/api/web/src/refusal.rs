@@ -1,7 +1,7 @@
 //! Statuses in the responses that are not gRPC.
 
 use axum::response::{IntoResponse, Response};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_rpc::status::{to_error, unauthenticated};
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 
 /// Returns the status for a request without a valid session.
 pub(crate) fn not_logged_in() -> Status {
-    let error = ApiError::new(ErrorCode::Denied, "this browser", "is not logged in");
+    let error = ApiError::denied("this browser", "is not logged in");
     unauthenticated(&error.hint("run `gantry console`, or log in with a token from `gantry user token`"))
 }
 

@@ -95,7 +95,7 @@ impl Terminals {
         let own = open.iter().filter_map(Weak::upgrade).filter(|name| &**name == user);
         if own.count() >= TERMINALS_PER_USER_MAX || open.len() >= TERMINALS_MAX {
             let reason = format!("the limits are {TERMINALS_PER_USER_MAX} per user and {TERMINALS_MAX} per server");
-            let error = ApiError::new(ErrorCode::Exhausted, "terminals", reason);
+            let error = ApiError::exhausted("terminals", reason);
             return Err(from_error(&error.hint("close a terminal")));
         }
         let slot = Arc::<str>::from(user);
@@ -204,7 +204,7 @@ async fn forward_output(sink: &mut SplitSink<Socket, Message>, response: impl Fu
 }
 
 fn invalid(reason: &str) -> Status {
-    from_error(&ApiError::new(ErrorCode::Invalid, "WebSocket", reason))
+    from_error(&ApiError::invalid("WebSocket", reason))
 }
 
 fn disconnected() -> Status {

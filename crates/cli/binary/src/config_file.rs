@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::{ArgAction, Args, Command};
 use gantry_cli_library::file_error;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use granit_parser::{Event, Parser};
 
 use crate::daemon::agent::AgentArgs;
@@ -80,7 +80,7 @@ fn value_of<'a>(given: &'a [String], flag: &str) -> Option<&'a str> {
 }
 
 fn invalid(path: &Path, line: usize, reason: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, format!("{}:{line}", path.display()), reason)
+    ApiError::invalid(format!("{}:{line}", path.display()), reason)
 }
 
 /// Reads every value as text, so that `off` and `0700` reach the flag's parser as written.

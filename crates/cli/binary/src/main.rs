@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 use gantry_cli_library::{EXIT_NOT_RUN, Failure, Global, Outcome, output};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use self::args::{Cli, Command};
 
@@ -89,7 +89,7 @@ fn main() -> ExitCode {
 /// Checks the command line and the configuration file of a daemon, without starting it.
 fn check_configuration() -> Result<(), ApiError> {
     let words = config_file::expand(std::env::args_os().collect())?;
-    let invalid = |error: clap::Error| ApiError::new(ErrorCode::Invalid, "options", error.to_string());
+    let invalid = |error: clap::Error| ApiError::invalid("options", error.to_string());
     docker_aliases::parse(words).map(drop).map_err(invalid)
 }
 

@@ -3,10 +3,9 @@
 use std::io;
 
 use gantry_client::Config;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::output::{self, style};
-
 pub use gantry_client::file_error;
 /// Exit code of a failed command. Usage errors exit with 2, as in clap.
 const EXIT_FAILED: u8 = 1;
@@ -89,7 +88,7 @@ impl From<io::Error> for Failure {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::Exit(EXIT_BROKEN_PIPE);
         }
-        Self::Problem(ApiError::new(ErrorCode::Internal, "", error.to_string()))
+        Self::Problem(ApiError::internal("", error.to_string()))
     }
 }
 
@@ -99,16 +98,12 @@ mod tests {
 
     #[test]
     fn error_is_rendered_with_its_hint() {
-        let error =
-            ApiError::new(ErrorCode::NotFound, "service web", "does not exist").hint("list services with `gantry ps`");
+        let error = ApiError::not_found("service web", "does not exist").hint("list services with `gantry ps`");
         assert_eq!(
             render(&error, false),
             "error: service web: does not exist\nhelp: list services with `gantry ps`\n"
         );
-        assert_eq!(
-            render(&ApiError::new(ErrorCode::Internal, "", "broke"), false),
-            "error: broke\n"
-        );
+        assert_eq!(render(&ApiError::internal("", "broke"), false), "error: broke\n");
         assert!(output::escape::for_terminal(&render(&error, true)).contains("\x1b["));
     }
 }

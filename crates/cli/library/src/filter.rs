@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 /// The filters of a command line. Filters with the same key are alternatives, except that all labels must match.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ impl<'a> Filters<'a> {
         let parse = |text: &'a String| {
             let pair = text.split_once('=').filter(|(key, _)| keys.contains(key));
             pair.ok_or_else(|| {
-                let error = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
+                let error = ApiError::invalid(format!("--filter {text}"), "invalid filter");
                 error.hint(format!("use KEY=VALUE with one of these keys: {}", keys.join(", ")))
             })
         };

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::TerminalSize;
 
 /// Size of the read buffer: four pipe buffer pages.
@@ -86,12 +86,8 @@ impl DetachKeys {
             text => text.split(',').map(key).collect(),
         };
         let sequence = sequence.ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Invalid,
-                format!("--detach-keys {text}"),
-                "invalid key sequence",
-            )
-            .hint("use comma-separated keys, such as ctrl-p,ctrl-q")
+            ApiError::invalid(format!("--detach-keys {text}"), "invalid key sequence")
+                .hint("use comma-separated keys, such as ctrl-p,ctrl-q")
         })?;
         Ok(Self { sequence, matched: 0 })
     }

@@ -3,14 +3,13 @@
 use std::io::{self, Read};
 use std::path::Path;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::TOKEN_PREFIX;
 use rustix::stdio;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::failure::file_error;
-use crate::output;
-use crate::terminal;
+use crate::{output, terminal};
 
 /// Prompts for confirmation of an irreversible action, unless `force` is set. End of input is an error rather than
 /// consent.
@@ -29,8 +28,7 @@ pub fn confirm(prompt: &str, force: bool) -> io::Result<bool> {
 
 /// Reads a secret from stdin, with a prompt and without echo if that is a terminal.
 pub fn read_secret(prompt: &str, from_input: bool) -> Result<String, ApiError> {
-    let failed =
-        |error: std::io::Error| ApiError::new(ErrorCode::Invalid, "standard input", format!("cannot be read: {error}"));
+    let failed = |error: std::io::Error| ApiError::invalid("standard input", format!("cannot be read: {error}"));
     let mut text = String::new();
     if from_input || !terminal::stdin_is_tty() {
         std::io::stdin().read_to_string(&mut text).map_err(failed)?;
@@ -55,7 +53,7 @@ const TOKEN_VARIABLE: &str = "GANTRY_TOKEN";
 /// can read a command line.
 ///
 /// # Errors
-/// Returns [`ErrorCode::NotFound`] if there is no token.
+/// Returns `ErrorCode::NotFound` if there is no token.
 pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
     let (source, text) = match file {
         Some(path) if path == Path::new("-") => (Path::new("stdin"), io::read_to_string(io::stdin())),
@@ -76,7 +74,7 @@ pub fn read_token(file: Option<&Path>) -> Result<String, ApiError> {
             } else {
                 format!("a token is required, but {name} is missing or empty")
             };
-            Err(ApiError::new(ErrorCode::NotFound, "join", reason)
+            Err(ApiError::not_found("join", reason)
                 .hint("save a token from `gantry cluster token create` in a file, and name it with --token-file"))
         }
     }

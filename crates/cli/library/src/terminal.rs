@@ -1,6 +1,6 @@
 //! Terminal detection, terminal size, and a raw mode guard.
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_proto::api::TerminalSize;
 use rustix::stdio;
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
@@ -60,7 +60,7 @@ impl Drop for RawMode {
 /// Fails if a process is to get input from a TTY, but stdin is no terminal.
 pub fn require_stdin(is_required: bool) -> Result<(), ApiError> {
     if is_required && !stdin_is_tty() {
-        return Err(ApiError::new(ErrorCode::Invalid, "standard input", "is not a terminal").hint("remove -t"));
+        return Err(ApiError::invalid("standard input", "is not a terminal").hint("remove -t"));
     }
     Ok(())
 }

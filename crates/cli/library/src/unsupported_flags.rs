@@ -4,7 +4,7 @@
 use std::marker::PhantomData;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 /// The unsupported options of one command.
 pub trait UnsupportedSet: Send + Sync + 'static {
@@ -40,7 +40,7 @@ impl<T: UnsupportedSet> UnsupportedFlags<T> {
     pub fn check(&self) -> Result<(), ApiError> {
         let given = T::OPTIONS.iter().find(|(name, ..)| Some(*name) == self.given);
         given.map_or(Ok(()), |(name, reason, hint)| {
-            Err(ApiError::new(ErrorCode::Invalid, format!("--{name}"), *reason).hint(*hint))
+            Err(ApiError::invalid(format!("--{name}"), *reason).hint(*hint))
         })
     }
 }

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use gantry_env::{Env, System};
 use gantry_model::spec::UserNamespace;
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 
 use crate::failure::file_error;
 use crate::output::age;
 
 /// Returns the error for an invalid option value.
 pub fn invalid(option: &str, value: &str, reason: impl std::fmt::Display, hint: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, format!("{option} {value}"), reason.to_string()).hint(hint)
+    ApiError::invalid(format!("{option} {value}"), reason.to_string()).hint(hint)
 }
 
 /// Parses `--label` values as `KEY=VALUE` pairs. A bare key has an empty value.
@@ -65,9 +65,7 @@ pub fn variables(files: &[PathBuf], given: &[String]) -> Result<BTreeMap<String,
 /// Returns the lines of a file, without blank lines and `#` comments.
 pub fn lines(path: &std::path::Path) -> Result<Vec<String>, ApiError> {
     let text = std::fs::read_to_string(path).map_err(|error| match error.kind() {
-        std::io::ErrorKind::InvalidData => {
-            ApiError::new(ErrorCode::Invalid, path.display().to_string(), "is not valid UTF-8")
-        }
+        std::io::ErrorKind::InvalidData => ApiError::invalid(path.display().to_string(), "is not valid UTF-8"),
         _ => file_error("read", path, &error),
     })?;
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_start);

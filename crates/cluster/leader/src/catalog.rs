@@ -8,7 +8,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{ImageRecord, Node, NodeStatus, RepositoryManifest, Service, TagRecord};
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::ContainerSpec;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, NodeId, ObjectKind, ObjectRef, Timestamp};
+use gantry_model::{ApiError, Digest, ImageReference, NodeId, ObjectKind, ObjectRef, Timestamp};
 use gantry_state::{Key, NewEvent, Object, Op, RegistryKey, RegistryObject, State, Transaction};
 
 use crate::admission::{Decision, unchanged};
@@ -22,7 +22,7 @@ pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
     }
     let reference: ImageReference = image
         .parse()
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, object.clone(), format!("{error}")))?;
+        .map_err(|error| ApiError::invalid(object.clone(), format!("{error}")))?;
     if let Some(tag) = state.tag(&reference.to_string()) {
         return Ok(tag.digest.clone());
     }
@@ -32,9 +32,7 @@ pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
         .collect();
     let first = found.first().ok_or_else(|| not_found(image))?;
     if found.iter().any(|record| record.config_digest != first.config_digest) {
-        return Err(
-            ApiError::new(ErrorCode::Invalid, object, "matches multiple images").hint("use a longer digest prefix")
-        );
+        return Err(ApiError::invalid(object, "matches multiple images").hint("use a longer digest prefix"));
     }
     // The same image can exist with compressed and with uncompressed layers. Prefer the tagged record.
     let is_named = |record: &&&ImageRecord| state.tags().any(|tag| tag.digest == record.digest);
@@ -42,12 +40,8 @@ pub fn digest_of(state: &State, image: &str) -> Result<String, ApiError> {
 }
 
 fn not_found(image: &str) -> ApiError {
-    ApiError::new(
-        ErrorCode::NotFound,
-        format!("image {image}"),
-        "not found in the cluster",
-    )
-    .hint("run `gantry image ls` to list images")
+    ApiError::not_found(format!("image {image}"), "not found in the cluster")
+        .hint("run `gantry image ls` to list images")
 }
 
 /// Returns whether `text` is a prefix of the image's digest or of its ID (the config digest).
@@ -212,7 +206,7 @@ impl Removal {
         if named.len() > 1 && !force {
             let names: Vec<&str> = named.iter().map(|tag| tag.reference.as_str()).collect();
             let reason = format!("has {} tags: {}", names.len(), names.join(", "));
-            return Err(ApiError::new(ErrorCode::Conflict, format!("image {requested}"), reason)
+            return Err(ApiError::conflict(format!("image {requested}"), reason)
                 .hint("remove a single tag, or use --force to remove all of them"));
         }
         check_unused(state.services(), requested, &digest)?;
@@ -312,7 +306,7 @@ fn check_unused<'a>(
         return Ok(());
     };
     let reason = format!("is used by {}", service.object());
-    Err(ApiError::new(ErrorCode::Conflict, format!("image {requested}"), reason).hint("delete the service first"))
+    Err(ApiError::conflict(format!("image {requested}"), reason).hint("delete the service first"))
 }
 
 fn link_key(link: &RepositoryManifest) -> Key {

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use gantry_model::object::{Availability, Node, NodeCondition, NodeStatus, Service, TagRecord};
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
+use gantry_model::{ApiError, Digest, ImageReference, Name, NodeId, REGISTRY_DEFAULT};
 use gantry_state::{Op, State, Transaction};
 
 /// Maximum nesting depth of image indexes, as in the built-in registry.
@@ -117,7 +117,7 @@ fn with_indexes(state: &State, digest: &str) -> BTreeSet<String> {
 /// Checks that the services of a transaction use only images that are available to their namespaces.
 ///
 /// # Errors
-/// [`ErrorCode::Denied`] for any other image.
+/// `ErrorCode::Denied` for any other image.
 pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
     for service in transaction.ops.iter().filter_map(Op::service) {
         let namespace = &service.namespace;
@@ -131,7 +131,7 @@ pub fn check_use(state: &State, transaction: &Transaction) -> Result<(), ApiErro
             let is_unchanged = stored.is_some_and(|stored| uses(&stored.spec, digest));
             if !is_unchanged && !is_tagged() && !is_available(state, namespace, digest) {
                 let reason = format!("image '{image}' is not shared with namespace {namespace}");
-                return Err(ApiError::new(ErrorCode::Denied, service.object(), reason).hint(format!(
+                return Err(ApiError::denied(service.object(), reason).hint(format!(
                     "ask an administrator to tag it outside {NAMESPACE_IMAGE_PREFIX} or under {NAMESPACE_IMAGE_PREFIX}{namespace}/"
                 )));
             }

@@ -7,7 +7,7 @@ use std::ops::{Deref, DerefMut};
 
 use gantry_model::assignment_digest::AssignmentDigest;
 use gantry_model::panic::contain;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
+use gantry_model::{ApiError, DurationMs, NodeId, SessionId};
 use gantry_state::State;
 
 use crate::Leases;
@@ -103,11 +103,7 @@ impl Session {
         if leases.is_current(self.node, self.id) {
             return Ok(());
         }
-        Err(ApiError::new(
-            ErrorCode::Conflict,
-            "session",
-            "superseded by a newer session",
-        ))
+        Err(ApiError::conflict("session", "superseded by a newer session"))
     }
 
     /// Computes a full set, at the start and whenever the agent or the change feed has lost track.

@@ -5,7 +5,7 @@
 
 use gantry_model::limits::{NODE_IMAGES_BYTES_MAX, NODE_IMAGES_MAX};
 use gantry_model::object::ImageRecord;
-use gantry_model::{ApiError, ErrorCode, NodeId};
+use gantry_model::{ApiError, NodeId};
 use imbl::OrdMap;
 
 use crate::State;
@@ -117,8 +117,9 @@ impl ImageQuota<'_> {
             );
             let node = self.state.node(self.node);
             let name = node.map_or_else(|| self.node.to_string(), |node| node.name.clone());
-            return Err(ApiError::new(ErrorCode::Exhausted, format!("node {name}"), reason)
-                .hint("run `gantry image prune` on the node"));
+            return Err(
+                ApiError::exhausted(format!("node {name}"), reason).hint("run `gantry image prune` on the node")
+            );
         }
         self.usage = after;
         Ok(())
@@ -138,6 +139,8 @@ impl ImageQuota<'_> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use gantry_model::object::ManifestMetadata;
     use gantry_model::{ByteSize, Timestamp};
 

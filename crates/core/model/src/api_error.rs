@@ -137,6 +137,41 @@ impl ApiError {
         }
     }
 
+    /// Creates the error for invalid input.
+    pub fn invalid(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Invalid, object, reason)
+    }
+
+    /// Creates the error for an object that does not exist.
+    pub fn not_found(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::NotFound, object, reason)
+    }
+
+    /// Creates the error for an object whose state forbids the operation.
+    pub fn conflict(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Conflict, object, reason)
+    }
+
+    /// Creates the error for a caller without permission.
+    pub fn denied(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Denied, object, reason)
+    }
+
+    /// Creates the error for an exhausted limit.
+    pub fn exhausted(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Exhausted, object, reason)
+    }
+
+    /// Creates the error for a transient failure.
+    pub fn unavailable(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Unavailable, object, reason)
+    }
+
+    /// Creates the error for a bug or corrupt data.
+    pub fn internal(object: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::new(ErrorCode::Internal, object, reason)
+    }
+
     /// Like [`ApiError::new`], for an object that a front end may name differently.
     pub fn about(code: ErrorCode, object: ObjectRef, reason: impl Into<String>) -> Self {
         let mut error = Self::new(code, object.to_string(), reason);

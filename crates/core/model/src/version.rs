@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ApiError, ErrorCode};
+use crate::ApiError;
 
 /// The remedy for data that is older than this binary supports.
 const NO_MIGRATION: &str = "there is no migration before the first release: run the build of gantry that wrote it, or create a new \
@@ -83,7 +83,7 @@ impl VersionRange {
             return Ok(());
         };
         let reason = format!("supports cluster versions {theirs}, but the other side supports {self}");
-        Err(ApiError::new(ErrorCode::Invalid, peer, reason).hint(hint))
+        Err(ApiError::invalid(peer, reason).hint(hint))
     }
 
     /// Checks that a server with this range can be a member of a cluster at `version`.
@@ -99,7 +99,7 @@ impl VersionRange {
             return Ok(());
         };
         let reason = format!("is at cluster version {version}, but this binary supports {self}");
-        Err(ApiError::new(ErrorCode::Invalid, "cluster", reason).hint(hint))
+        Err(ApiError::invalid("cluster", reason).hint(hint))
     }
 
     /// Checks that a binary with this range can read `object`, a data directory or a backup that was written at `version`.
@@ -118,7 +118,7 @@ impl VersionRange {
     pub fn unversioned_error(self, object: impl Into<String>) -> ApiError {
         let reason =
             format!("has data but no cluster version, so an older build wrote it; this binary supports {self}");
-        ApiError::new(ErrorCode::Invalid, object, reason).hint(NO_MIGRATION)
+        ApiError::invalid(object, reason).hint(NO_MIGRATION)
     }
 }
 
@@ -144,11 +144,7 @@ impl FromStr for VersionRange {
         let (min, max) = text.split_once('-').unwrap_or((text, text));
         match (min.parse().map(ClusterVersion), max.parse().map(ClusterVersion)) {
             (Ok(min), Ok(max)) if min <= max => Ok(Self { min, max }),
-            _ => Err(ApiError::new(
-                ErrorCode::Invalid,
-                "version range",
-                "expected MIN-MAX, such as 3-4",
-            )),
+            _ => Err(ApiError::invalid("version range", "expected MIN-MAX, such as 3-4")),
         }
     }
 }

@@ -147,7 +147,6 @@ impl Declarations {
 
 #[cfg(test)]
 mod tests {
-    use gantry_model::ErrorCode;
 
     use super::*;
 
@@ -213,7 +212,7 @@ mod tests {
             ("service shop2/web", "is being deleted", None),
             ("user victor", "permission denied", None),
         ] {
-            let diagnostic = declarations.diagnostic("shop", &ApiError::new(ErrorCode::Invalid, object, reason));
+            let diagnostic = declarations.diagnostic("shop", &ApiError::invalid(object, reason));
             assert_eq!(diagnostic.span.map(|span| span.line), line, "{object}: {reason}");
         }
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 pub use gantry_diagnostics::{Severity, Span};
-use gantry_model::{ApiError, Cause, ErrorCode};
+use gantry_model::{ApiError, Cause};
 use serde::{Deserialize, Serialize};
 
 macro_rules! rules {
@@ -172,9 +172,10 @@ impl Diagnostic {
     #[must_use]
     pub fn to_api_error(&self, name: &str) -> ApiError {
         let error = match self.span {
-            Some(Span { line, .. }) => ApiError::new(ErrorCode::Invalid, format!("{name}:{line}"), &self.message)
-                .caused_by(Cause::DockerfileLine(line)),
-            None => ApiError::new(ErrorCode::Invalid, name, &self.message),
+            Some(Span { line, .. }) => {
+                ApiError::invalid(format!("{name}:{line}"), &self.message).caused_by(Cause::DockerfileLine(line))
+            }
+            None => ApiError::invalid(name, &self.message),
         };
         error.hint(self.help.clone().unwrap_or_default())
     }

@@ -34,7 +34,7 @@ async fn transfer(action: &str, store: &str, reference: &str) -> Result<String, 
     let store = Arc::new(Store::open(store)?);
     let reference: ImageReference = reference
         .parse()
-        .map_err(|error| ApiError::new(gantry_model::ErrorCode::Invalid, "reference", format!("{error}")))?;
+        .map_err(|error| ApiError::invalid("reference", format!("{error}")))?;
     let client = Client::new(Options::default(), Dialer::unrestricted(), Arc::new(System));
     let keychain = Keychain::default();
     let begin = System.monotonic();

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use gantry_image_spec::{Descriptor, INDEX_DOCKER, INDEX_OCI, MANIFEST_DOCKER, MANIFEST_OCI, Platform};
 use gantry_model::object::ManifestKind;
-use gantry_model::{ApiError, Digest, ErrorCode, ImageReference};
+use gantry_model::{ApiError, Digest, ImageReference};
 use serde::Deserialize;
 
 use crate::error::Cause;
@@ -48,7 +48,7 @@ impl FetchedManifest {
                 bytes: bytes.clone(),
             })
         };
-        parse().map_err(|cause| ApiError::new(ErrorCode::Unavailable, format!("image {reference}"), cause.to_string()))
+        parse().map_err(|cause| ApiError::unavailable(format!("image {reference}"), cause.to_string()))
     }
 
     /// Returns whether `digest` is that of this manifest, or of one that it lists.
@@ -65,13 +65,7 @@ impl FetchedManifest {
     /// # Errors
     /// Fails if no entry matches.
     pub fn select(&self, platform: &Platform) -> Result<(Digest, ManifestKind), ApiError> {
-        let failed = |cause: Cause| {
-            ApiError::new(
-                ErrorCode::NotFound,
-                format!("image index {}", self.digest),
-                cause.to_string(),
-            )
-        };
+        let failed = |cause: Cause| ApiError::not_found(format!("image index {}", self.digest), cause.to_string());
         let document = ManifestDocument::parse(&self.bytes).map_err(failed)?;
         let entries = document.manifests.unwrap_or_default();
         let entry = choose(platform, &entries).map_err(failed)?;

@@ -6,11 +6,10 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use serde::Deserialize;
 
 use crate::options::{Options, registry_key};
@@ -73,7 +72,7 @@ impl Options {
 }
 
 fn to_api_error(path: &Path, reason: String) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, path.display().to_string(), reason)
+    ApiError::invalid(path.display().to_string(), reason)
         .hint("valid keys: registries.NAME.{mirrors, insecure, plain_http}, ca_files, max_concurrent_downloads, max_concurrent_uploads")
 }
 

@@ -7,22 +7,23 @@ use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-pub use gantry_leader::account_token::AccountToken;
 use gantry_leader::account_token::{self, TOKEN_BYTES_MAX};
 use gantry_leader::admission::policy;
 use gantry_model::object::{ClusterRecord, Replica, Role};
 use gantry_model::phase::Desired;
 use gantry_model::spec::TokenProjection;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, ReplicaId, Timestamp, TokenId};
+use gantry_model::{ApiError, DurationMs, NodeId, ReplicaId, Timestamp, TokenId};
 use gantry_state::State;
 use serde_json::{Value, json};
 
 use crate::pod::TOKEN_LIFETIME_DEFAULT;
-pub use crate::provided::is_constant;
 use crate::provided::keep_creation_time;
 use crate::rbac::SERVICE_ACCOUNT_PREFIX;
 use crate::workloads::pods;
 use crate::{Object, ObjectKey, Write, document, operations, uid};
+pub use gantry_leader::account_token::AccountToken;
+
+pub use crate::provided::is_constant;
 
 /// The issuer of all tokens, and the audience of those that the API accepts.
 pub const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -253,7 +254,7 @@ pub fn issue_to_pod(
     id: ReplicaId,
     projection: &TokenProjection,
 ) -> Result<PodToken, ApiError> {
-    let denied = |reason: &str| ApiError::new(ErrorCode::Denied, format!("replica {id}"), reason);
+    let denied = |reason: &str| ApiError::denied(format!("replica {id}"), reason);
     let replica = live_replica(state, id).filter(|replica| replica.node == Some(node));
     let replica = replica.filter(|replica| grace_end(state, replica).is_none_or(|end| now < end));
     let (replica, cluster) = replica
@@ -264,7 +265,7 @@ pub fn issue_to_pod(
     let name = spec.template.identity.service_account.as_deref().unwrap_or_default();
     let account = find(state, "ServiceAccount", replica.namespace.as_str(), name).ok_or_else(|| {
         let object = format!("serviceaccount {name:?}");
-        ApiError::new(ErrorCode::NotFound, object, "not found")
+        ApiError::not_found(object, "not found")
     })?;
     let nominal = projection.lifetime.min(cluster.config.max_token_ttl);
     let is_extended = *projection == TokenProjection::AUTOMOUNTED;

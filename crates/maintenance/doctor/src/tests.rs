@@ -1,6 +1,6 @@
 //! Each check finds its problem in a cluster that is otherwise healthy.
 
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use gantry_proto::api::degraded_path::Transport;
 use gantry_proto::api::path_probe::{Outcome, Path};
 use gantry_proto::api::{
@@ -346,7 +346,7 @@ fn a_lost_quorum_is_not_blamed_on_the_nodes() {
 
 #[test]
 fn nothing_is_ok_without_a_server() {
-    let refused = ApiError::new(ErrorCode::Unavailable, "server a:7600", "connection refused");
+    let refused = ApiError::unavailable("server a:7600", "connection refused");
     let survey = Survey {
         failures: vec![("a:7600".to_string(), refused)],
         ..Survey::default()

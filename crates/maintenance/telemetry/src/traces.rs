@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, Uri};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use opentelemetry::KeyValue;
 use opentelemetry::propagation::TextMapPropagator;
 use opentelemetry::trace::TracerProvider;
@@ -35,7 +35,7 @@ impl TraceExporter {
     /// # Errors
     /// Fails if the endpoint is not an `http` URL, or an `OTEL_EXPORTER_OTLP_*` variable is invalid.
     pub fn start(endpoint: &str, service: &'static str, host: String) -> Result<Self, ApiError> {
-        let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("OTLP endpoint {endpoint}"), reason);
+        let invalid = |reason: String| ApiError::invalid(format!("OTLP endpoint {endpoint}"), reason);
         if !endpoint
             .parse::<Uri>()
             .is_ok_and(|uri| uri.scheme_str() == Some("http"))

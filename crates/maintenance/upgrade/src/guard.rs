@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
+use gantry_model::{ApiError, Digest, DurationMs};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_parent_process_death_signal, waitpid};
 use serde::{Deserialize, Serialize};
 use tokio::process::Child;
@@ -100,7 +100,7 @@ pub fn run_step(check_configuration: fn() -> Result<(), ApiError>) -> Option<Res
         Ok(Step::Launch(program)) => launch(&program),
         Err(error) => Err(io::Error::from(error)),
     };
-    Some(outcome.map_err(|error| ApiError::new(ErrorCode::Internal, "upgrade", error.to_string())))
+    Some(outcome.map_err(|error| ApiError::internal("upgrade", error.to_string())))
 }
 
 /// Reaps the helper processes that a daemon started before its upgrade, once they exit. Must be called on the main thread, before it

@@ -8,7 +8,7 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use minisign_verify::{PublicKey, Signature};
 use semver::Version;
 
@@ -156,7 +156,7 @@ impl Rejection {
             Self::Downgrade { .. } => "to downgrade, install the older release on the member's machine and restart it",
             Self::ReadBinary(_) => "run the command again",
         };
-        ApiError::new(ErrorCode::Invalid, object, self.to_string()).hint(hint)
+        ApiError::invalid(object, self.to_string()).hint(hint)
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use gantry_env::{WriteOptions, write_atomic};
 use gantry_model::version::ClusterVersion;
-use gantry_model::{ApiError, Digest, DurationMs, ErrorCode};
+use gantry_model::{ApiError, Digest, DurationMs};
 use gantry_proto::api::{StartUpgradeRequest, UpgradeOptions, UpgradeStatus, UpgradeStatusRequest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -190,7 +190,7 @@ impl Upgrader {
             .try_lock_owned()
             .ok()
             .filter(|_| !is_in_progress());
-        let lock = lock.ok_or_else(|| ApiError::new(ErrorCode::Conflict, self.object.as_str(), "is being upgraded"))?;
+        let lock = lock.ok_or_else(|| ApiError::conflict(self.object.as_str(), "is being upgraded"))?;
         let paths = self.paths();
         let (installed, path) = paths.map_err(|error| self.io_error("read", Path::new(RUNNING_BINARY), &error))?;
         let staged = Staged {
@@ -309,12 +309,12 @@ impl Upgrader {
     }
 
     fn invalid(&self, reason: impl Into<String>) -> ApiError {
-        ApiError::new(ErrorCode::Invalid, self.object.as_str(), reason)
+        ApiError::invalid(self.object.as_str(), reason)
     }
 
     fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> ApiError {
         let reason = format!("failed to {action} {}: {error}", path.display());
-        ApiError::new(ErrorCode::Internal, self.object.as_str(), reason)
+        ApiError::internal(self.object.as_str(), reason)
             .hint("the directory of the binary must be writable and have space for a second one")
     }
 }
@@ -398,13 +398,7 @@ pub async fn first_message(input: &mut Streaming<StartUpgradeRequest>) -> Result
     let options = first
         .filter(|first| first.data.is_empty())
         .and_then(|first| first.options);
-    options.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::Invalid,
-            "upgrade",
-            "the first message must have only the options",
-        )
-    })
+    options.ok_or_else(|| ApiError::invalid("upgrade", "the first message must have only the options"))
 }
 
 /// Replaces this process by the guard if its daemon has stopped for an upgrade.

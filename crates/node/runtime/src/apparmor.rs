@@ -7,8 +7,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::process::{Command, Stdio};
 
+use gantry_model::ApiError;
 use gantry_model::spec::ContainerSpec;
-use gantry_model::{ApiError, ErrorCode};
 
 /// Preferred where Docker has loaded it, so that a container behaves the same under both.
 const DOCKER_DEFAULT: &str = "docker-default";
@@ -26,7 +26,7 @@ pub(crate) fn profile(container: &ContainerSpec) -> Result<Option<String>, ApiEr
         Some(name) if !is_enabled => {
             let reason =
                 format!("failed to apply AppArmor profile '{name}': this node's kernel has no AppArmor support");
-            Err(ApiError::new(ErrorCode::Invalid, "", reason)
+            Err(ApiError::invalid("", reason)
                 .hint("remove `security_opt: apparmor:…`, or constrain the service to nodes that have AppArmor"))
         }
         Some(name) => Ok(Some(name.to_string())),

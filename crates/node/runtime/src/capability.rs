@@ -1,6 +1,6 @@
 //! Capability names, Docker's default set, and the set that results from a spec.
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 /// Names by number (`linux/capability.h`).
 const NAMES: [&str; 41] = [
@@ -79,7 +79,7 @@ pub fn bit(name: &str) -> Option<u64> {
 fn bits(names: &[String]) -> Result<u64, ApiError> {
     names.iter().filter(|name| !is_all(name)).try_fold(0, |set, name| {
         let unknown = || {
-            ApiError::new(ErrorCode::Invalid, "", format!("unknown capability '{name}'"))
+            ApiError::invalid("", format!("unknown capability '{name}'"))
                 .hint("use a name from capabilities(7) without the CAP_ prefix, such as NET_ADMIN, or ALL")
         };
         bit(name).map(|bit| set | bit).ok_or_else(unknown)

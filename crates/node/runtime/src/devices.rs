@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use gantry_cgroup::{Access, DeviceKind, DevicePolicy, DeviceRule};
+use gantry_model::ApiError;
 use gantry_model::spec::DeviceSpec;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{DeviceKindPlan, DevicePlan};
 
 use crate::{LaunchInput, paths};
@@ -33,7 +33,7 @@ pub(crate) fn plan(input: &LaunchInput<'_>) -> Result<Devices, ApiError> {
     }
     for text in container.device_cgroup_rules.iter() {
         rules.push(DeviceRule::parse(text).ok_or_else(|| {
-            ApiError::new(ErrorCode::Invalid, "", format!("invalid device cgroup rule '{text}'"))
+            ApiError::invalid("", format!("invalid device cgroup rule '{text}'"))
                 .hint("specify type, major:minor and access, such as 'c 42:* rmw'")
         })?);
     }
@@ -58,10 +58,10 @@ fn add(device: &DeviceSpec, nodes: &mut Vec<DevicePlan>, rules: &mut Vec<DeviceR
     };
     let access = Access::parse(letters).ok_or_else(|| {
         let reason = format!("invalid permissions '{letters}' for device {}", device.source);
-        ApiError::new(ErrorCode::Invalid, "", reason).hint("use a combination of r (read), w (write) and m (mknod)")
+        ApiError::invalid("", reason).hint("use a combination of r (read), w (write) and m (mknod)")
     })?;
     let missing = |reason: &str| {
-        ApiError::new(ErrorCode::Invalid, "", format!("device {} {reason}", device.source))
+        ApiError::invalid("", format!("device {} {reason}", device.source))
             .hint("attach it to the node, or constrain the service to nodes that have it")
     };
     let found = fs::metadata(source).map_err(|error| missing(&format!("cannot be used: {error}")))?;

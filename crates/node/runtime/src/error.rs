@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use gantry_cgroup::CgroupError;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_shim::Failure;
 
 /// An error from preparing or launching a container.
@@ -74,9 +74,9 @@ impl LaunchError {
                     127 => "check the command and entrypoint, and that the image contains the program",
                     _ => "",
                 };
-                ApiError::new(ErrorCode::Invalid, object, failure.to_string()).hint(hint)
+                ApiError::invalid(object, failure.to_string()).hint(hint)
             }
-            other => ApiError::new(ErrorCode::Unavailable, object, other.to_string()),
+            other => ApiError::unavailable(object, other.to_string()),
         }
     }
 }

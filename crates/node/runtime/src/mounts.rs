@@ -4,8 +4,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use gantry_model::ApiError;
 use gantry_model::spec::Propagation;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{AttributePlan, FilePlan, IdmapPlan, MountPlan, MountSource, PropagationMode, PropagationPlan};
 use gantry_sys::mount::attribute::READ_ONLY;
 
@@ -118,12 +118,8 @@ fn check_target(target: &Path) -> Result<(), LaunchError> {
     if target.is_absolute() && target.parent().is_some() {
         return Ok(());
     }
-    let error = ApiError::new(
-        ErrorCode::Invalid,
-        "",
-        format!("invalid mount target '{}'", target.display()),
-    )
-    .hint("use an absolute path other than /");
+    let error = ApiError::invalid("", format!("invalid mount target '{}'", target.display()))
+        .hint("use an absolute path other than /");
     Err(LaunchError::Invalid(error))
 }
 
@@ -131,12 +127,8 @@ fn require_source(source: &Path) -> Result<(), LaunchError> {
     if source.exists() {
         return Ok(());
     }
-    let error = ApiError::new(
-        ErrorCode::Invalid,
-        "",
-        format!("{} does not exist on this node", source.display()),
-    )
-    .hint("create it on the node, or constrain the service to nodes that have it");
+    let error = ApiError::invalid("", format!("{} does not exist on this node", source.display()))
+        .hint("create it on the node, or constrain the service to nodes that have it");
     Err(LaunchError::Invalid(error))
 }
 

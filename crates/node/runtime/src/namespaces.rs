@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use gantry_model::ApiError;
 use gantry_model::spec::{NamespaceMode, UserNamespace};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{IdRanges, NamespacePlan, NamespacesPlan, UserNamespacePlan};
 
 use crate::{LaunchInput, Network};
@@ -35,7 +35,7 @@ fn namespace(kind: &str, mode: &NamespaceMode, peer: Option<u32>) -> Result<Name
             let missing = || {
                 let reason =
                     format!("cannot share the {kind} namespace of container '{name}': it is not running on this node");
-                ApiError::new(ErrorCode::Conflict, "", reason).hint("start that container first, on the same node")
+                ApiError::conflict("", reason).hint("start that container first, on the same node")
             };
             let pid = peer.ok_or_else(missing)?;
             Ok(NamespacePlan::Path(PathBuf::from(format!("/proc/{pid}/ns/{kind}"))))
@@ -48,11 +48,11 @@ fn user(input: &LaunchInput<'_>) -> Result<UserNamespacePlan, ApiError> {
         (UserNamespace::Default | UserNamespace::Node, _) => Ok(UserNamespacePlan::Host),
         (UserNamespace::Auto { .. }, _) if input.container.privileged => {
             let reason = "a privileged container cannot use a user namespace";
-            Err(ApiError::new(ErrorCode::Invalid, "", reason).hint("remove `privileged` or `userns`"))
+            Err(ApiError::invalid("", reason).hint("remove `privileged` or `userns`"))
         }
         (UserNamespace::Auto { .. }, None) => {
             let reason = "no user ID range was allocated for the container";
-            Err(ApiError::new(ErrorCode::Internal, "", reason))
+            Err(ApiError::internal("", reason))
         }
         (UserNamespace::Auto { .. }, Some(ids)) => Ok(UserNamespacePlan::New(IdRanges::of(ids.first, ids.count))),
     }

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use gantry_cgroup::{DevicePolicy, Group, Layout, Limits};
+use gantry_model::ApiError;
 use gantry_model::spec::WritableLayer;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{
     CgroupPlan, FilePlan, IdRanges, LaunchPlan, LogPlan, MountPlan, MountSource, NamespacePlan, NamespacesPlan,
     RootPlan, RootSource, SupervisorConfig,
@@ -192,7 +192,7 @@ pub fn prepare_root(input: &LaunchInput<'_>, layout: &Layout) -> Result<(), Laun
 fn validate(input: &LaunchInput<'_>) -> Result<(), LaunchError> {
     if has_live_shim(&input.bundle) {
         let reason = format!("the container in {} is still running", input.bundle.display());
-        return Err(LaunchError::Invalid(ApiError::new(ErrorCode::Conflict, "", reason)));
+        return Err(LaunchError::Invalid(ApiError::conflict("", reason)));
     }
     let is_plain = |name: &str| !name.is_empty() && !name.contains('/') && name != "." && name != ".." && name != SHIMS;
     if is_plain(&input.id) && input.bundle.is_absolute() {
@@ -203,7 +203,7 @@ fn validate(input: &LaunchInput<'_>) -> Result<(), LaunchError> {
         input.id,
         input.bundle.display()
     );
-    Err(LaunchError::Invalid(ApiError::new(ErrorCode::Internal, "", reason)))
+    Err(LaunchError::Invalid(ApiError::internal("", reason)))
 }
 
 fn user_mounts(input: &LaunchInput<'_>) -> Result<Vec<MountPlan>, LaunchError> {

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use gantry_model::ApiError;
 use gantry_model::spec::{ContainerSpec, Environment, Ulimit};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_shim::plan::{CapabilitySets, ProcessPlan, UserPlan};
 
 use crate::{ImageDefaults, LaunchInput, apparmor, capability, seccomp};
@@ -66,7 +66,7 @@ fn command(container: &ContainerSpec, image: &ImageDefaults) -> Result<Vec<Strin
     let rest = container.command.as_deref().unwrap_or(default);
     let args: Vec<String> = entrypoint.iter().chain(rest).cloned().collect();
     if args.is_empty() {
-        let error = ApiError::new(ErrorCode::Invalid, "", "no command specified in the image or the spec");
+        let error = ApiError::invalid("", "no command specified in the image or the spec");
         return Err(error.hint("set `command` or `entrypoint`"));
     }
     Ok(args)
@@ -111,8 +111,7 @@ fn working_dir(container: &ContainerSpec, image: &ImageDefaults) -> Result<PathB
         "" => Ok(PathBuf::from("/")),
         dir if dir.starts_with('/') => Ok(PathBuf::from(dir)),
         dir => {
-            let error = ApiError::new(
-                ErrorCode::Invalid,
+            let error = ApiError::invalid(
                 "",
                 format!("invalid working directory '{dir}': expected an absolute path"),
             );
@@ -145,17 +144,13 @@ fn rlimit(name: &str, limit: Ulimit) -> Result<(u32, u64, u64), ApiError> {
     let known = RLIMITS.iter().find(|(known, _)| *known == name);
     let (_, number) = known.ok_or_else(|| {
         let names = RLIMITS.map(|(known, _)| known).join(", ");
-        ApiError::new(ErrorCode::Invalid, "", format!("unknown ulimit '{name}'")).hint(format!("use one of {names}"))
+        ApiError::invalid("", format!("unknown ulimit '{name}'")).hint(format!("use one of {names}"))
     })?;
     let value = |value: i64| u64::try_from(value).unwrap_or(UNLIMITED);
     let soft = value(limit.soft);
     let hard = value(limit.hard);
     if soft > hard {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "",
-            format!("ulimit {name} has a soft limit above its hard limit"),
-        );
+        let error = ApiError::invalid("", format!("ulimit {name} has a soft limit above its hard limit"));
         return Err(error.hint("lower `soft` or raise `hard`"));
     }
     Ok((*number, soft, hard))

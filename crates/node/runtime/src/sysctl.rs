@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use gantry_model::ApiError;
 use gantry_model::spec::{ContainerSpec, NamespaceMode};
-use gantry_model::{ApiError, ErrorCode};
 
 use crate::Network;
 
@@ -42,8 +42,7 @@ pub(crate) fn plan(container: &ContainerSpec, network: &Network) -> Result<BTree
         let is_ipc = IPC.contains(&name.as_str()) || name.starts_with("fs.mqueue.");
         let is_safe = !name.contains("..") && !name.contains('/');
         if !is_safe || !(is_ipc && has_own_ipc || is_network && has_own_network) {
-            let error = ApiError::new(
-                ErrorCode::Invalid,
+            let error = ApiError::invalid(
                 "",
                 format!("sysctl '{name}' is not allowed: it would affect the whole node"),
             );

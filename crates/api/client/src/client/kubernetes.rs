@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::SERVER_NAME;
 use gantry_rpc::limiter::OVERLOADED_CAUSE;
 use gantry_rpc::{Idempotency, status};
@@ -148,7 +148,7 @@ impl Client {
             }
         }
         let reason = "no server serves the Kubernetes API";
-        Err(ApiError::new(ErrorCode::Unavailable, addresses.join(", "), reason).hint("upgrade the servers"))
+        Err(ApiError::unavailable(addresses.join(", "), reason).hint("upgrade the servers"))
     }
 
     async fn exchange(&self, channel: Channel, request: KubernetesRequest<'_>) -> Result<KubernetesResponse, Status> {

@@ -1,7 +1,7 @@
 //! The kinds of objects that can be listed and watched, and their selection.
 
+use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica, RevisionRecord, Service, ServiceStatus};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 
@@ -24,7 +24,7 @@ macro_rules! listed {
 
             fn decode(resource: api::Resource) -> Result<Self, ApiError> {
                 let Some(Spec::$kind(message)) = resource.spec else {
-                    return Err(ApiError::new(ErrorCode::Internal, "response", "has a resource of another kind"));
+                    return Err(ApiError::internal("response", "has a resource of another kind"));
                 };
                 Ok(Self::from_proto(message)?)
             }

@@ -1,6 +1,6 @@
 //! The volumes of services, and their moves and backups.
 
-use gantry_model::{ApiError, ErrorCode, MoveId};
+use gantry_model::{ApiError, MoveId};
 use gantry_proto::api::summaries_client::SummariesClient;
 use gantry_proto::api::{self, SummariesRequest, VolumeSummaries, VolumeSummary, Window};
 use gantry_rpc::{Idempotency, WithLimits};
@@ -78,6 +78,6 @@ impl Client {
         });
         let first = opened.await?.message().await;
         let first = first.map_err(|status| stream_error(&status))?;
-        first.ok_or_else(|| ApiError::new(ErrorCode::Unavailable, "server", "sent no list of volumes"))
+        first.ok_or_else(|| ApiError::unavailable("server", "sent no list of volumes"))
     }
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use gantry_env::{WriteOptions, write_atomic};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_pki::Identity;
 
 use super::{default_read_dir, user_dir};
@@ -56,11 +56,7 @@ pub fn select(name: &Name) -> Result<(), ApiError> {
 /// Deletes a context other than the default one, which becomes current if the deleted one was.
 pub fn remove(name: &Name) -> Result<(), ApiError> {
     if name.as_str() == DEFAULT {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "context default",
-            "cannot be removed",
-        ));
+        return Err(ApiError::invalid("context default", "cannot be removed"));
     }
     let dir = config_with(name)?.join(CONTEXTS_DIR).join(name.as_str());
     if resolve(None).as_ref() == Some(&dir) {
@@ -83,8 +79,7 @@ fn clear_selection() -> Result<(), ApiError> {
 fn config_with(name: &Name) -> Result<PathBuf, ApiError> {
     let config = user_dir().filter(|dir| dir.join(CONTEXTS_DIR).join(name.as_str()).is_dir());
     config.ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, format!("context {name}"), "does not exist")
-            .hint("list contexts with `gantry context ls`")
+        ApiError::not_found(format!("context {name}"), "does not exist").hint("list contexts with `gantry context ls`")
     })
 }
 

@@ -4,11 +4,11 @@
 
 use std::fmt;
 
+use gantry_model::ApiError;
 use gantry_model::resource::{
     ClusterNetwork, ClusterVolume, DataObject, GenericObject, GenericType, Kind, NetworkStatus, RecordMeta,
     VolumeStatus,
 };
-use gantry_model::{ApiError, ErrorCode};
 
 use super::{Convert, DecodeError, field};
 use crate::api;
@@ -84,7 +84,7 @@ impl api::Kind {
     /// # Errors
     /// Fails if it is invalid, is missing for a generic object, or is set for another kind.
     pub fn generic_type(self, message: Option<&api::GenericType>) -> Result<Option<GenericType>, ApiError> {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, "generic_type", reason);
+        let invalid = |reason: &str| ApiError::invalid("generic_type", reason);
         match (self == Self::Generic, message) {
             (true, Some(message)) => {
                 let decoded: GenericType = field("generic_type", message.clone())?;

@@ -12,7 +12,7 @@ use gantry_model::resource::{
     AccessTokenSpec, Kind, NamespaceSpec, ObjectMeta, OwnerKind, OwnerReference, PodSecurityLevel, Quota, Resource,
     RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject, UserRef, UserSpec,
 };
-use gantry_model::{ApiError, ErrorCode, Name, Timestamp, Uid};
+use gantry_model::{ApiError, Name, Timestamp, Uid};
 
 use super::{Convert, DecodeError, field};
 use crate::api;
@@ -263,11 +263,7 @@ fn parse_optional<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<O
 
 fn invalid(field: &str, reason: impl Display) -> ApiError {
     // Errors travel in gRPC trailers, which are small.
-    ApiError::new(
-        ErrorCode::Invalid,
-        field,
-        truncate(&reason.to_string(), MESSAGE_BYTES_MAX / 8),
-    )
+    ApiError::invalid(field, truncate(&reason.to_string(), MESSAGE_BYTES_MAX / 8))
 }
 
 #[cfg(test)]

@@ -152,7 +152,7 @@ impl Reader {
             Input::Message | Input::Messages if is_first => self.message(READ_TIMEOUT).await,
             Input::Document if is_first => self.document().await,
             Input::Message | Input::Document => match within(READ_TIMEOUT, self.fill()).await? {
-                true => Err(ApiError::new(ErrorCode::Invalid, "request", "has more than one message").into()),
+                true => Err(ApiError::invalid("request", "has more than one message").into()),
                 false => Ok(Bytes::new()),
             },
             // A stream may be idle between its messages.

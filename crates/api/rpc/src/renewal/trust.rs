@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gantry_env::{Backoff, Env};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_pki::KeyRequest;
 use gantry_proto::api::enrollment_client::EnrollmentClient;
 use gantry_proto::api::keys_client::KeysClient;
@@ -86,5 +86,5 @@ pub async fn sync_trust(credentials: &Credentials, dir: &Path, authority: &dyn A
         let reply = authority.renew(request.csr_der.clone()).await?;
         accept(credentials, dir, request, reply).await?;
     }
-    Err(ApiError::new(ErrorCode::Conflict, "cluster CA", "changed during every renewal").hint("try again"))
+    Err(ApiError::conflict("cluster CA", "changed during every renewal").hint("try again"))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gantry_env::{Env, System};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Reassembler;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{AgentMessage, Heartbeat, Hello, ServerMessage, Welcome, agent_message, server_message};
@@ -274,7 +274,7 @@ impl SessionLink {
         let object = Remote::AnyServer.object(&self.address);
         SessionLoss {
             reason,
-            error: ApiError::new(ErrorCode::Unavailable, object, description),
+            error: ApiError::unavailable(object, description),
         }
     }
 }

@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::*;
 use gantry_env::{Env, Seeded, System};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_pki::{CertificateAuthority, Validity};
 use gantry_proto::api::EnrollReply;
 use gantry_rpc::{Credentials, renewal};
 use tokio_util::sync::CancellationToken;
+
+use crate::support::*;
 
 #[tokio::test]
 async fn live_connections_outlast_a_replacement_and_new_ones_use_the_new_identity() {
@@ -78,7 +79,7 @@ async fn renewal_happens_when_due_survives_a_failure_and_is_saved() {
             let call = calls.fetch_add(1, Ordering::SeqCst);
             async move {
                 match call {
-                    0 => Err(ApiError::new(ErrorCode::Unavailable, "server", "unreachable")),
+                    0 => Err(ApiError::unavailable("server", "unreachable")),
                     _ => Ok(signed(&authority, &csr)),
                 }
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_pki::{CertificateAuthority, Identity, Subject, Token, Validity};
 use gantry_proto::api::enrollment_client::EnrollmentClient;
 use gantry_proto::api::enrollment_server::{Enrollment, EnrollmentServer};
@@ -69,7 +69,7 @@ impl Enrollment for TestEnrollment {
             .unavailable_count
             .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if decremented.is_ok() {
-            let error = ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialised");
+            let error = ApiError::unavailable("cluster", "is being initialised");
             return Err(status::from_error(&error));
         }
         let request = request.into_inner();

@@ -1,8 +1,7 @@
 //! `gantry cluster backup` and `restore`.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
 use gantry_cli_library::output::{self, age};
@@ -11,7 +10,7 @@ use gantry_client::{Client, Config, Context, stream_error};
 use gantry_control_plane::SERVER_PORT;
 use gantry_control_plane::backup::{Backup, Encryption, Recipient, decrypt, encrypt, is_encrypted};
 use gantry_env::{Env, System, WriteOptions, write_atomic};
-use gantry_model::{ApiError, ErrorCode, plural};
+use gantry_model::{ApiError, plural};
 use gantry_pki::{CaDigest, certificate_der};
 use gantry_proto::api::backups_client::BackupsClient;
 use gantry_proto::api::{BackupSummary, ConfirmBackupRequest, CreateBackupRequest};
@@ -135,7 +134,7 @@ async fn store(args: &BackupArgs, file: &[u8]) -> Result<(String, String, Value)
 
 /// Fails unless the backup can be written to `file` and read again.
 fn check_target(file: &Path, passphrase_file: Option<&Path>) -> Result<(), ApiError> {
-    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, file.display().to_string(), reason);
+    let invalid = |reason: &str| ApiError::invalid(file.display().to_string(), reason);
     if file == Path::new("-") {
         return Err(invalid("a backup cannot be written to standard output").hint("name a file"));
     }
@@ -168,9 +167,7 @@ async fn download(
     }
     match summary {
         Some(summary) if summary.sha256[..] == Sha256::digest(&file)[..] => Ok((file, summary)),
-        Some(_) | None => {
-            Err(ApiError::new(ErrorCode::Unavailable, "backup", "arrived incomplete or corrupt").hint("try again"))
-        }
+        Some(_) | None => Err(ApiError::unavailable("backup", "arrived incomplete or corrupt").hint("try again")),
     }
 }
 
@@ -180,7 +177,7 @@ pub async fn restore(global: &Global, args: RestoreArgs) -> Outcome {
     let (file, object) = read_backup(&args).await?;
     let backup = Backup::decode(&object, &file, versions)?;
     let cluster = backup.state.cluster().cloned();
-    let cluster = cluster.ok_or_else(|| ApiError::new(ErrorCode::Invalid, "backup", "contains no cluster"))?;
+    let cluster = cluster.ok_or_else(|| ApiError::invalid("backup", "contains no cluster"))?;
     let state = &backup.state;
     let name = cluster.name;
     let nodes = state.nodes().count();
@@ -261,10 +258,10 @@ async fn read_backup(args: &RestoreArgs) -> Result<(Vec<u8>, String), ApiError> 
     match (&args.key_file, is_encrypted(&file)) {
         (Some(key_file), true) => Ok((decrypt(&file, &read_secret(key_file)?)?, object)),
         (None, false) => Ok((file, object)),
-        (None, true) => Err(ApiError::new(ErrorCode::Invalid, object, "is encrypted")
+        (None, true) => Err(ApiError::invalid(object, "is encrypted")
             .hint("name a file with its passphrase, age identity or unlock key with --key-file")),
         // Otherwise anyone could substitute a file for one that a passphrase authenticates.
-        (Some(_), false) => Err(ApiError::new(ErrorCode::Invalid, object, "is not encrypted").hint("omit --key-file")),
+        (Some(_), false) => Err(ApiError::invalid(object, "is not encrypted").hint("omit --key-file")),
     }
 }
 
@@ -276,11 +273,7 @@ fn read_secret(path: &Path) -> Result<String, ApiError> {
     };
     let text = text.map_err(|error| file_error("be read", path, &error))?;
     match text.trim_end_matches(['\r', '\n']) {
-        "" => Err(ApiError::new(
-            ErrorCode::Invalid,
-            path.display().to_string(),
-            "is empty",
-        )),
+        "" => Err(ApiError::invalid(path.display().to_string(), "is empty")),
         secret => Ok(secret.to_string()),
     }
 }

@@ -13,7 +13,7 @@ use gantry_env::System;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ClusterConfig, IngressNodes};
 use gantry_model::spec::{Rebalance, Strategy};
-use gantry_model::{ApiError, DurationMs, Encryption, ErrorCode};
+use gantry_model::{ApiError, DurationMs, Encryption};
 use serde_json::json;
 
 use super::pools::{self, Pools};
@@ -114,7 +114,7 @@ fn check(args: &InitArgs, pools: Pools) -> Result<(), ApiError> {
     if errors.is_empty() {
         return Ok(());
     }
-    Err(ApiError::new(ErrorCode::Invalid, "cluster settings", errors.join("; ")))
+    Err(ApiError::invalid("cluster settings", errors.join("; ")))
 }
 
 fn initialize(global: &Global, args: InitArgs) -> Outcome {
@@ -212,7 +212,7 @@ fn initialize(global: &Global, args: InitArgs) -> Outcome {
 fn settings(flags: &Command, words: impl IntoIterator<Item = OsString>) -> Result<Vec<String>, ApiError> {
     let cluster = Command::new("cluster").subcommand(flags.clone());
     let line = Global::augment_args(Command::new("gantry").args_override_self(true)).subcommand(cluster);
-    let invalid = |error: clap::Error| ApiError::new(ErrorCode::Invalid, "command line", error.to_string());
+    let invalid = |error: clap::Error| ApiError::invalid("command line", error.to_string());
     let mut matches = &line.try_get_matches_from(words).map_err(invalid)?;
     while let Some((_, inner)) = matches.subcommand() {
         matches = inner;

@@ -5,10 +5,10 @@
 
 use std::net::Ipv4Addr;
 
+use gantry_model::ApiError;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ClusterConfig;
 use gantry_model::pools::check_unreserved;
-use gantry_model::{ApiError, ErrorCode};
 
 /// Fallback replica pools. The last is the carrier-grade NAT range (RFC 6598).
 const REPLICA_POOLS: [Ipv4Net; 2] = [net([10, 0, 0, 0], 10), net([100, 64, 0, 0], 10)];
@@ -50,8 +50,7 @@ impl Pools {
         let requested = [("--replica-pool", replicas), ("--service-pool", services)];
         for (option, pool) in requested.iter().filter_map(|(option, pool)| Some((option, (*pool)?))) {
             check_unreserved(pool).map_err(|reason| {
-                ApiError::new(ErrorCode::Invalid, format!("{option} {pool}"), reason)
-                    .hint("choose a private range, or omit the option")
+                ApiError::invalid(format!("{option} {pool}"), reason).hint("choose a private range, or omit the option")
             })?;
             if let Some(route) = routes
                 .iter()
@@ -61,7 +60,7 @@ impl Pools {
                     "overlaps the network of local interface {} ({}), which would become unreachable",
                     route.interface, route.destination
                 );
-                return Err(ApiError::new(ErrorCode::Conflict, format!("{option} {pool}"), reason)
+                return Err(ApiError::conflict(format!("{option} {pool}"), reason)
                     .hint("choose a range that no machine uses, or omit the option"));
             }
         }

@@ -39,7 +39,7 @@ async fn with_credentials<T: Send + 'static>(
     let location = location.clone();
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let missing = || {
-        ApiError::new(ErrorCode::Invalid, &object, "RESTIC_PASSWORD is not set")
+        ApiError::invalid(&object, "RESTIC_PASSWORD is not set")
             .hint("set it in the environment, and for S3 also AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
     };
     let credentials = Credentials {
@@ -49,7 +49,7 @@ async fn with_credentials<T: Send + 'static>(
         region: variable("AWS_DEFAULT_REGION").or_else(|| variable("AWS_REGION")),
     };
     let done = tokio::task::spawn_blocking(move || work(&location, &credentials)).await;
-    let done = done.map_err(|error| ApiError::new(ErrorCode::Internal, &object, error.to_string()))?;
+    let done = done.map_err(|error| ApiError::internal(&object, error.to_string()))?;
     done.map_err(|error| ApiError::new(code(&error), "backup", error.to_string()))
 }
 

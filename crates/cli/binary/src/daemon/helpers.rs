@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clap::{Args, FromArgMatches};
 use gantry_cli_library::{Failure, Outcome};
 use gantry_env::System;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use super::LogArgs;
 
@@ -39,5 +39,5 @@ async fn serve_ingress() -> Outcome {
     let log = LogArgs::from_arg_matches(&flags).unwrap_or_else(|error| error.exit());
     let _traces = log.start("gantry-ingress")?;
     let result = gantry_agent::serve_ingress(Arc::new(System)).await;
-    result.map_err(|error| ApiError::new(ErrorCode::Unavailable, "ingress", error.to_string()).into())
+    result.map_err(|error| ApiError::unavailable("ingress", error.to_string()).into())
 }

@@ -127,7 +127,7 @@ impl LogArgs {
     pub fn start(&self, service: &'static str) -> Result<Option<TraceExporter>, ApiError> {
         let filter = EnvFilter::try_new(directives(&self.log)).map_err(|error| {
             let reason = format!("invalid log filter: {error}");
-            ApiError::new(ErrorCode::Invalid, format!("--log {}", self.log), reason)
+            ApiError::invalid(format!("--log {}", self.log), reason)
         })?;
         let log = tracing_subscriber::fmt::layer::<Registry>()
             // Otherwise a failed write is reported with `eprintln!`, which panics when the log is on a full disk.
@@ -142,7 +142,7 @@ impl LogArgs {
         let exporter = exporter.transpose()?;
         layers.extend(exporter.as_ref().map(TraceExporter::layer));
         let started = tracing_subscriber::registry().with(layers).try_init();
-        started.map_err(|error| ApiError::new(ErrorCode::Internal, "log", error.to_string()))?;
+        started.map_err(|error| ApiError::internal("log", error.to_string()))?;
         Ok(exporter)
     }
 }

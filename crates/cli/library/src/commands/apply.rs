@@ -3,8 +3,8 @@
 use clap::Args;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
+use gantry_model::ApiError;
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::DeleteServicesRequest;
 use serde_json::json;
 
@@ -167,13 +167,13 @@ fn delete_targets(
         let (own, name) = global.qualified(text);
         if !namespace.is_empty() && namespace != own {
             let reason = "all services must be in the same namespace";
-            return Err(ApiError::new(ErrorCode::Invalid, format!("service {text}"), reason).into());
+            return Err(ApiError::invalid(format!("service {text}"), reason).into());
         }
         namespace = own;
         services.push(name);
     }
     if namespace.is_empty() {
-        let error = ApiError::new(ErrorCode::Invalid, services.join(", "), "no namespace specified");
+        let error = ApiError::invalid(services.join(", "), "no namespace specified");
         return Err(error.hint("use -n NAMESPACE or NAMESPACE/SERVICE").into());
     }
     Ok((namespace, services))

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use clap::Args;
 use gantry_client::Config;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_web::Proxy;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
@@ -40,7 +40,7 @@ pub struct ConsoleArgs {
 /// Serves the console until it is interrupted.
 pub async fn run(global: &Global, args: ConsoleArgs) -> Outcome {
     if let Some(dir) = args.assets.as_ref().filter(|dir| !dir.join("index.html").is_file()) {
-        let error = ApiError::new(ErrorCode::NotFound, dir.display().to_string(), "contains no index.html");
+        let error = ApiError::not_found(dir.display().to_string(), "contains no index.html");
         return Err(error.hint("run `npm run build` in control-plane/console").into());
     }
     let listener = listen(args.address, args.port).await?;
@@ -68,7 +68,7 @@ async fn listen(ip: IpAddr, port: Option<u16>) -> Result<TcpListener, ApiError> 
     };
     listener.map_err(|error| {
         let reason = format!("failed to listen: {}", error.kind());
-        ApiError::new(ErrorCode::Conflict, address.to_string(), reason).hint("use another --port or --address")
+        ApiError::conflict(address.to_string(), reason).hint("use another --port or --address")
     })
 }
 

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use gantry_client::{Client, Config, Context, named};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_pki::Identity;
 use serde_json::json;
 
@@ -48,7 +48,7 @@ pub async fn run(global: &Global, command: &Command) -> Outcome {
         }
         Command::Renew => {
             if !Client::sync_trust(global).await? {
-                let error = ApiError::new(ErrorCode::Invalid, "bearer token", "has no certificate to renew");
+                let error = ApiError::invalid("bearer token", "has no certificate to renew");
                 return Err(error.hint("unset GANTRY_ACCESS_TOKEN to use the context").into());
             }
             output::note("the context is up to date");

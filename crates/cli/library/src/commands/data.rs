@@ -10,7 +10,7 @@ use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::resource::{DEFAULT_DATA_KEY, DataObject, Kind, Resource, Spec};
 use gantry_model::spec::DataKind;
-use gantry_model::{ApiError, Bytes64, ErrorCode, Name};
+use gantry_model::{ApiError, Bytes64, Name};
 use serde_json::{Value, json};
 
 use crate::args::{Global, ShortFormat};
@@ -172,7 +172,7 @@ pub async fn run(global: &Global, kind: DataKind, command: &Command) -> Outcome 
 }
 
 fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name), ApiError> {
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("{kind} {text}"), reason);
+    let invalid = |reason: String| ApiError::invalid(format!("{kind} {text}"), reason);
     let (namespace, name) = names::or_default_namespace(global, text);
     let name = Name::long(name).map_err(|error| invalid(error.to_string()))?;
     Ok((parse_name("namespace", &namespace)?, name))
@@ -182,7 +182,7 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
     args.unsupported.check()?;
     let (namespace, name) = qualified(global, kind.into(), &args.name)?;
     if kind == DataKind::Config && args.data_type.is_some() {
-        return Err(ApiError::new(ErrorCode::Invalid, "--type", "only a secret has a type"));
+        return Err(ApiError::invalid("--type", "only a secret has a type"));
     }
     let mut data = read_keys(&args.from_file)?;
     if let Some(path) = &args.file {
@@ -205,7 +205,7 @@ fn requested(global: &Global, kind: DataKind, args: &CreateArgs) -> Result<Resou
 /// Applies the arguments of `update` to a stored config or secret.
 fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<(), ApiError> {
     let name = resource.key().to_string();
-    let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, name.as_str(), reason);
+    let invalid = |reason: &str| ApiError::invalid(name.as_str(), reason);
     let (_, stored) = resource.data().ok_or_else(|| invalid("has no keys"))?;
     let mut data = BTreeMap::clone(&stored.data);
     if let Some(path) = &args.file {
@@ -240,7 +240,7 @@ fn edit(resource: &mut Resource, kind: DataKind, args: &UpdateArgs) -> Result<()
 fn read_keys(entries: &[String]) -> Result<BTreeMap<String, Bytes64>, ApiError> {
     let mut data = BTreeMap::new();
     for entry in entries {
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, format!("--from-file {entry}"), reason);
+        let invalid = |reason: &str| ApiError::invalid(format!("--from-file {entry}"), reason);
         let (key, path) = entry.split_once('=').ok_or_else(|| invalid("expected KEY=FILE"))?;
         if data.insert(key.to_string(), read(path)?).is_some() {
             return Err(invalid("the key is given twice"));
@@ -250,7 +250,7 @@ fn read_keys(entries: &[String]) -> Result<BTreeMap<String, Bytes64>, ApiError> 
 }
 
 fn read(path: &str) -> Result<Bytes64, ApiError> {
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("file {path}"), reason);
+    let invalid = |reason: String| ApiError::invalid(format!("file {path}"), reason);
     let source: Box<dyn Read> = match path {
         "-" => Box::new(std::io::stdin()),
         _ => Box::new(std::fs::File::open(path).map_err(|error| invalid(error.to_string()))?),

@@ -54,8 +54,7 @@ pub struct LogoutArgs {
 
 fn config() -> Result<DockerConfig, ApiError> {
     DockerConfig::for_user().ok_or_else(|| {
-        ApiError::new(ErrorCode::Invalid, "login", "no home directory to store credentials in")
-            .hint("set HOME or DOCKER_CONFIG")
+        ApiError::invalid("login", "no home directory to store credentials in").hint("set HOME or DOCKER_CONFIG")
     })
 }
 
@@ -70,7 +69,7 @@ pub async fn login(args: &LoginArgs) -> Outcome {
         None => read_secret("password", args.password_stdin)?,
     };
     if password.is_empty() {
-        return Err(ApiError::new(ErrorCode::Invalid, "password", "is empty")
+        return Err(ApiError::invalid("password", "is empty")
             .hint("provide it with --password-stdin")
             .into());
     }
@@ -109,17 +108,13 @@ async fn check(args: &LoginArgs, auth: &RegistryAuth) -> Result<(), ApiError> {
 
 fn read_username() -> Result<String, ApiError> {
     if !terminal::stdin_is_tty() {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "login",
-            "cannot prompt for a username without a terminal",
-        );
+        let error = ApiError::invalid("login", "cannot prompt for a username without a terminal");
         return Err(error.hint("add --username NAME"));
     }
     output::note("username:");
     let mut text = String::new();
     let read = std::io::stdin().read_line(&mut text);
-    read.map_err(|error| ApiError::new(ErrorCode::Invalid, "standard input", format!("cannot be read: {error}")))?;
+    read.map_err(|error| ApiError::invalid("standard input", format!("cannot be read: {error}")))?;
     Ok(text.trim().to_string())
 }
 

@@ -130,7 +130,7 @@ fn show(global: &Global, resource: &Resource) -> Outcome {
         allows_link_local,
     }) = &resource.spec
     else {
-        return Err(ApiError::new(ErrorCode::Internal, resource.key().to_string(), "is not a namespace").into());
+        return Err(ApiError::internal(resource.key().to_string(), "is not a namespace").into());
     };
     let name = resource.metadata.name.as_str();
     let cause = resource.metadata.annotations.get(ANNOTATION_PRIVILEGED_FOR);

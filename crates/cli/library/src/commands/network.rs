@@ -6,7 +6,7 @@ use gantry_env::{Env, System};
 use gantry_model::container::BRIDGE;
 use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{ClusterNetwork, Kind, Resource, Spec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_proto::api::{ConnectNetworkRequest, DisconnectNetworkRequest};
 use serde_json::json;
 
@@ -253,7 +253,7 @@ impl<'a> Filter<'a> {
             Some(("dangling", "true")) => Ok(Self::Dangling(true)),
             Some(("dangling", "false")) => Ok(Self::Dangling(false)),
             _ => {
-                let error = ApiError::new(ErrorCode::Invalid, format!("--filter {text}"), "invalid filter");
+                let error = ApiError::invalid(format!("--filter {text}"), "invalid filter");
                 Err(error.hint("use name=PART, label=KEY[=VALUE], or dangling=true|false"))
             }
         }
@@ -285,7 +285,7 @@ fn abbreviate(names: &[String]) -> String {
 async fn create(global: &Global, args: &CreateArgs) -> Outcome {
     args.unsupported.check()?;
     let client = Client::open(global).await?;
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, format!("network {}", args.name), reason);
+    let invalid = |reason: String| ApiError::invalid(format!("network {}", args.name), reason);
     let name = Name::new(&args.name).map_err(|error| invalid(error.to_string()))?;
     let spec = Spec::Network(ClusterNetwork {
         internal: args.internal,

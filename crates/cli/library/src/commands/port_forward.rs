@@ -116,7 +116,7 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>,
             Err(_) => {
                 let object = format!("--address {text}");
                 let reason = "expected an IP address or localhost";
-                return Err(ApiError::new(ErrorCode::Invalid, object, reason));
+                return Err(ApiError::invalid(object, reason));
             }
         };
         for ip in ips {
@@ -130,7 +130,7 @@ async fn listen(addresses: &[String], mut port: u16) -> Result<Vec<TcpListener>,
                 Err(error) if is_localhost && ip.is_ipv6() && error.kind() != std::io::ErrorKind::AddrInUse => {}
                 Err(error) => {
                     let reason = format!("failed to listen: {}", error.kind());
-                    let error = ApiError::new(ErrorCode::Conflict, address.to_string(), reason);
+                    let error = ApiError::conflict(address.to_string(), reason);
                     return Err(error.hint("use another local port, or :PORT for a free one"));
                 }
             }

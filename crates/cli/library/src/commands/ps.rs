@@ -2,7 +2,7 @@
 
 use clap::Args;
 use gantry_client::{Client, Engine};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::args::Global;
 use crate::failure::Outcome;
@@ -28,7 +28,7 @@ pub async fn run(global: &Global, args: &PsArgs) -> Outcome {
         if args.container_options.has_container_options() {
             let reason = "options for standalone containers cannot be combined with a service or namespace";
             let hint = "remove either those options or the service and namespace";
-            return Err(ApiError::new(ErrorCode::Invalid, "gantry ps", reason).hint(hint).into());
+            return Err(ApiError::invalid("gantry ps", reason).hint(hint).into());
         }
         return show(global, &args.selection, args.container_options.is_quiet()).await;
     }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use gantry_client::{Client, Config};
 use gantry_env::{Env, System};
 use gantry_model::object::RegistryAction;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateRegistryTokenRequest, CreateTokenReply, RevokeRegistryTokenRequest};
 use serde_json::json;
@@ -92,7 +92,7 @@ fn actions(args: &CreateArgs) -> BTreeSet<RegistryAction> {
 
 async fn create(client: &Client, args: &CreateArgs) -> Result<CreateTokenReply, ApiError> {
     if args.ttl == Some(DurationMs::ZERO) {
-        return Err(ApiError::new(ErrorCode::Invalid, "--ttl", "must be greater than zero"));
+        return Err(ApiError::invalid("--ttl", "must be greater than zero"));
     }
     let request = CreateRegistryTokenRequest {
         name: args.name.clone(),

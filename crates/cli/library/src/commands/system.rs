@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use gantry_client::Engine;
-use gantry_model::{ApiError, ByteSize, ErrorCode};
+use gantry_model::{ApiError, ByteSize};
 use gantry_proto::api::{PruneContainersRequest, PruneImagesRequest, PruneVolumesRequest};
 
 use crate::args::{Global, NodeArgs};
@@ -67,8 +67,7 @@ async fn prune(global: &Global, args: &PruneArgs) -> Outcome {
     // Validate up front, so that a filter is not rejected by one step after others have run.
     let is_supported = |filter: &&String| filter.starts_with("label=") || filter.starts_with("until=");
     if let Some(filter) = args.filter.iter().find(|filter| !is_supported(filter)) {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
+        let error = ApiError::invalid(
             format!("--filter {filter}"),
             "not supported by all of the pruned object types",
         );

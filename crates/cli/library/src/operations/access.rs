@@ -26,7 +26,7 @@ pub async fn new_binding(
         None => false,
     };
     if !is_local && !BUILT_IN_ROLES.contains(&role.as_str()) && role_exists(client, "", &role).await? == Some(false) {
-        let error = ApiError::new(ErrorCode::NotFound, format!("role {role}"), "does not exist");
+        let error = ApiError::not_found(format!("role {role}"), "does not exist");
         return Err(error.hint("use view, edit, admin or cluster-admin, or list roles with `gantry role ls`"));
     }
     let role = if is_local {

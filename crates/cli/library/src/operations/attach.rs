@@ -4,8 +4,8 @@ use std::io;
 use std::task::Poll;
 
 use gantry_client::{Client, Engine, next_message, reply_of};
+use gantry_model::ApiError;
 use gantry_model::container::Container;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{
     AttachInput, AttachOutput, AttachStart, ExecInput, ExecOutput, ExecStart, attach_input, attach_output, exec_input,
@@ -110,7 +110,7 @@ async fn wait_for_container(outputs: &mut Streaming<AttachOutput>, quiet: bool) 
             Some(_) => {}
             None => {
                 let reason = "the connection closed before the container was created";
-                return Err(ApiError::new(ErrorCode::Unavailable, "container", reason).into());
+                return Err(ApiError::unavailable("container", reason).into());
             }
         }
     }
@@ -140,7 +140,7 @@ pub async fn exec(global: &Global, standalone: Option<Engine>, mut start: ExecSt
         // A detach requires a TTY.
         AttachOutcome::Detached if !tty => {
             let reason = "the connection closed before the command exited";
-            Err(ApiError::new(ErrorCode::Unavailable, "exec", reason).into())
+            Err(ApiError::unavailable("exec", reason).into())
         }
         end => end.exit(),
     }

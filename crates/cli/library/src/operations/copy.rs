@@ -86,7 +86,7 @@ impl CopyPaths {
 }
 
 fn invalid_args(text: &str, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, format!("cp {text}"), reason)
+    ApiError::invalid(format!("cp {text}"), reason)
         .hint("use CONTAINER:PATH for one argument and a local path for the other")
 }
 
@@ -125,7 +125,7 @@ async fn copy_out(engine: &Engine, args: &CopyPaths, container: &str, path: &str
 pub async fn save(chunks: Streaming<Chunk>, to: Option<&Path>) -> Outcome {
     if to.is_none() && terminal::stdout_is_tty() {
         let reason = "refusing to write a tar archive to a terminal";
-        let error = ApiError::new(ErrorCode::Invalid, "standard output", reason);
+        let error = ApiError::invalid("standard output", reason);
         return Err(error.hint("redirect the output to a file or pipe").into());
     }
     upload::save(chunks, to, None).await
@@ -179,10 +179,8 @@ impl Destination {
             .unwrap_or(Path::new("."));
         let name = target.file_name().map(|name| name.to_string_lossy().to_string());
         if !parent.is_dir() || target.to_string_lossy().ends_with('/') {
-            return Err(
-                ApiError::new(ErrorCode::NotFound, target.display().to_string(), "is not a directory")
-                    .hint("create it first, or specify a file in an existing directory"),
-            );
+            return Err(ApiError::not_found(target.display().to_string(), "is not a directory")
+                .hint("create it first, or specify a file in an existing directory"));
         }
         // `path/.` copies the directory's contents, which are then the top-level entries of the tar.
         if source.ends_with("/.") {

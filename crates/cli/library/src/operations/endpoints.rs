@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_client::Client;
 use gantry_model::resource::{Kind, OwnerKind, Resource, Spec};
 use gantry_model::spec::{IngressRedirect, IngressRule};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_proto::api::EndpointStatus;
 use serde_json::{Value, json};
 
@@ -71,7 +71,7 @@ pub fn to_json(resource: &Resource, endpoints: &[EndpointStatus]) -> Value {
 pub fn qualified(global: &Global, kind: Kind, text: &str) -> Result<(Name, Name), ApiError> {
     let (namespace, name) = global.qualified(text);
     if namespace.is_empty() {
-        let error = ApiError::new(ErrorCode::Invalid, format!("{kind} {name}"), "needs a namespace");
+        let error = ApiError::invalid(format!("{kind} {name}"), "needs a namespace");
         return Err(error.hint("use -n NAMESPACE or NAMESPACE/NAME"));
     }
     Ok((

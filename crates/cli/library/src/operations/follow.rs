@@ -266,8 +266,7 @@ impl Follower {
         let missing = self.names.iter().filter(move |name| !seen.contains(name.as_str()));
         missing.map(move |name| {
             let object = format!("service {}/{name}", self.namespace);
-            ApiError::new(ErrorCode::NotFound, object, "was deleted before its outcome was seen")
-                .hint("see `gantry events`")
+            ApiError::not_found(object, "was deleted before its outcome was seen").hint("see `gantry events`")
         })
     }
 
@@ -364,7 +363,7 @@ pub fn failure(service: &Service, reason: &str) -> ApiError {
             service.namespace, service.name
         )
     };
-    ApiError::new(ErrorCode::Conflict, service.object(), reason).hint(hint)
+    ApiError::conflict(service.object(), reason).hint(hint)
 }
 
 /// Like [`wait_for_write`], for several services in turn.
@@ -465,7 +464,7 @@ mod tests {
     #[test]
     fn timeout_before_the_first_state_reports_the_watch_error() {
         let mut follower = Follower::new(Goal::Converged, "shop", &[]);
-        follower.watch_error = Some(ApiError::new(ErrorCode::Unavailable, "cluster", "no leader"));
+        follower.watch_error = Some(ApiError::unavailable("cluster", "no leader"));
         let Err(error) = follower.unfinished(DurationMs::secs(5)) else {
             panic!("no state has arrived");
         };

@@ -12,7 +12,7 @@ use gantry_compose::{
     load,
 };
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, ErrorCode, Name, plural};
+use gantry_model::{ApiError, Name, plural};
 use serde_json::json;
 
 use crate::args::Global;
@@ -234,7 +234,7 @@ fn working_dir() -> io::Result<PathBuf> {
 /// Selects and reads the project's files and variables.
 ///
 /// # Errors
-/// Fails with [`ErrorCode::NotFound`] if there is no manifest, and if a file cannot be read.
+/// Fails with `ErrorCode::NotFound` if there is no manifest, and if a file cannot be read.
 pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiError> {
     let variables = std::env::vars_os();
     let variables = variables.filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
@@ -253,19 +253,15 @@ pub fn discover(global: &Global, args: &ManifestArgs) -> Result<Discovered, ApiE
     gantry_compose::discover(&invocation, &DiskFiles).map_err(|error| match error {
         DiscoverError::NotFound { directory } => {
             let object = directory.display().to_string();
-            ApiError::new(
-                ErrorCode::NotFound,
-                object,
-                "no compose.yaml found here or in a parent directory",
-            )
-            .hint("specify the manifest with -f FILE, or change to its directory")
+            ApiError::not_found(object, "no compose.yaml found here or in a parent directory")
+                .hint("specify the manifest with -f FILE, or change to its directory")
         }
         DiscoverError::Read { path, source } => {
             let shown = path.strip_prefix(&invocation.working_dir).ok();
             let shown = shown.filter(|relative| !relative.as_os_str().is_empty());
             file_error("be read", shown.unwrap_or(&path), &source)
         }
-        DiscoverError::Invalid { object, reason } => ApiError::new(ErrorCode::Invalid, object, reason),
+        DiscoverError::Invalid { object, reason } => ApiError::invalid(object, reason),
     })
 }
 

@@ -76,7 +76,7 @@ pub async fn resolve(global: &Global, client: &Client, text: &str) -> Result<(St
             .map(|(namespace, name)| format!("{namespace}/{name}"))
             .collect();
         let reason = format!("is ambiguous: it matches {}", candidates.join(", "));
-        return Err(ApiError::new(ErrorCode::Invalid, text, reason).hint("use one of these names"));
+        return Err(ApiError::invalid(text, reason).hint("use one of these names"));
     }
     Ok(found.pop().unwrap_or((namespace, name)))
 }
@@ -102,7 +102,7 @@ pub async fn service(global: &Global, client: &Client, text: &str) -> Result<(St
         return require_intended(global, text, &found).map(|()| (namespace, name));
     };
     let hint = format!("name its service, {}/{}", found.namespace, found.service);
-    Err(ApiError::new(ErrorCode::Invalid, text, reason).hint(hint))
+    Err(ApiError::invalid(text, reason).hint(hint))
 }
 
 /// Returns the namespace and the name to send for a volume that a command changes. In a project directory, a bare name denotes
@@ -116,7 +116,7 @@ pub fn volume(global: &Global, text: &str) -> Result<(String, String), ApiError>
         return Ok((namespace, name));
     }
     let project = current_project().map_err(|Unreadable| {
-        ApiError::new(ErrorCode::Invalid, text, "the project of this directory cannot be read")
+        ApiError::invalid(text, "the project of this directory cannot be read")
             .hint("pass -n NAMESPACE, or use NAMESPACE/NAME")
     })?;
     Ok((
@@ -142,7 +142,7 @@ pub fn require_intended(global: &Global, text: &str, found: &Target) -> Result<(
         Err(Unreadable) => format!("belongs to {namespace}, and the project of this directory cannot be read"),
     };
     let hint = format!("if you mean that one, write {namespace}/{text}");
-    Err(ApiError::new(ErrorCode::Invalid, text, reason).hint(hint))
+    Err(ApiError::invalid(text, reason).hint(hint))
 }
 
 /// Like [`resolve`], for a command that shows a service. The name of a replica denotes its service.
@@ -166,7 +166,7 @@ pub async fn replica(global: &Global, client: &Client, text: &str) -> Result<Rep
     let mut replicas = client.replicas(&namespace, &name).await?;
     replicas.retain(|replica| replica.node.is_some());
     current(replicas).ok_or_else(|| {
-        let error = ApiError::new(ErrorCode::NotFound, text, "has no replica on a node");
+        let error = ApiError::not_found(text, "has no replica on a node");
         error.hint(format!("run `gantry explain {text}` to see why"))
     })
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gantry_client::Client;
 use gantry_model::net::Ipv4Net;
 use gantry_model::resource::{Kind, Resource, Spec};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -64,7 +64,7 @@ impl Network {
     pub async fn named(client: &Client, name: &str) -> Result<Self, ApiError> {
         let found = client.get_resource(Kind::Network, "", name).await?;
         found.and_then(|(resource, _)| Self::of(resource)).ok_or_else(|| {
-            let error = ApiError::new(ErrorCode::NotFound, format!("network {name}"), "not found");
+            let error = ApiError::not_found(format!("network {name}"), "not found");
             error.hint("run `gantry network ls` to list networks")
         })
     }

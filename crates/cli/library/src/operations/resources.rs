@@ -2,7 +2,7 @@
 
 use gantry_client::Client;
 use gantry_model::resource::{Kind, Resource};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use serde_json::Value;
 
 use crate::args::Global;
@@ -31,7 +31,7 @@ pub fn namespace_of(resource: &Resource) -> &str {
 
 /// Parses the name of `object`.
 pub fn parse_name(object: &str, text: &str) -> Result<Name, ApiError> {
-    Name::new(text).map_err(|error| ApiError::new(ErrorCode::Invalid, object, error.to_string()))
+    Name::new(text).map_err(|error| ApiError::invalid(object, error.to_string()))
 }
 
 /// Returns a resource of a namespace with its version.
@@ -42,5 +42,5 @@ pub async fn get(client: &Client, kind: Kind, (namespace, name): (Name, Name)) -
 
 /// Returns the error for a missing resource.
 pub fn not_found(kind: Kind, namespace: &Name, name: &Name) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("{kind} {namespace}/{name}"), "not found")
+    ApiError::not_found(format!("{kind} {namespace}/{name}"), "not found")
 }

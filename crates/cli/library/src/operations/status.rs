@@ -1,8 +1,8 @@
 //! `gantry cluster status` and `gantry system info`: the servers, the leader and the object counts.
 
 use gantry_client::{Client, Config, Context};
+use gantry_model::ApiError;
 use gantry_model::version::VersionRange;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{ClusterStatusReply, ServerStatus};
 use serde_json::json;
@@ -25,9 +25,7 @@ pub async fn status(global: &Global) -> Outcome {
     global.print(&reply.name, &status_json(&reply), || format_status(&reply))?;
     let reason = "no quorum: no server that responds has a leader with a majority of the servers";
     let hint = "bring back a majority of the servers; `gantry doctor` shows why they do not respond";
-    Err(ApiError::new(ErrorCode::Unavailable, "cluster", reason)
-        .hint(hint)
-        .into())
+    Err(ApiError::unavailable("cluster", reason).hint(hint).into())
 }
 
 /// Prints a status, and saves its servers in the context.

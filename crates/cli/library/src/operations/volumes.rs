@@ -132,7 +132,7 @@ pub async fn fetch_all(client: &Client, request: &ListVolumesRequest) -> Result<
     let any = Engine::relayed(client).await?;
     let timeout = if request.sizes { Duration::MAX } else { NODE_TIMEOUT };
     let ask = async |node: &Node| {
-        let unavailable = |reason: &str| ApiError::new(ErrorCode::Unavailable, format!("node {}", node.name), reason);
+        let unavailable = |reason: &str| ApiError::unavailable(format!("node {}", node.name), reason);
         if node.status != NodeStatus::Ready {
             return Err(unavailable("is down"));
         }

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use gantry_archive::Member;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use super::Extraction;
 
@@ -19,7 +19,7 @@ pub fn extract(_: impl Read, _: &Path, _: Extraction, _: impl FnMut(&mut Member)
 
 /// Fails: the image store reads the archive.
 pub fn archive_references(_: impl Read) -> Result<BTreeSet<String>, ApiError> {
-    Err(ApiError::new(ErrorCode::Invalid, "image load", "requires Linux"))
+    Err(ApiError::invalid("image load", "requires Linux"))
 }
 
 /// Deletes a directory with everything in it.

@@ -91,17 +91,13 @@ fn resolve_one(
     let key = ResourceKey::new(kind.into(), namespace.as_str(), name.as_str());
     let stored = state.resource(&key);
     if stored.is_some_and(|stored| stored.metadata.deleted_at.is_some()) {
-        let error = ApiError::new(ErrorCode::Conflict, key.to_string(), "is being deleted");
+        let error = ApiError::conflict(key.to_string(), "is being deleted");
         return Err(error.hint("wait until its finalizers are removed"));
     }
     builder.require_unchanged(Key::Resource(key.clone()));
     let Some(content) = &spec.content else {
         return stored.map(version).ok_or_else(|| {
-            let error = ApiError::new(
-                ErrorCode::NotFound,
-                key.to_string(),
-                "is external and does not exist in the cluster",
-            );
+            let error = ApiError::not_found(key.to_string(), "is external and does not exist in the cluster");
             error.hint(format!(
                 "create it with 'gantry {} create {name} FILE -n {namespace}'",
                 kind_name(kind)

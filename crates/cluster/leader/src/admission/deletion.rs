@@ -6,7 +6,7 @@ use gantry_env::Env;
 use gantry_model::event::EventKind;
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, Resource};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_state::{Key, Op, State};
 
 use super::{Action, Change, Decision, TransactionBuilder, data, lifecycle, volume_policies, workload};
@@ -83,8 +83,7 @@ fn delete_scope(builder: &mut TransactionBuilder<'_>, namespace: &Name, scope: &
     if let DeleteScope::Named(names) = scope
         && let Some(unknown) = names.iter().find(|name| !exists(name))
     {
-        return Err(ApiError::new(
-            ErrorCode::NotFound,
+        return Err(ApiError::not_found(
             format!("service {namespace}/{unknown}"),
             "does not exist",
         ));

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_model::ApiError;
 use gantry_model::spec::{Application, MountKind, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
 
 /// Checks that external volumes and networks exist. Creating them implicitly would yield an empty volume or a network
@@ -27,11 +27,7 @@ fn check_networks(state: &State, application: &Application) -> Result<(), ApiErr
         let resolved = spec.shared_name.as_ref().unwrap_or(name).as_str();
         let is_known = || state.network(resolved).is_some() || state.network_users(resolved).next().is_some();
         if attached.contains(resolved) && resolved != gantry_model::cluster_network::POD_NETWORK && !is_known() {
-            let error = ApiError::new(
-                ErrorCode::NotFound,
-                format!("network {resolved}"),
-                "is declared external but does not exist",
-            );
+            let error = ApiError::not_found(format!("network {resolved}"), "is declared external but does not exist");
             return Err(error.hint(format!(
                 "create it with 'gantry network create {resolved}', or remove 'external'"
             )));
@@ -79,8 +75,7 @@ fn check_volumes(state: &State, application: &Application) -> Result<(), ApiErro
             && !state.nodes().any(|node| node.facts.volumes.contains_key(resolved))
             && !in_use.get_or_insert_with(collect_in_use).contains(resolved)
         {
-            let error = ApiError::new(
-                ErrorCode::NotFound,
+            let error = ApiError::not_found(
                 format!("volume {resolved}"),
                 "is declared external but does not exist on any node",
             );

@@ -6,8 +6,7 @@ use std::net::Ipv4Addr;
 use gantry_model::resource::{FrontendSpec, Kind, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec};
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, SERVER_USE};
-use gantry_model::{ApiError, ErrorCode, Name};
-use gantry_model::{ReplicaId, pools};
+use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
 use gantry_state::{Backend, Claim, Claimant, Source, State};
 
@@ -58,7 +57,7 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
                 "address {address} is not in the service pool {}",
                 pools::list(service_pools)
             );
-            Err(ApiError::new(ErrorCode::Invalid, frontend.object(), reason))
+            Err(ApiError::invalid(frontend.object(), reason))
         }
         None => Ok(()),
     }
@@ -79,9 +78,7 @@ fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [Listed
         let earlier = stored.get(&address).copied();
         if earlier.is_none() && state.claimants_of_vip(address.into()).next().is_some() {
             let reason = format!("endpoint {address} is a virtual IP");
-            return Err(
-                ApiError::new(ErrorCode::Invalid, frontend.object(), reason).hint("list the addresses behind it")
-            );
+            return Err(ApiError::invalid(frontend.object(), reason).hint("list the addresses behind it"));
         }
         let node = state.nodes().find(|node| node.subnet.contains(address));
         endpoint.replica = node.map(|node| {
@@ -109,8 +106,9 @@ fn check_ports(state: &State, route: Claimant<'_>) -> Result<(), ApiError> {
                 .any(|mapping| (mapping.protocol, mapping.port) == (Protocol::Tcp, port))
         {
             let reason = format!("frontend {}/{name} has no TCP port {port}", route.namespace);
-            return Err(ApiError::new(ErrorCode::Invalid, route.object(), reason)
-                .hint("name a port of the frontend, not its target port"));
+            return Err(
+                ApiError::invalid(route.object(), reason).hint("name a port of the frontend, not its target port")
+            );
         }
     }
     Ok(())
@@ -126,8 +124,7 @@ pub(super) fn reject_owned(state: &State, key: &ResourceKey) -> Result<(), ApiEr
     match state.claimants(&Claim::Name(key.kind, namespace, name))[..] {
         [owner] if matches!(owner.source, Source::Service(_)) => {
             let reason = format!("is owned by {}", owner.object());
-            Err(ApiError::new(ErrorCode::Conflict, key.to_string(), reason)
-                .hint("change the service's manifest and apply it"))
+            Err(ApiError::conflict(key.to_string(), reason).hint("change the service's manifest and apply it"))
         }
         _ => Ok(()),
     }
@@ -147,7 +144,7 @@ pub fn check_server_ports(state: &State, resource: &Resource, server_ports: &[u1
     for port in frontend.published.iter().filter(|port| !stored.contains(port)) {
         if let Some(number) = port.published.filter(|number| server_ports.contains(number)) {
             let reason = system_ports::reason(number, port.protocol, SERVER_USE);
-            let error = ApiError::new(ErrorCode::Invalid, resource.key().to_string(), reason);
+            let error = ApiError::invalid(resource.key().to_string(), reason);
             return Err(error.hint("publish another port"));
         }
     }

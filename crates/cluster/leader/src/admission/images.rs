@@ -5,7 +5,7 @@ use gantry_model::container::PullPolicy;
 use gantry_model::object::PendingImage;
 use gantry_model::resource::image_namespace;
 use gantry_model::spec::{Application, ContainerSpec, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference, Name, Timestamp};
+use gantry_model::{ApiError, ImageReference, Name, Timestamp};
 use gantry_state::State;
 
 use crate::image_access;
@@ -114,7 +114,7 @@ fn pin_one(
     let image = image.to_string();
     let reference: ImageReference = image
         .parse()
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, object, format!("invalid image '{image}': {error}")))?;
+        .map_err(|error| ApiError::invalid(object, format!("invalid image '{image}': {error}")))?;
     let name = reference.to_string();
     let is_tag = reference.digest().is_none();
     let requested = reference.digest().map(|digest| digest.to_string());
@@ -158,7 +158,7 @@ fn pin_one(
                 "add it with `gantry image pull NAME`,"
             }
         };
-        return Err(ApiError::new(ErrorCode::NotFound, object, reason).hint(format!(
+        return Err(ApiError::not_found(object, reason).hint(format!(
             "{remedy} `gantry build -t NAME` or `gantry image load FILE`; `gantry image ls` lists the available images"
         )));
     }
@@ -180,9 +180,7 @@ pub fn require_project_files(state: &State, application: &Application) -> Result
         if let Some(mount) = mounts.find(|mount| mount.image().is_some_and(is_missing)) {
             let object = format!("service {}/{name}", application.namespace);
             let reason = format!("the content of {} is not in the cluster", mount.source);
-            return Err(
-                ApiError::new(ErrorCode::NotFound, object, reason).hint("run `gantry apply` again to upload it")
-            );
+            return Err(ApiError::not_found(object, reason).hint("run `gantry apply` again to upload it"));
         }
     }
     Ok(())

@@ -2,8 +2,8 @@
 //!
 //! **Invariant:** a write that makes no amount grow is always admitted, so a namespace above a limit can be repaired.
 
+use gantry_model::ApiError;
 use gantry_model::resource::{Kind, NetworkPolicy, Resource, ResourceKey, Spec};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op};
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ type Size = [usize; LIMITS.len()];
 /// Checks a resource against the limits, if it is a network policy.
 ///
 /// # Errors
-/// [`ErrorCode::Invalid`] if the policy is too large, and [`ErrorCode::Exhausted`] if its namespace has no room for it.
+/// `ErrorCode::Invalid` if the policy is too large, and `ErrorCode::Exhausted` if its namespace has no room for it.
 pub(super) fn check_budget(builder: &mut TransactionBuilder<'_>, written: &Resource) -> Result<(), ApiError> {
     let key = written.key();
     if !NetworkPolicy::has_key(&key) {
@@ -54,12 +54,12 @@ pub(super) fn check_budget(builder: &mut TransactionBuilder<'_>, written: &Resou
         }
         if amount > policy_max {
             let reason = format!("has {amount} {what}, and the limit is {policy_max}");
-            return Err(ApiError::new(ErrorCode::Invalid, key.to_string(), reason).hint("split the policy"));
+            return Err(ApiError::invalid(key.to_string(), reason).hint("split the policy"));
         }
         let total = amount + others.iter().map(|other| other[index]).sum::<usize>();
         if total > namespace_max {
             let reason = format!("a namespace has at most {namespace_max} {what}, and this would make {total}");
-            let error = ApiError::new(ErrorCode::Exhausted, key.to_string(), reason);
+            let error = ApiError::exhausted(key.to_string(), reason);
             return Err(error.hint("delete or simplify other network policies"));
         }
         is_large |= amount > namespace_max / CONCURRENT_PARTS;

@@ -6,7 +6,7 @@ use std::net::SocketAddrV4;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::resource::{ClusterNetwork, Kind, NetworkStatus, Resource, Spec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_state::State;
 
 /// Returns the networks that exist only because they have members, without their status.
@@ -79,7 +79,7 @@ pub(super) fn check_subnet(state: &State, network: &Resource) -> Result<(), ApiE
         return Ok(());
     };
     let reason = format!("subnet {subnet} overlaps {other} of {owner}");
-    Err(ApiError::new(ErrorCode::Conflict, network.key().to_string(), reason).hint("choose an unused subnet"))
+    Err(ApiError::conflict(network.key().to_string(), reason).hint("choose an unused subnet"))
 }
 
 /// Returns the subnets of the stored networks and the addresses of the nodes, each with its owner.
@@ -105,11 +105,10 @@ pub(super) fn not_deletable(state: &State, name: &str) -> ApiError {
     let object = format!("network {name}");
     let services = services(state, name);
     if services.is_empty() {
-        return ApiError::new(ErrorCode::NotFound, object, "not found")
-            .hint("run `gantry network ls` to list networks");
+        return ApiError::not_found(object, "not found").hint("run `gantry network ls` to list networks");
     }
     let reason = format!("is managed by its services: {}", services.join(", "));
-    ApiError::new(ErrorCode::Conflict, object, reason).hint("delete the services to remove the network")
+    ApiError::conflict(object, reason).hint("delete the services to remove the network")
 }
 
 fn services(state: &State, name: &str) -> Vec<String> {

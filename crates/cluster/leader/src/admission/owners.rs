@@ -4,7 +4,7 @@
 
 use gantry_model::object::Service;
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, ResourceKey};
-use gantry_model::{ApiError, ErrorCode, Name, NodeId, ServiceId, Uid};
+use gantry_model::{ApiError, Name, NodeId, ServiceId, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::{frontends, unchanged};
@@ -16,7 +16,7 @@ use super::{frontends, unchanged};
 pub fn check(state: &State, object: &str, stored: Option<&ObjectMeta>, requested: &ObjectMeta) -> Result<(), ApiError> {
     check_label_keys(object, stored, requested)?;
     let invalid = |field: &str, reason: String| {
-        ApiError::new(ErrorCode::Invalid, object, format!("{field}: {reason}")).fields([(field.to_string(), reason)])
+        ApiError::invalid(object, format!("{field}: {reason}")).fields([(field.to_string(), reason)])
     };
     if let Some(stored) = stored.filter(|stored| stored.deleted_at.is_some())
         && requested
@@ -59,7 +59,7 @@ fn check_label_keys(object: &str, stored: Option<&ObjectMeta>, requested: &Objec
     for key in requested.labels.keys() {
         if key.contains(is_syntax) && !stored.is_some_and(|stored| stored.labels.contains_key(key)) {
             let reason = format!("invalid label key {key:?}: must not contain whitespace or any of , = ! ( )");
-            return Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use another key, or an annotation"));
+            return Err(ApiError::invalid(object, reason).hint("use another key, or an annotation"));
         }
     }
     Ok(())
@@ -75,7 +75,7 @@ pub fn set_service_metadata(
     transaction: &mut Transaction,
 ) -> Result<(), ApiError> {
     let Some(namespace) = &requested.namespace else {
-        return Err(ApiError::new(ErrorCode::Invalid, "metadata.namespace", "is required"));
+        return Err(ApiError::invalid("metadata.namespace", "is required"));
     };
     let object = format!("service {namespace}/{}", requested.name);
     requested
@@ -86,7 +86,7 @@ pub fn set_service_metadata(
     let mut requested = requested.clone();
     if let Some(stored) = stored {
         if ![Uid(0), Uid(stored.id.0)].contains(&requested.uid) {
-            let error = ApiError::new(ErrorCode::Conflict, object, "was modified since it was read");
+            let error = ApiError::conflict(object, "was modified since it was read");
             return Err(error.hint("read it again and retry"));
         }
         // Labels that the caller has read from the previous spec must not override those of the new one.

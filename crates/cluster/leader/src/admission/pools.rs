@@ -51,7 +51,7 @@ impl PoolChanges {
         }
         if config.replica_pools.is_empty() || config.service_pools.is_empty() {
             let reason = "the last replica pool or service pool cannot be removed";
-            return Err(ApiError::new(ErrorCode::Conflict, "cluster settings", reason)
+            return Err(ApiError::conflict("cluster settings", reason)
                 .hint("add another with --add-replica-pool or --add-service-pool"));
         }
         Ok(())

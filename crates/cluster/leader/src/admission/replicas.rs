@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 
 use gantry_env::{Env, FreshIds};
+use gantry_model::ApiError;
 use gantry_model::limits::REPLICA_METADATA_BYTES_MAX;
 use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_reconcile::{release, release_obstacle};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
@@ -32,7 +32,7 @@ pub fn set_metadata(
 ) -> Result<Decision, ApiError> {
     let service = state.service(replica.service);
     let Some((service, revision)) = service.zip(state.revision_of(replica.service, replica.revision)) else {
-        return Err(ApiError::new(ErrorCode::NotFound, replica.object(), "not found"));
+        return Err(ApiError::not_found(replica.object(), "not found"));
     };
     let stored = replica.metadata();
     requested.origin.clone_from(&stored.origin);
@@ -72,9 +72,9 @@ pub fn is_released(service: &Service) -> bool {
 
 fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &ReplicaMetadata) -> Result<(), ApiError> {
     let object = replica.object();
-    let invalid = |reason: String| Err(ApiError::new(ErrorCode::Invalid, object.as_str(), reason));
+    let invalid = |reason: String| Err(ApiError::invalid(object.as_str(), reason));
     if requested.version != replica.metadata().version {
-        let error = ApiError::new(ErrorCode::Conflict, object.as_str(), "was modified since it was read");
+        let error = ApiError::conflict(object.as_str(), "was modified since it was read");
         return Err(error.hint("read it again and retry"));
     }
     let bytes = rmp_serde::to_vec_named(requested).map_or(usize::MAX, |encoded| encoded.len());
@@ -130,7 +130,7 @@ fn release_unless_selected(
     }
     if state.counts().replicas_available() == 0 {
         let reason = "cannot be released, because the cluster has no room for its successor";
-        let error = ApiError::new(ErrorCode::Exhausted, replica.object(), reason);
+        let error = ApiError::exhausted(replica.object(), reason);
         return Err(error.hint("scale in or delete a service first"));
     }
     let transaction = &mut decision.transaction;

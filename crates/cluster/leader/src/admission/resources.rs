@@ -112,7 +112,7 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
     let is_built_in = |name: &&str| *key == ResourceKey::new(Kind::Role, "", name);
     if BUILT_IN_ROLES.iter().any(is_built_in) {
         let reason = "is built in and cannot be deleted";
-        return Err(ApiError::new(ErrorCode::Invalid, key.to_string(), reason));
+        return Err(ApiError::invalid(key.to_string(), reason));
     }
     if key.kind == Kind::Volume {
         let (resource, transaction) = volume_deletion::delete_one(state, env.now(), key, version)?;
@@ -137,7 +137,7 @@ pub fn delete(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> 
 pub fn delete_and_orphan(state: &State, env: &dyn Env, key: &ResourceKey, version: u64) -> Result<Admitted, ApiError> {
     if grants_access(key.kind) {
         let reason = "grants access and cannot be deleted with `orphan`";
-        let error = ApiError::new(ErrorCode::Invalid, key.to_string(), reason);
+        let error = ApiError::invalid(key.to_string(), reason);
         return Err(error.hint("remove it from the owners of the objects to keep, then delete it"));
     }
     let mut admitted = delete(state, env, key, version)?;
@@ -181,7 +181,7 @@ fn remove_unused(state: &State, env: &dyn Env, mut resource: Resource) -> Result
     if let Some(users) = users {
         if !users.is_empty() {
             let reason = format!("is in use by {}", users.join(", "));
-            return Err(ApiError::new(ErrorCode::Conflict, key.to_string(), reason).hint("remove them first"));
+            return Err(ApiError::conflict(key.to_string(), reason).hint("remove them first"));
         }
         transaction.require.push(Precondition::Unused(key.clone()));
     }
@@ -195,7 +195,7 @@ fn remove_unused(state: &State, env: &dyn Env, mut resource: Resource) -> Result
 /// # Errors
 /// Fails if it does not exist.
 pub fn find<'a>(state: &'a State, key: &ResourceKey) -> Result<&'a Resource, ApiError> {
-    let not_found = || ApiError::new(ErrorCode::NotFound, key.to_string(), "not found");
+    let not_found = || ApiError::not_found(key.to_string(), "not found");
     state.resource(key).ok_or_else(not_found)
 }
 
@@ -245,7 +245,7 @@ pub fn create_join_token(state: &State, user: UserRef, mut token: TokenRecord) -
 pub fn require_user(state: &State, user: &UserRef) -> Result<Precondition, ApiError> {
     let key = ResourceKey::new(Kind::User, "", user.name.as_str());
     if state.user(user).is_none() {
-        return Err(ApiError::new(ErrorCode::Denied, key.to_string(), "was deleted"));
+        return Err(ApiError::denied(key.to_string(), "was deleted"));
     }
     Ok(unchanged(state, Key::Resource(key)))
 }
@@ -253,14 +253,14 @@ pub fn require_user(state: &State, user: &UserRef) -> Result<Precondition, ApiEr
 fn validate(resource: &Resource) -> Result<(), ApiError> {
     let object = resource.key().to_string();
     if resource.kind() == Kind::AccessToken {
-        let error = ApiError::new(ErrorCode::Invalid, object, "cannot be written directly");
+        let error = ApiError::invalid(object, "cannot be written directly");
         return Err(error.hint("create a token with `gantry user token`"));
     }
     // An editor could keep any other owner with a finalizer, or orphan its dependents, and so make a grant permanent.
     let may_own_grants = |owner: &OwnerKind| matches!(owner, OwnerKind::Resource(kind) if grants_access(*kind));
     if grants_access(resource.kind()) && !resource.metadata.owners.iter().all(|owner| may_own_grants(&owner.kind)) {
         let reason = "metadata.owners: must be users, access tokens, roles or role bindings for this kind";
-        return Err(ApiError::new(ErrorCode::Invalid, object, reason));
+        return Err(ApiError::invalid(object, reason));
     }
     resource.validate().map_err(|violations| violations.into_error(object))
 }
@@ -274,8 +274,7 @@ fn find_version<'a>(state: &'a State, key: &ResourceKey, version: u64) -> Result
 }
 
 fn modified(key: &ResourceKey) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, key.to_string(), "was modified since it was read")
-        .hint("read it again and retry")
+    ApiError::conflict(key.to_string(), "was modified since it was read").hint("read it again and retry")
 }
 
 /// Checks the limits on the resources of one kind and namespace. Concurrent writes can exceed them slightly.
@@ -301,7 +300,7 @@ fn check_capacity(state: &State, written: &Resource) -> Result<(), ApiError> {
         None => return Ok(()),
     };
     let reason = format!("exceeds the {scope}'s limit of {limit} for {}", written.kind().plural());
-    Err(ApiError::new(ErrorCode::Exhausted, written.key().to_string(), reason).hint("delete unused ones"))
+    Err(ApiError::exhausted(written.key().to_string(), reason).hint("delete unused ones"))
 }
 
 /// Returns the approximate size of a resource in bytes.
@@ -352,7 +351,7 @@ fn reserve_token(state: &State, user: &UserRef, now: Timestamp) -> Result<Transa
         .partition(|(_, expires_at)| *expires_at <= now);
     if valid.len() >= USER_TOKENS_MAX {
         let reason = format!("has reached the limit of {USER_TOKENS_MAX} unexpired tokens");
-        let error = ApiError::new(ErrorCode::Exhausted, format!("user {}", user.name), reason);
+        let error = ApiError::exhausted(format!("user {}", user.name), reason);
         return Err(error.hint("delete a token, or wait until one expires"));
     }
     let ops: Vec<Op> = expired.into_iter().map(|(key, _)| Op::Delete(key)).collect();

@@ -7,7 +7,7 @@ use gantry_model::event::EventKind;
 use gantry_model::object::{ConditionKind, Replica, Service, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, DurationMs, Name, ServiceId, Timestamp};
 use gantry_reconcile::is_migration;
 use gantry_state::{Key, NewEvent, Op, State, Transaction};
 
@@ -123,9 +123,9 @@ fn named<'a>(state: &'a State, namespace: &Name, names: &[Name]) -> Result<Vec<&
     let find = |name: &Name| {
         let object = format!("service {namespace}/{name}");
         match state.service_named(namespace, name) {
-            Some(service) if service.deleting => Err(ApiError::new(ErrorCode::Conflict, object, "is being deleted")),
+            Some(service) if service.deleting => Err(ApiError::conflict(object, "is being deleted")),
             Some(service) => Ok(service),
-            None => Err(ApiError::new(ErrorCode::NotFound, object, "does not exist")),
+            None => Err(ApiError::not_found(object, "does not exist")),
         }
     };
     let distinct: BTreeSet<&Name> = names.iter().collect();

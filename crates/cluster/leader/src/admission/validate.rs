@@ -5,7 +5,7 @@
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
 use gantry_model::spec::{Application, Mode, ServiceSpec};
 use gantry_model::validate::dependency_cycle;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_state::State;
 
 use super::TransactionBuilder;
@@ -19,7 +19,7 @@ pub(super) fn service(object: &str, spec: &ServiceSpec) -> Result<(), ApiError> 
     match zones.find(|(_, zone)| gantry_reconcile::time_zone(zone).is_none()) {
         Some((field, zone)) => {
             let reason = format!("{field}.time_zone: unknown time zone '{zone}'");
-            Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("use a name such as Europe/Berlin"))
+            Err(ApiError::invalid(object, reason).hint("use a name such as Europe/Berlin"))
         }
         None => Ok(()),
     }
@@ -42,10 +42,7 @@ pub(super) fn acyclic<'a>(
     };
     let names: Vec<&str> = cycle.iter().take(16).map(|name| name.as_str()).collect();
     let reason = format!("services would depend on each other in a cycle: {}", names.join(" → "));
-    Err(
-        ApiError::new(ErrorCode::Invalid, format!("namespace {namespace}"), reason)
-            .hint("remove one of these dependencies first"),
-    )
+    Err(ApiError::invalid(format!("namespace {namespace}"), reason).hint("remove one of these dependencies first"))
 }
 
 /// Checks that every required dependency is in the application or stays in its namespace.
@@ -59,10 +56,8 @@ pub(super) fn dependencies_exist(state: &State, application: &Application, prune
         let mut dependencies = spec.depends_on.iter();
         if let Some((missing, _)) = dependencies.find(|(other, dependency)| dependency.required && !exists(other)) {
             let reason = format!("services.{name}.depends_on.{missing}: service '{missing}' not found");
-            return Err(
-                ApiError::new(ErrorCode::Invalid, format!("application {namespace}"), reason)
-                    .hint("add that service, or mark the dependency as not required"),
-            );
+            return Err(ApiError::invalid(format!("application {namespace}"), reason)
+                .hint("add that service, or mark the dependency as not required"));
         }
     }
     Ok(())
@@ -84,5 +79,5 @@ pub(super) fn grow(
         return Ok(());
     }
     let reason = format!("the cluster would have {total} replicas, above its limit of {CLUSTER_REPLICAS_MAX}");
-    Err(ApiError::new(ErrorCode::Exhausted, object, reason).hint("scale in or delete other services"))
+    Err(ApiError::exhausted(object, reason).hint("scale in or delete other services"))
 }

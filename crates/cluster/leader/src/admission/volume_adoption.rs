@@ -3,7 +3,7 @@
 use gantry_model::object::{Node, VolumeRecord};
 use gantry_model::volume_copy::{CopyKind, RetiredName};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{ApiError, ErrorCode, MoveId, NodeId, Timestamp};
+use gantry_model::{ApiError, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{MoveGroup, describe, unfenced_user};
 use gantry_state::{Key, Object, Op, State, Transaction};
@@ -162,7 +162,7 @@ pub fn following_move(state: &State, adoption: &VolumeMove) -> Option<String> {
 }
 
 fn excluded(record: &VolumeRecord, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, record.describe(), reason)
+    ApiError::conflict(record.describe(), reason)
         .hint("change the service's constraints or the node's labels so that it can, and repeat the command")
 }
 
@@ -252,8 +252,7 @@ fn check_idle(state: &State, record: &VolumeRecord) -> Result<(), ApiError> {
 }
 
 fn refused(record: &VolumeRecord, reason: &str) -> ApiError {
-    ApiError::new(ErrorCode::Conflict, record.describe(), reason)
-        .hint(format!("`{}` lists the copies", copies::list_command(record)))
+    ApiError::conflict(record.describe(), reason).hint(format!("`{}` lists the copies", copies::list_command(record)))
 }
 
 pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &VolumeMove) -> Result<(), ApiError> {
@@ -265,13 +264,12 @@ pub(super) fn check_fenced(state: &State, volume: &VolumeRecord, record: &Volume
             replica.object(),
             node.name
         );
-        Err(ApiError::new(ErrorCode::Conflict, volume.describe(), reason)
-            .hint("make sure that the machine is off, and add --force"))
+        Err(ApiError::conflict(volume.describe(), reason).hint("make sure that the machine is off, and add --force"))
     })
 }
 
 pub(super) fn find_volume<'a>(state: &'a State, key: &str) -> Result<&'a VolumeRecord, ApiError> {
     state
         .volume(key)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("volume {key}"), "not found"))
+        .ok_or_else(|| ApiError::not_found(format!("volume {key}"), "not found"))
 }

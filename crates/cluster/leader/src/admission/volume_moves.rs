@@ -4,7 +4,7 @@ use gantry_model::object::VolumeRecord;
 use gantry_model::spec::LocalKind;
 use gantry_model::volume_copy::CopyKind;
 use gantry_model::volume_move::{MOVE_REPORTS_MAX, MovePhase, Origin, VolumeMove};
-use gantry_model::{ApiError, ByteSize, ErrorCode, MoveId, NodeId, Timestamp};
+use gantry_model::{ApiError, ByteSize, MoveId, NodeId, Timestamp};
 use gantry_reconcile::copies::{self, Located};
 use gantry_reconcile::moves::{MoveGroup, describe, is_evacuating};
 use gantry_state::{State, Transaction};
@@ -32,11 +32,11 @@ pub struct MoveRequest {
 /// # Errors
 /// Fails if the volume is unknown, cannot move or is moving elsewhere, or if either node is unsuitable.
 pub fn start(state: &State, now: Timestamp, id: MoveId, request: &MoveRequest) -> Result<(MoveId, Decision), ApiError> {
-    let missing = |object: String| ApiError::new(ErrorCode::NotFound, object, "not found");
+    let missing = |object: String| ApiError::not_found(object, "not found");
     let volume = find_volume(state, &request.key)?;
     let target = state.node(request.target);
     let target = target.ok_or_else(|| missing(format!("node {}", request.target)))?;
-    let conflict = |reason: String| ApiError::new(ErrorCode::Conflict, volume.describe(), reason);
+    let conflict = |reason: String| ApiError::conflict(volume.describe(), reason);
     let refused = |reason: String| conflict(format!("cannot move: {reason}"));
     let group = MoveGroup::of(state, volume).map_err(refused)?;
     match group.current_move(state) {
@@ -86,13 +86,7 @@ pub fn promote(
     is_forced: bool,
 ) -> Result<(MoveId, Decision), ApiError> {
     let volume = find_volume(state, key)?;
-    let refused = |reason: String| {
-        ApiError::new(
-            ErrorCode::Conflict,
-            volume.describe(),
-            format!("cannot promote: {reason}"),
-        )
-    };
+    let refused = |reason: String| ApiError::conflict(volume.describe(), format!("cannot promote: {reason}"));
     if let Some(current) = state
         .move_of(key)
         .filter(|volume_move| !volume_move.phase.has_outcome())
@@ -186,13 +180,7 @@ pub fn restore(
 
 fn new_restore(state: &State, now: Timestamp, id: MoveId, request: &RestoreRequest) -> Result<VolumeMove, ApiError> {
     let volume = find_volume(state, &request.key)?;
-    let refused = |reason: String| {
-        ApiError::new(
-            ErrorCode::Conflict,
-            volume.describe(),
-            format!("cannot restore: {reason}"),
-        )
-    };
+    let refused = |reason: String| ApiError::conflict(volume.describe(), format!("cannot restore: {reason}"));
     if state.backup_policy(volume).is_none() {
         return Err(refused("it has no backup policy".to_string()).hint("set x-gantry.backup on the volume"));
     }
@@ -244,9 +232,9 @@ fn check_backed_up(state: &State, group: &MoveGroup) -> Result<(), String> {
 /// # Errors
 /// Fails if the move is unknown, the volumes no longer belong to the source, or a drain would start it again.
 pub fn cancel(state: &State, now: Timestamp, id: MoveId) -> Result<Decision, ApiError> {
-    let missing = || ApiError::new(ErrorCode::NotFound, format!("volume move {id}"), "not found");
+    let missing = || ApiError::not_found(format!("volume move {id}"), "not found");
     let record = state.volume_move(id).ok_or_else(missing)?;
-    let conflict = |reason: String| ApiError::new(ErrorCode::Conflict, record.transfer.to_string(), reason);
+    let conflict = |reason: String| ApiError::conflict(record.transfer.to_string(), reason);
     if record.phase == MovePhase::Aborted {
         return Ok(Decision::from(Transaction::new(now, Vec::new())));
     }

@@ -52,9 +52,7 @@ pub(super) fn check_secrets(application: &Application) -> Result<(), ApiError> {
             if !application.secrets.iter().any(is_named) {
                 let object = format!("service {}/{service}", application.namespace);
                 let reason = format!("secret '{secret}' of a volume's backup is not declared");
-                return Err(
-                    ApiError::new(ErrorCode::Invalid, object, reason).hint("add it to the application's secrets")
-                );
+                return Err(ApiError::invalid(object, reason).hint("add it to the application's secrets"));
             }
         }
     }

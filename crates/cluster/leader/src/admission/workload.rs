@@ -77,7 +77,7 @@ pub(super) fn reject_deletion_of_all(service: &Service) -> Result<(), ApiError> 
     let namespace = &service.namespace;
     let reason = format!("also has Kubernetes objects, such as {object}");
     Err(
-        ApiError::new(ErrorCode::Conflict, format!("namespace {namespace}"), reason).hint(format!(
+        ApiError::conflict(format!("namespace {namespace}"), reason).hint(format!(
             "name the services or the Compose file to delete; `kubectl delete namespace {namespace}` deletes everything"
         )),
     )

@@ -8,7 +8,7 @@
 
 use gantry_model::id_map::IdMap;
 use gantry_model::object::NodeStatus;
-use gantry_model::{ApiError, DurationMs, ErrorCode, NodeId, SessionId};
+use gantry_model::{ApiError, DurationMs, NodeId, SessionId};
 use gantry_state::State;
 
 /// Grace period after inherited leases expire, in which nodes may not yet know of the new term: an agent detects a dead
@@ -107,13 +107,9 @@ impl Leases {
         match state.node(node).map(|node| node.status) {
             Some(NodeStatus::Ready) => {}
             Some(NodeStatus::Down) => {
-                return Err(ApiError::new(
-                    ErrorCode::Conflict,
-                    "session",
-                    "the node's lease has expired",
-                ));
+                return Err(ApiError::conflict("session", "the node's lease has expired"));
             }
-            None => return Err(ApiError::new(ErrorCode::NotFound, "session", "the node was removed")),
+            None => return Err(ApiError::not_found("session", "the node was removed")),
         }
         self.extend(node, deadline);
         Ok(())

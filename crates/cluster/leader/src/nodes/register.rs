@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use gantry_model::event::EventKind;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{Availability, ClusterConfig, ClusterRecord, IngressNodes, LABEL_INGRESS, Node, NodeStatus};
-use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef, Timestamp, pools};
+use gantry_model::{ApiError, NodeId, ObjectRef, Timestamp, pools};
 use gantry_state::{Claimant, Key, NewEvent, Op, Precondition, State, Transaction};
 
 use super::duplicate::is_unconfirmed_move;
@@ -44,7 +44,7 @@ fn check_address(config: &ClusterConfig, node_info: &NodeInfo) -> Result<(), Api
         "start the agent with another --advertise address, or replace the pool: `gantry cluster update --add-{} CIDR --remove-pool {pool}`",
         kind.replace(' ', "-")
     );
-    Err(ApiError::new(ErrorCode::Conflict, format!("node {}", node_info.name), reason).hint(hint))
+    Err(ApiError::conflict(format!("node {}", node_info.name), reason).hint(hint))
 }
 
 /// Returns the transaction that stores the node as ready. A new node is allocated a subnet.
@@ -86,7 +86,7 @@ impl<'a> Registration<'a> {
     fn add(&mut self, node_info: &'a NodeInfo) -> Result<(), ApiError> {
         if self.state.is_revoked(&node_info.id.to_string()) {
             let object = format!("node {}", node_info.id);
-            return Err(ApiError::new(ErrorCode::Denied, object, "was removed from the cluster"));
+            return Err(ApiError::denied(object, "was removed from the cluster"));
         }
         match self.state.node(node_info.id) {
             Some(known) => self.rejoin(known, node_info),
@@ -105,9 +105,7 @@ impl<'a> Registration<'a> {
     fn check_name(&self, name: &str) -> Result<(), ApiError> {
         if !is_valid_name(name) {
             let reason = format!("expected 1 to {NAME_BYTES_MAX} bytes without spaces or control characters");
-            return Err(
-                ApiError::new(ErrorCode::Invalid, "node name", reason).hint("start the agent with another --name")
-            );
+            return Err(ApiError::invalid("node name", reason).hint("start the agent with another --name"));
         }
         let stored = self.state.nodes().map(|node| (node.name.as_str(), node.id));
         let mut taken = stored.chain(self.names.iter().map(|(name, id)| (*name, *id)));
@@ -115,7 +113,7 @@ impl<'a> Registration<'a> {
             return Ok(());
         };
         let reason = format!("the name is already used by node {other}");
-        Err(ApiError::new(ErrorCode::Conflict, format!("node {name}"), reason)
+        Err(ApiError::conflict(format!("node {name}"), reason)
             .hint("start the agent with another --name, or remove the old node with `gantry node rm`"))
     }
 
@@ -167,7 +165,7 @@ impl<'a> Registration<'a> {
                 cluster.config.node_prefix,
                 pools::list(&cluster.config.replica_pools)
             );
-            ApiError::new(ErrorCode::Exhausted, format!("node {}", node_info.name), reason).hint(
+            ApiError::exhausted(format!("node {}", node_info.name), reason).hint(
                 "add a pool with `gantry cluster update --add-replica-pool CIDR`, or remove unused nodes with `gantry node rm`",
             )
         })?;
@@ -236,9 +234,9 @@ fn withholds_ingress_keys(state: &State) -> bool {
 }
 
 fn cluster(state: &State) -> Result<&ClusterRecord, ApiError> {
-    state.cluster().ok_or_else(|| {
-        ApiError::new(ErrorCode::Unavailable, "cluster", "is being initialised").hint("try again in a moment")
-    })
+    state
+        .cluster()
+        .ok_or_else(|| ApiError::unavailable("cluster", "is being initialised").hint("try again in a moment"))
 }
 
 fn rejoined(known: &Node, node_info: &NodeInfo, now: Timestamp) -> Node {
@@ -274,6 +272,8 @@ fn free_subnet(
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use gantry_state::Object;
 
     use gantry_model::object::NodeFacts;

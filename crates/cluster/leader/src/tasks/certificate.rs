@@ -14,7 +14,7 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{CertificateStatus, Service};
 use gantry_model::resource::{DEFAULT_DATA_KEY, Spec, single_entry};
 use gantry_model::spec::{Acme, DataKind, HostPattern, IngressTls, ServiceSpec};
-use gantry_model::{ApiError, ByteSize, DataId, DurationMs, ErrorCode, Name, ServiceId, Timestamp};
+use gantry_model::{ApiError, ByteSize, DataId, DurationMs, Name, ServiceId, Timestamp};
 use gantry_state::{Claimant, Key, Op, Source, State};
 
 use crate::admission::services::update_service;
@@ -157,7 +157,7 @@ pub fn store_account(
     credentials: Vec<u8>,
 ) -> Result<Decision, ApiError> {
     let mut builder = TransactionBuilder::new(state, env);
-    let name = Name::new(ACCOUNT).map_err(|error| ApiError::new(ErrorCode::Internal, ACCOUNT, error.to_string()))?;
+    let name = Name::new(ACCOUNT).map_err(|error| ApiError::internal(ACCOUNT, error.to_string()))?;
     let label = (DIRECTORY.to_string(), due.acme.directory.clone());
     let _ = store(&mut builder, &due.namespace, name, credentials, label);
     finish_as_editor(builder)
@@ -245,7 +245,7 @@ fn check_size(due: &DueCertificate, what: &str, bytes: usize, bytes_max: usize) 
         return Ok(());
     }
     let reason = format!("the CA's {what} exceeds {}", ByteSize(bytes_max as u64));
-    Err(ApiError::new(ErrorCode::Invalid, format!("certificate for {}", due.host), reason).hint("use another CA"))
+    Err(ApiError::invalid(format!("certificate for {}", due.host), reason).hint("use another CA"))
 }
 
 /// Records a failed order and schedules a retry.
@@ -274,7 +274,7 @@ pub fn record_failure(state: &State, env: &dyn Env, due: &DueCertificate, reason
 fn claimant<'a>(state: &'a State, due: &DueCertificate) -> Result<Claimant<'a>, ApiError> {
     let claimant = state.claimant(due.claimant).filter(|claimant| !claimant.is_deleting());
     let object = || format!("ingress rule for {}", due.host);
-    claimant.ok_or_else(|| ApiError::new(ErrorCode::NotFound, object(), "no longer exists"))
+    claimant.ok_or_else(|| ApiError::not_found(object(), "no longer exists"))
 }
 
 fn set_status(builder: &mut TransactionBuilder<'_>, claimant: Claimant<'_>, status: CertificateStatus) {

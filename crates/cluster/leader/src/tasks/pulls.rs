@@ -120,7 +120,7 @@ impl Pull {
         let turn = (service.pull.attempts as usize).checked_rem(trusted.len());
         let reason = format!("no node with the label {LABEL_TRUSTED_FOR_IMAGES}=true is ready");
         turn.map(|index| Some(trusted[index]))
-            .ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), reason))
+            .ok_or_else(|| ApiError::unavailable(service.object(), reason))
     }
 
     /// Selects the node that pulls. One that could run the service has the right platform and needs no copy. Each attempt
@@ -140,7 +140,7 @@ impl Pull {
             if ranked.is_empty() {
                 let reason =
                     "no ready node satisfies the placement constraints, and registry credentials are sent to no other";
-                return Err(ApiError::new(ErrorCode::Unavailable, service.object(), reason));
+                return Err(ApiError::unavailable(service.object(), reason));
             }
         }
         let best = ranked.iter().map(|(rank, _)| *rank).min();
@@ -150,7 +150,7 @@ impl Pull {
             .checked_rem(ranked.len() as u64)
             .and_then(|index| usize::try_from(index).ok());
         let node = index.and_then(|index| ranked.get(index)).map(|(_, node)| *node);
-        node.ok_or_else(|| ApiError::new(ErrorCode::Unavailable, service.object(), "no node is ready"))
+        node.ok_or_else(|| ApiError::unavailable(service.object(), "no node is ready"))
     }
 
     /// Stores a successful pull. After the service's last one, its spec gets the digests and its rollout may start.
@@ -164,11 +164,11 @@ impl Pull {
         };
         if state.image(digest).is_none() {
             let reason = "the node has not reported the image";
-            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+            return Err(ApiError::unavailable(existing.object(), reason));
         }
         if !self.accepts(state, digest) {
             let reason = format!("{digest} is not the pinned image");
-            return Err(ApiError::new(ErrorCode::Unavailable, existing.object(), reason));
+            return Err(ApiError::unavailable(existing.object(), reason));
         }
         builder.record(
             existing.reference(),

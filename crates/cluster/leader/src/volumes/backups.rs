@@ -7,7 +7,7 @@ use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{BackupObstacle, BackupSeries, BackupStatus, VolumeRecord};
 use gantry_model::spec::{BackupPolicy, CronSpec};
-use gantry_model::{ApiError, DurationMs, ErrorCode, Name, ObjectRef, Timestamp};
+use gantry_model::{ApiError, DurationMs, Name, ObjectRef, Timestamp};
 use gantry_reconcile::next_run;
 use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
 
@@ -226,7 +226,7 @@ pub fn refusal(state: &State, volume: &VolumeRecord, obstacle: BackupObstacle) -
         BackupObstacle::MissingRepository => replace("no longer has a repository"),
         BackupObstacle::OtherRepository => replace("has another repository than before"),
     };
-    ApiError::new(ErrorCode::Conflict, format!("volume {name}"), reason).hint(hint)
+    ApiError::conflict(format!("volume {name}"), reason).hint(hint)
 }
 
 /// Stores or removes the policy of a volume, unless it is stored. The policy of a service that declares the volume overrides it.

@@ -12,7 +12,7 @@ use gantry_model::resource::{FrontendNetwork, FrontendSpec, FrontendStatus};
 use gantry_model::spec::{
     EndpointMode, NetworkAttachment, PORT_AUTO_MAX, PORT_AUTO_MIN, PortSpec, Protocol, ServiceSpec,
 };
-use gantry_model::{ApiError, Cause, ErrorCode, Name, ServiceId, SmallMap, pools};
+use gantry_model::{ApiError, Cause, Name, ServiceId, SmallMap, pools};
 use gantry_state::{Claimant, Frontend, State};
 
 use super::reserved::ReservedPorts;
@@ -159,7 +159,7 @@ impl<'a> AddressAllocator<'a> {
         }
         self.first_free(port, first, last).ok_or_else(|| {
             let reason = format!("no free port from {first} to {last} for container port {}", port.target);
-            ApiError::new(ErrorCode::Exhausted, object, reason).hint("specify the published port explicitly")
+            ApiError::exhausted(object, reason).hint("specify the published port explicitly")
         })
     }
 
@@ -222,16 +222,14 @@ impl<'a> AddressAllocator<'a> {
         }
         let reason =
             format!("the search for free ports and addresses exceeds the limit of {ALLOCATION_STEPS_MAX} candidates");
-        Err(ApiError::new(ErrorCode::Exhausted, object, reason)
+        Err(ApiError::exhausted(object, reason)
             .hint("specify published ports explicitly, or apply fewer services at once"))
     }
 
     fn claim_port(&mut self, object: &str, id: ServiceId, key: PortKey) -> Result<(), ApiError> {
         if let Some(owner) = self.conflict(&key) {
             let reason = format!("port {}/{} is already published by {owner}", key.1, key.0);
-            return Err(
-                ApiError::new(ErrorCode::Conflict, object, reason).hint("publish another port, or delete that service")
-            );
+            return Err(ApiError::conflict(object, reason).hint("publish another port, or delete that service"));
         }
         self.ports.insert(key, object.to_string());
         self.claimed.entry(id).or_default().push(key);
@@ -356,12 +354,10 @@ impl<'a> AddressAllocator<'a> {
         attachment: &NetworkAttachment,
     ) -> Result<(), ApiError> {
         let refused = |address: IpAddr, reason: String| {
-            Err(ApiError::new(
-                ErrorCode::Conflict,
-                object,
-                format!("cannot use address {address}: {reason}"),
+            Err(
+                ApiError::conflict(object, format!("cannot use address {address}: {reason}"))
+                    .hint("choose an address from an unused subnet"),
             )
-            .hint("choose an address from an unused subnet"))
         };
         if let Some(address) = attachment.ipv4_address {
             let cluster = self.state.cluster();
@@ -420,7 +416,7 @@ impl<'a> AddressAllocator<'a> {
     /// rarely collide, and a client's stale DNS response rarely leads to another service.
     fn allocate_vip(&mut self, object: &str) -> Result<Ipv4Addr, ApiError> {
         if self.pools.is_empty() {
-            return Err(ApiError::new(ErrorCode::Internal, "cluster", "configuration not found"));
+            return Err(ApiError::internal("cluster", "configuration not found"));
         }
         let start = BuildHasherDefault::<DefaultHasher>::new().hash_one(object);
         let is_free = |vip: &Ipv4Addr| {
@@ -442,7 +438,7 @@ impl<'a> AddressAllocator<'a> {
                     "no virtual address is left in {} outside the networks that nodes route",
                     pools::list(&self.pools)
                 );
-                ApiError::new(ErrorCode::Exhausted, object, reason).caused_by(Cause::NoAddress).hint(
+                ApiError::exhausted(object, reason).caused_by(Cause::NoAddress).hint(
                     "add a pool with `gantry cluster update --add-service-pool CIDR`, or use `endpoint_mode: dnsrr`",
                 )
             })?;
@@ -458,6 +454,8 @@ fn key(port: &PortSpec) -> Option<PortKey> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use super::*;
     use gantry_model::spec::PortMode;
 

@@ -69,7 +69,7 @@ pub(super) fn check_ingress<'a>(
         if let Some(routed) = newly_routed.iter().find(|claimant| claimant.id != publisher.id) {
             let owner = publisher.object();
             let reason = format!("its ingress rules would receive no requests: {owner} publishes port {first}");
-            return Err(ApiError::new(ErrorCode::Conflict, routed.object(), reason)
+            return Err(ApiError::conflict(routed.object(), reason)
                 .hint("have that service publish another port, or give it an ingress rule instead"));
         }
     }

@@ -3,9 +3,9 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use gantry_model::ApiError;
 use gantry_model::spec::{PortSpec, Protocol};
 use gantry_model::system_ports::{self, AGENT_USE, SERVER_USE};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
 
 /// The fixed ports, and those that servers and agents advertise or listen on.
@@ -51,6 +51,6 @@ impl<'a> ReservedPorts<'a> {
             return Ok(());
         };
         let reason = system_ports::reason(number, port.protocol, user);
-        Err(ApiError::new(ErrorCode::Invalid, object, reason).hint("publish another port"))
+        Err(ApiError::invalid(object, reason).hint("publish another port"))
     }
 }

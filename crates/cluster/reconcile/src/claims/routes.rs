@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
-use gantry_model::{ApiError, ErrorCode, ServiceId};
+use gantry_model::{ApiError, ServiceId};
 use gantry_state::{Claimant, State};
 
 /// Tracks the ingress routes of stored services and of services being admitted.
@@ -56,7 +56,7 @@ impl<'a> RouteAllocator<'a> {
                     format!("requests for {rule} are already routed to {owner}")
                 };
                 let hint = "give it another host or path, or remove the rule of that service";
-                return Err(ApiError::new(ErrorCode::Conflict, object, reason).hint(hint));
+                return Err(ApiError::conflict(object, reason).hint(hint));
             }
             let key = (rule.host.clone(), rule.path.clone());
             self.claimed.entry(id).or_default().push(key.clone());

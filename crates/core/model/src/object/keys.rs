@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use crate::{ApiError, ErrorCode, Timestamp};
+use crate::{ApiError, Timestamp};
 
 /// The prefix by which users and secret scanners recognise an unlock key.
 const UNLOCK_KEY_PREFIX: &str = "GNTRYKEY-1-";
@@ -116,7 +116,7 @@ impl FromStr for UnlockKey {
             return Ok(Self(format!("{UNLOCK_KEY_PREFIX}{}", digits.to_ascii_lowercase())));
         }
         let reason = format!("expected {UNLOCK_KEY_PREFIX} and 64 hexadecimal digits");
-        Err(ApiError::new(ErrorCode::Invalid, "unlock key", reason)
+        Err(ApiError::invalid("unlock key", reason)
             .hint("copy the whole key; `gantry cluster encryption unlock-key` prints it while the cluster runs"))
     }
 }

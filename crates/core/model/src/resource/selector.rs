@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{ApiError, ErrorCode, Name};
+use crate::{ApiError, Name};
 
 /// The label that every replica has. Its value is the name of the replica's service.
 pub const LABEL_SERVICE: &str = "gantry.service";
@@ -72,7 +72,7 @@ impl LabelSelector {
     /// # Errors
     /// Fails if a requirement is malformed or there are too many.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
-        let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, "label selector", reason);
+        let invalid = |reason: String| ApiError::invalid("label selector", reason);
         let mut requirements = Vec::new();
         for term in split_requirements(text) {
             if requirements.len() == REQUIREMENTS_MAX {

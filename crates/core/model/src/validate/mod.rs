@@ -22,12 +22,11 @@ mod volume_policy;
 
 use std::fmt;
 
+use crate::ApiError;
 pub use application::dependency_cycle;
 pub use container::{MountTargets, ulimit, volume_subpath};
 pub use object::labels;
 pub use service::IngressRoutes;
-
-use crate::{ApiError, ErrorCode};
 
 /// One step of a field path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,12 +89,12 @@ impl Violations {
         &self.0
     }
 
-    /// Converts the violations into a [`ErrorCode::Invalid`] error about `object`.
+    /// Converts the violations into a `ErrorCode::Invalid` error about `object`.
     #[must_use]
     pub fn into_error(self, object: impl Into<String>) -> ApiError {
         let hint = self.0.first().and_then(|first| first.hint);
         let listed = self.0.iter().take(LISTED_MAX);
-        ApiError::new(ErrorCode::Invalid, object, self.to_string())
+        ApiError::invalid(object, self.to_string())
             .hint(hint.unwrap_or_default())
             .fields(listed.map(|violation| (violation.path.to_string(), violation.reason.clone())))
     }

@@ -305,7 +305,7 @@ fn service<'a>(state: &'a State, name: &str) -> Result<&'a Service, ApiError> {
     let found = Name::new(name)
         .ok()
         .and_then(|name| state.service_named(&namespace(), &name));
-    found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("service {name}"), "not found"))
+    found.ok_or_else(|| ApiError::not_found(format!("service {name}"), "not found"))
 }
 
 fn apply(view: &State, env: &Seeded, name: &str, spec: ServiceSpec) -> Result<Transaction, ApiError> {
@@ -442,7 +442,7 @@ fn edit_node(
     edit: impl FnOnce(&mut NodeRecord),
 ) -> Result<Transaction, ApiError> {
     let node = view.node(id);
-    let node = node.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("node {id}"), "not found"))?;
+    let node = node.ok_or_else(|| ApiError::not_found(format!("node {id}"), "not found"))?;
     let mut edited = node.clone();
     edit(&mut edited);
     let ops = if edited == *node {
@@ -459,7 +459,7 @@ fn edit_node(
 fn remove_node(view: &State, now: Timestamp, id: gantry_model::NodeId) -> Result<Transaction, ApiError> {
     let key = Key::Node(id);
     if view.node(id).is_none() {
-        return Err(ApiError::new(ErrorCode::NotFound, format!("node {id}"), "not found"));
+        return Err(ApiError::not_found(format!("node {id}"), "not found"));
     }
     let replicas = view.replicas_on(id).map(|replica| Op::Delete(Key::Replica(replica.id)));
     let mut ops: Vec<Op> = replicas.collect();

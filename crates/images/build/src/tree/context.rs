@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_model::build::{ContextEntry, ContextEntryKind};
-use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_model::{ApiError, Digest};
 
 use super::{Node, NodeKind, Tree};
 use crate::contents::Contents;
@@ -39,8 +39,7 @@ impl ContextTree {
 
     fn insert(&mut self, entry: ContextEntry) -> Result<()> {
         let path = PathBuf::from(&entry.path);
-        let invalid =
-            |reason: &str| ApiError::new(ErrorCode::Invalid, format!("context entry {:?}", entry.path), reason);
+        let invalid = |reason: &str| ApiError::invalid(format!("context entry {:?}", entry.path), reason);
         let is_plain = path.components().all(|part| matches!(part, Component::Normal(_)));
         let (Some(name), Some(parent), true) = (path.file_name(), path.parent(), is_plain) else {
             return Err(invalid("is not a path inside the context").into());
@@ -105,12 +104,7 @@ impl Tree for ContextTree {
             Some(NodeKind::File {
                 digest: Some(digest), ..
             }) => self.contents.open_content(*digest),
-            _ => Err(ApiError::new(
-                ErrorCode::Internal,
-                path.display().to_string(),
-                "is not a file in the context",
-            )
-            .into()),
+            _ => Err(ApiError::internal(path.display().to_string(), "is not a file in the context").into()),
         }
     }
 

@@ -17,7 +17,7 @@ use gantry_dialer::{AddressPolicy, Dialer};
 use gantry_env::System;
 use gantry_image_store::{ConfigDocument, Store};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult, ContextEntry, ContextEntryKind};
-use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_model::{ApiError, Digest};
 use sha2::{Digest as _, Sha256};
 
 const BUSYBOX: &str = "/bin/busybox";
@@ -43,14 +43,14 @@ impl BaseImages for LocalImages {
     fn cache(&self, wanted: &CacheRequest<'_>) -> Result<Vec<Digest>, ApiError> {
         let name = wanted.reference.familiar();
         let target = self.0.target(wanted.reference);
-        let missing = || ApiError::new(ErrorCode::NotFound, format!("image {name}"), "not found");
+        let missing = || ApiError::not_found(format!("image {name}"), "not found");
         Ok(self.0.images_below(target.ok_or_else(missing)?))
     }
 
     fn ensure(&self, wanted: &BaseImageRequest<'_>, _progress: &dyn Fn(&str, u64, u64)) -> Result<Digest, ApiError> {
         let name = wanted.reference.familiar();
         let found = self.0.resolve(wanted.reference);
-        found.ok_or_else(|| ApiError::new(ErrorCode::NotFound, format!("image {name}"), "not found"))
+        found.ok_or_else(|| ApiError::not_found(format!("image {name}"), "not found"))
     }
 }
 
@@ -179,7 +179,7 @@ impl Client for TestClient {
     }
 
     fn entries(&self, context: &str) -> Result<Vec<ContextEntry>, ApiError> {
-        let missing = || ApiError::new(ErrorCode::NotFound, format!("context {context}"), "was not provided");
+        let missing = || ApiError::not_found(format!("context {context}"), "was not provided");
         let root = self.contexts.get(context).ok_or_else(missing)?;
         let mut entries = Vec::new();
         self.walk(root, Path::new(""), &mut entries);

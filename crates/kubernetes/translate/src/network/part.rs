@@ -4,7 +4,7 @@ use gantry_kube_objects::{ResourceType, Status};
 use gantry_leader::admission::frontends::check_server_ports;
 use gantry_leader::admission::resources::{self, Admitted};
 use gantry_model::resource::{Kind, OwnerKind, OwnerReference, Resource, ResourceKey, Spec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_state::State;
 
 use crate::{ObjectKey, Write, document, status_of};
@@ -42,7 +42,7 @@ impl Part<'_> {
         owner: Option<OwnerReference>,
     ) -> Result<Admitted, ApiError> {
         let state = write.state();
-        let invalid = |error| ApiError::new(ErrorCode::Invalid, self.resource_key().to_string(), format!("{error}"));
+        let invalid = |error| ApiError::invalid(self.resource_key().to_string(), format!("{error}"));
         let namespace = Name::new(&self.key.namespace).map_err(invalid)?;
         let name = Name::new(&self.key.name).map_err(invalid)?;
         let mut requested = Resource::new(Some(namespace), name, spec);

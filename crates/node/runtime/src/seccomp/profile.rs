@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use gantry_shim::plan::SeccompPlan;
 use gantry_sys::seccomp::pack;
 use serde::Deserialize;
@@ -129,7 +129,7 @@ pub fn plan(text: &str, capabilities: u64) -> Result<SeccompPlan, ApiError> {
 }
 
 fn invalid(reason: String) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, "", reason).hint("compare it with Docker's default profile")
+    ApiError::invalid("", reason).hint("compare it with Docker's default profile")
 }
 
 fn flags(names: &[String]) -> Result<u32, ApiError> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_model::spec::{BuildSecret, BuildSpec, Provenance, Ulimit};
-use gantry_model::{ApiError, ByteSize, ErrorCode};
+use gantry_model::{ApiError, ByteSize};
 
 use crate::complete;
 use crate::operations::build::BuildJob;
@@ -177,7 +177,7 @@ impl BuildArgs {
         self.push |= named.push;
         self.tag.extend(named.names);
         if self.push && self.tag.is_empty() {
-            let error = ApiError::new(ErrorCode::Invalid, "--push", "the image has no name");
+            let error = ApiError::invalid("--push", "the image has no name");
             return Err(error.hint("add --tag REGISTRY/NAME:TAG"));
         }
         let target = if self.load {
@@ -244,7 +244,7 @@ impl BuildArgs {
 }
 
 fn invalid_option(option: &str, text: &str, expected: &str) -> ApiError {
-    ApiError::new(ErrorCode::Invalid, format!("{option} {text}"), "invalid value").hint(format!("use {expected}"))
+    ApiError::invalid(format!("{option} {text}"), "invalid value").hint(format!("use {expected}"))
 }
 
 fn pair(option: &str, text: &str, form: &str) -> Result<(String, String), ApiError> {
@@ -262,7 +262,7 @@ fn provenance(given: Option<Provenance>, attest: &[String], sbom: Option<&str>) 
         .filter(|requested| *requested != "false")
         .map(|requested| format!("--sbom {requested}"));
     if let Some(object) = listed.or(requested) {
-        let error = ApiError::new(ErrorCode::Invalid, object, "SBOM generation is not supported");
+        let error = ApiError::invalid(object, "SBOM generation is not supported");
         return Err(error.hint("remove the option, and scan the built image with a tool such as syft"));
     }
     let attested = attest.iter().map(|text| {

@@ -72,7 +72,7 @@ async fn set_unlock_key(client: &Client, before: &ListServerKeysReply, args: &Wa
 async fn print_unlock_key(client: &Client) -> Outcome {
     let key = client.keys().get_unlock_key(&Empty {}).await?.unlock_key;
     if key.is_empty() {
-        return Err(ApiError::new(ErrorCode::NotFound, "cluster", "has no unlock key")
+        return Err(ApiError::not_found("cluster", "has no unlock key")
             .hint("set one with `gantry cluster encryption set-unlock-key`")
             .into());
     }

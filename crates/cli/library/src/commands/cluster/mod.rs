@@ -15,7 +15,7 @@ use gantry_model::net::{AddressRange, Ipv4Net};
 use gantry_model::object::{ClusterConfig, IngressNodes, Role};
 use gantry_model::spec::{Rebalance, Strategy};
 use gantry_model::system_ports::SERVER_PORT;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_pki::Token;
 use gantry_proto::Convert;
 use gantry_proto::api::change_server_request::Action;
@@ -23,12 +23,10 @@ use gantry_proto::api::{ChangeServerRequest, UpdateClusterRequest};
 use gantry_rpc::{Idempotency, RetryPolicy, enroll};
 use serde_json::json;
 
-use crate::address;
 use crate::args::Global;
 use crate::failure::Outcome;
 use crate::operations::status::{show, status};
-use crate::output;
-use crate::prompt;
+use crate::{address, output, prompt};
 
 /// `gantry cluster …`.
 #[derive(Debug, Subcommand)]
@@ -181,9 +179,7 @@ async fn join(global: &Global, args: &JoinArgs) -> Outcome {
             "use it to start the {role}: `gantry {role} --join {} --token-file FILE`",
             args.servers[0]
         );
-        return Err(ApiError::new(ErrorCode::Invalid, "join token", reason)
-            .hint(hint)
-            .into());
+        return Err(ApiError::invalid("join token", reason).hint(hint).into());
     }
     Config::from(global).check_overwrite(Some(token.ca_digest))?;
     if token.role == Role::User {

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::object::Role;
-use gantry_model::{ApiError, DurationMs, ErrorCode, Timestamp};
+use gantry_model::{ApiError, DurationMs, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{CreateJoinTokenRequest, CreateTokenReply};
 use serde_json::json;
@@ -59,7 +59,7 @@ pub async fn run(global: &Global, command: Command) -> Outcome {
                 Err(_) => revoke(&client, None, &token).await?,
             };
             if revoked == 0 {
-                let error = ApiError::new(ErrorCode::NotFound, format!("token {token}"), "does not exist");
+                let error = ApiError::not_found(format!("token {token}"), "does not exist");
                 return Err(error.hint("list tokens with `gantry cluster token ls`").into());
             }
             Ok(output::emit(&format!("{revoked} revoked\n"))?)

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use gantry_compose::{Model, ModelOptions, Variable, load_model};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -119,11 +119,7 @@ impl UnsupportedSet for ConfigFlags {
 pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome {
     args.unsupported.check()?;
     if matches!(global.output, Format::Wide | Format::Name | Format::Template(_)) {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "--format",
-            "the model can only be printed as yaml or json",
-        );
+        let error = ApiError::invalid("--format", "the model can only be printed as yaml or json");
         return Err(error
             .hint("use --format json, and select values with a tool such as jq")
             .into());
@@ -143,7 +139,7 @@ pub fn run(global: &Global, files: &ManifestArgs, args: &ConfigArgs) -> Outcome 
     let model = model.ok_or(Failure::REPORTED)?;
     let services = model.services();
     if let Some(name) = args.selected.iter().find(|name| !services.contains(&name.as_str())) {
-        let error = ApiError::new(ErrorCode::NotFound, name.as_str(), "no such service in the project");
+        let error = ApiError::not_found(name.as_str(), "no such service in the project");
         return Err(error
             .hint("list the services with `gantry compose config --services`")
             .into());

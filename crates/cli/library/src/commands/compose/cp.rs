@@ -42,7 +42,7 @@ pub async fn run(global: &Global, files: &ManifestArgs, args: &CpArgs) -> Outcom
         Direction::Out(..) => replicas.truncate(1),
         Direction::In("-", _) if replicas.len() > 1 => {
             let reason = "has several replicas, and standard input can be read only once";
-            let error = ApiError::new(ErrorCode::Invalid, format!("service {service}"), reason);
+            let error = ApiError::invalid(format!("service {service}"), reason);
             return Err(error.hint("select one with --index").into());
         }
         Direction::In(..) => {}

@@ -7,7 +7,7 @@ use clap::builder::FalseyValueParser;
 use gantry_client::{Client, Query};
 use gantry_model::object::{Service, ServiceStatus};
 use gantry_model::spec::{self, Application};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::change::Action;
 use gantry_proto::api::{ApplyReply, ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
@@ -344,7 +344,7 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
         let Some(&replicas) = scales.get(name) else { continue };
         if !matches!(spec.mode, spec::Mode::Replicated { .. }) || spec.autoscale.is_some() {
             let reason = "cannot be scaled: it is global, a job or autoscaled";
-            let error = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+            let error = ApiError::invalid(format!("service {name}"), reason);
             return Err(error.hint("remove --scale, and change the Compose file instead"));
         }
         // The loader has warned of a file with several replicas.

@@ -8,7 +8,7 @@ use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_model::object::Service;
 use gantry_model::spec::{Application, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 
 use super::options::ProjectOptions;
 use super::project::Project;
@@ -58,7 +58,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &DownArgs) -> 
     let manifest = project.manifest.as_ref();
     let client = Client::open(&project.global).await?;
     if args.rmi.is_some() && !client.is_allowed(verb::DELETE, resource::IMAGES).await? {
-        let error = ApiError::new(ErrorCode::Denied, "--rmi", "requires the permission to delete images");
+        let error = ApiError::denied("--rmi", "requires the permission to delete images");
         return Err(error
             .hint("remove the option, and ask an admin to remove the images")
             .into());

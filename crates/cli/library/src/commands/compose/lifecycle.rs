@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use gantry_client::Client;
 use gantry_model::object::Service;
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 
 use super::options::ProjectOptions;
 use super::project::Project;
@@ -111,11 +111,7 @@ impl Target {
         names.retain(|name| self.is_deployed(name));
         if names.is_empty() {
             let object = format!("project {}", self.project.namespace);
-            let error = ApiError::new(
-                ErrorCode::NotFound,
-                object,
-                "none of the selected services exists in the cluster",
-            );
+            let error = ApiError::not_found(object, "none of the selected services exists in the cluster");
             return Err(error.hint("create them with `gantry compose up`"));
         }
         Ok(names)

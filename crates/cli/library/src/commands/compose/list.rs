@@ -10,7 +10,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{Node, NodeStatus, Replica, ReplicaStatus, RevisionRecord, Service, Slot};
 use gantry_model::phase::{Desired, Health, Phase};
 use gantry_model::spec::{Mode, PortSpec, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Timestamp};
+use gantry_model::{ApiError, Timestamp};
 use serde_json::{Value, json};
 
 use super::options::ProjectOptions;
@@ -278,7 +278,7 @@ pub async fn ls(global: &Global, args: &LsArgs) -> Outcome {
         Some(_) | None => vec![global.namespace()],
     };
     if scopes.is_empty() {
-        let error = ApiError::new(ErrorCode::Denied, "projects", "you have no role in any namespace");
+        let error = ApiError::denied("projects", "you have no role in any namespace");
         return Err(error.hint("ask an admin for one; see `gantry auth whoami`").into());
     }
     let mut table = Table::new(&["NAME", "STATUS"]);

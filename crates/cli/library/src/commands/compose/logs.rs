@@ -121,12 +121,12 @@ async fn narrow(project: &Project, client: &Client, request: &mut LogsRequest, i
     request.replica = match (request.services.as_slice(), index, unknown) {
         ([service], Some(index), _) => format!("{service}.{index}"),
         (_, Some(_), _) => {
-            return Err(ApiError::new(ErrorCode::Invalid, "--index", "requires exactly one service").into());
+            return Err(ApiError::invalid("--index", "requires exactly one service").into());
         }
         (_, None, None) => return Ok(()),
         ([_], None, Some(name)) => names::resolve(&project.global, client, name).await?.1,
         (_, None, Some(name)) => {
-            let error = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "not found");
+            let error = ApiError::not_found(format!("service {name}"), "not found");
             return Err(error.hint("name services of the project, or a single replica").into());
         }
     };

@@ -21,7 +21,7 @@ mod version;
 mod watch;
 
 use clap::{Args, Subcommand};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use self::options::ProjectOptions;
 use crate::args::Global;
@@ -129,7 +129,7 @@ pub async fn run(global: &Global, args: ComposeArgs) -> Outcome {
         Command::Push(args) => images::push(global, options, &args).await,
         // The commands below have no dry run.
         _ if options.dry_run => {
-            let error = ApiError::new(ErrorCode::Invalid, "--dry-run", "is not supported by this command");
+            let error = ApiError::invalid("--dry-run", "is not supported by this command");
             Err(error.hint("remove the option").into())
         }
         Command::Logs(args) => logs::run(global, &options.files, args).await,

@@ -185,18 +185,14 @@ async fn deploy(
     if service.as_str() != args.words[0] {
         let object = format!("service {}", args.words[0]);
         let reason = format!("runs only in the replicas of {service}");
-        return Err(ApiError::new(ErrorCode::Invalid, object, reason)
+        return Err(ApiError::invalid(object, reason)
             .hint("use `gantry compose exec`")
             .into());
     }
     let name = args.name.clone();
     let name = name.unwrap_or_else(|| job_name(&service, System.random_u64()));
     if declared.contains_key(&name) {
-        let error = ApiError::new(
-            ErrorCode::Conflict,
-            format!("--name {name}"),
-            "is the name of a service",
-        );
+        let error = ApiError::conflict(format!("--name {name}"), "is the name of a service");
         return Err(error.hint("use another name").into());
     }
     let options = DeployArgs {
@@ -308,7 +304,7 @@ fn read_variables(path: &Path) -> Result<BTreeMap<String, String>, ApiError> {
     let known =
         std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
     gantry_compose::env_file(&text, &known.collect())
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string()))
+        .map_err(|error| ApiError::invalid(path.display().to_string(), error.to_string()))
 }
 
 /// Returns a job with the process, data, placement and networks of a service, and nothing that attracts traffic.
@@ -399,7 +395,7 @@ async fn execute(
     match attach(&engine, start, options, on_started).await? {
         AttachOutcome::Detached if !tty || args.rm => {
             let reason = "the connection closed before the command exited";
-            Err(ApiError::new(ErrorCode::Unavailable, format!("job {namespace}/{name}"), reason).into())
+            Err(ApiError::unavailable(format!("job {namespace}/{name}"), reason).into())
         }
         end => end.exit(),
     }
@@ -413,7 +409,7 @@ async fn wait_for_replica(
 ) -> Result<Replica, ApiError> {
     let failed = |reason: String| {
         let reason = format!("did not start: {reason}");
-        ApiError::new(ErrorCode::Conflict, format!("job {namespace}/{name}"), reason)
+        ApiError::conflict(format!("job {namespace}/{name}"), reason)
     };
     let query = Query::namespace(namespace).of_service(name);
     let replica = async {

@@ -90,7 +90,7 @@ impl Running {
             None => "is not running".to_string(),
         };
         let object = format!("service {}/{name}", self.global.namespace());
-        Err(ApiError::new(ErrorCode::NotFound, object, reason).hint("run `gantry compose ps -a` to see its state"))
+        Err(ApiError::not_found(object, reason).hint("run `gantry compose ps -a` to see its state"))
     }
 }
 
@@ -125,7 +125,7 @@ impl Selected {
             return Ok(self.replicas);
         }
         let reason = "shares the network of another service, so this command does not reach it";
-        let error = ApiError::new(ErrorCode::Invalid, format!("service {}", self.container), reason);
+        let error = ApiError::invalid(format!("service {}", self.container), reason);
         Err(error.hint("use `gantry compose exec`"))
     }
 }

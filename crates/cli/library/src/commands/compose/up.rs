@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use gantry_env::{Env, System};
 use gantry_model::spec::DependencyCondition;
-use gantry_model::{ApiError, ErrorCode, Name, Timestamp};
+use gantry_model::{ApiError, Name, Timestamp};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
@@ -108,7 +108,7 @@ pub async fn run(global: &Global, options: &ProjectOptions, args: &UpArgs) -> Ou
     let plan = Plan::new(global, manifest, &args.deploy).await?;
     if let Some(name) = roles.code_from.as_ref().filter(|name| !plan.selected.contains(*name)) {
         let reason = format!("service {name} is not among those that are started");
-        return Err(ApiError::new(ErrorCode::Invalid, "--exit-code-from", reason)
+        return Err(ApiError::invalid("--exit-code-from", reason)
             .hint("add it to the services")
             .into());
     }
@@ -377,13 +377,7 @@ impl Session<'_> {
             .filter(|replica| replica.service_name == *name)
             .max_by_key(|replica| replica.created_at);
         let exit = newest.and_then(|replica| *replica.observed.last_exit);
-        let unknown = || {
-            ApiError::new(
-                ErrorCode::NotFound,
-                format!("service {name}"),
-                "has no exit code: it has not run",
-            )
-        };
+        let unknown = || ApiError::not_found(format!("service {name}"), "has no exit code: it has not run");
         exit.map(|exit| exit.code).ok_or_else(unknown)
     }
 }

@@ -135,7 +135,7 @@ impl Action {
 /// [`ErrorCode::NotFound`] if the name or `--namespace` gives a namespace.
 pub fn require_unqualified(global: &Global, name: &str) -> Result<(), ApiError> {
     if global.namespace.is_some() || name.find('/').is_some_and(|at| at > 0) {
-        return Err(ApiError::new(ErrorCode::NotFound, name, "not found"));
+        return Err(ApiError::not_found(name, "not found"));
     }
     Ok(())
 }
@@ -184,11 +184,7 @@ async fn instead(
         Ok(()) => Ok(format!("{text}\n")),
         Err(Failure::Problem(error)) => Err(error),
         // The details have been printed.
-        Err(_) => Err(ApiError::new(
-            ErrorCode::Conflict,
-            text,
-            "did not reach the requested state",
-        )),
+        Err(_) => Err(ApiError::conflict(text, "did not reach the requested state")),
     }
 }
 
@@ -216,7 +212,7 @@ async fn change(client: &Client, action: &Action, replica: &Replica) -> Outcome 
 }
 
 async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>), ApiError> {
-    let unavailable = |error: ApiError| ApiError::new(ErrorCode::Unavailable, error.object, error.reason);
+    let unavailable = |error: ApiError| ApiError::unavailable(error.object, error.reason);
     let client = Client::open(global).await.map_err(unavailable)?;
     let (namespace, name) = names::resolve(global, &client, text).await?;
     let found = names::target(&client, &namespace, &name).await?;
@@ -226,7 +222,7 @@ async fn lookup(global: &Global, text: &str) -> Result<(Client, Option<Target>),
 /// Waits until a replica has ended, or its container has exited and is restarted.
 async fn exit_code(client: &Client, replica: &Replica) -> Result<i32, ApiError> {
     let before = *replica.observed.last_exit;
-    let unknown = |reason: &str| ApiError::new(ErrorCode::Conflict, replica.object(), reason);
+    let unknown = |reason: &str| ApiError::conflict(replica.object(), reason);
     loop {
         let slot = client.replicas(replica.namespace.as_str(), &replica.name()).await?;
         let now = slot.iter().find(|current| current.id == replica.id);
@@ -264,7 +260,7 @@ fn refusal(action: &Action, text: &str, found: &Target, code: ErrorCode) -> ApiE
     let error = match found.replica {
         Some(_) => {
             let reason = format!("is a replica of the service {service}, not a standalone container");
-            ApiError::new(ErrorCode::Invalid, text, reason)
+            ApiError::invalid(text, reason)
         }
         // `rm -f web` before `run --name web` must not fail because of a service.
         None => ApiError::new(

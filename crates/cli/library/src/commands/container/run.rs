@@ -2,8 +2,8 @@
 
 use clap::Args;
 use gantry_client::Engine;
+use gantry_model::ApiError;
 use gantry_model::container::Container;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::Convert;
 use gantry_proto::api::{AttachStart, ContainerRequest, CreateContainerRequest};
 
@@ -16,9 +16,8 @@ use crate::input::{self, DetachKeys};
 use crate::operations::attach::{AttachOptions, attach};
 use crate::operations::docker_config::{self, registry_auth};
 use crate::operations::images::publish::publish_pulled;
-use crate::output;
-use crate::terminal;
 use crate::values::invalid;
+use crate::{output, terminal};
 
 /// Exit code when gantry itself fails to run the container, as in Docker.
 pub const EXIT_NOT_RUN: u8 = 125;
@@ -168,7 +167,7 @@ async fn creation(options: &ContainerOptions, program: &Program) -> Result<Creat
     }
     if let Some(path) = options.cidfile.as_ref().filter(|path| path.exists()) {
         let reason = "already exists, so its container may still be running";
-        let error = ApiError::new(ErrorCode::Conflict, path.display().to_string(), reason);
+        let error = ApiError::conflict(path.display().to_string(), reason);
         return Err(error.hint("remove the file, or use a different path"));
     }
     Ok(CreateContainerRequest {
@@ -192,7 +191,7 @@ pub async fn start(global: &Global, args: &StartArgs) -> Outcome {
     }
     let engine = Engine::open(global, args.node.name()).await?;
     let [container] = args.containers.as_slice() else {
-        let error = ApiError::new(ErrorCode::Invalid, "start", "cannot attach to more than one container");
+        let error = ApiError::invalid("start", "cannot attach to more than one container");
         return Err(error.hint("remove -a and -i, or specify a single container").into());
     };
     let hint =
@@ -264,11 +263,7 @@ fn check_started(container_info: &Container) -> Outcome {
     let Some(code) = state.exit_code.filter(|_| !state.error.is_empty()) else {
         return Ok(());
     };
-    let error = ApiError::new(
-        ErrorCode::Invalid,
-        format!("container {}", container_info.name),
-        state.error.clone(),
-    );
+    let error = ApiError::invalid(format!("container {}", container_info.name), state.error.clone());
     failure::print(&error);
     Err(Failure::Exit(u8::try_from(code).unwrap_or(EXIT_NOT_RUN)))
 }

@@ -203,7 +203,7 @@ pub async fn update(global: &Global, args: &UpdateArgs) -> Outcome {
     let unless_stopped = restart.as_ref().is_some_and(|(_, unless_stopped)| *unless_stopped);
     let restart = restart.map(|(policy, _)| policy.to_proto());
     if resources.is_none() && restart.is_none() {
-        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "update", "no changes specified");
+        let error = ApiError::invalid("update", "no changes specified");
         return Err(error.hint("provide at least one option, such as --memory 512m").into());
     }
     let request = UpdateContainerRequest {
@@ -280,11 +280,7 @@ pub async fn port(global: &Global, args: &PortArgs) -> Outcome {
     }
     if let Some(port) = args.port.as_deref().filter(|_| table.rows.is_empty()) {
         let object = format!("container {}", args.container);
-        let error = ApiError::new(
-            gantry_model::ErrorCode::NotFound,
-            object,
-            format!("does not publish port {port}"),
-        );
+        let error = ApiError::not_found(object, format!("does not publish port {port}"));
         return Err(error
             .hint("list its published ports with `gantry port CONTAINER`")
             .into());

@@ -7,7 +7,7 @@ use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_env::{Env, System};
 use gantry_model::object::{ImageRecord, TagRecord};
-use gantry_model::{ApiError, ErrorCode, ImageReference, NodeId, Timestamp};
+use gantry_model::{ApiError, ImageReference, NodeId, Timestamp};
 use serde_json::json;
 
 use crate::args::Global;
@@ -151,13 +151,7 @@ fn creation_time(named: &str, images: &[ImageRecord], tags: &[TagRecord]) -> Res
         tagged.is_some_and(|tag| tag.digest == image.digest) || digests.into_iter().any(by_digest)
     };
     let found = images.iter().find(|image| is_match(image));
-    let found = found.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotFound,
-            format!("image {named}"),
-            "not found in the cluster",
-        )
-    })?;
+    let found = found.ok_or_else(|| ApiError::not_found(format!("image {named}"), "not found in the cluster"))?;
     Ok(found.created_at.unwrap_or_default())
 }
 

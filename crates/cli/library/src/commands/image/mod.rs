@@ -9,19 +9,17 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
-use gantry_model::{ApiError, ByteSize, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ByteSize, ImageReference};
 use gantry_proto::api::import_image_start::Format as Archive;
 use gantry_proto::api::{ExportImageRequest, ImportImageReply, ImportImageStart};
 use serde_json::json;
 
 use crate::args::Global;
-use crate::complete;
 use crate::failure::Outcome;
 use crate::operations::images::{self, familiar, publish};
 use crate::operations::upload::{self, Progress, upload};
 use crate::operations::{batch, disk_usage};
-use crate::platform;
-use crate::terminal;
+use crate::{complete, platform, terminal};
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -160,11 +158,7 @@ async fn import(global: &Global, args: ImportArgs) -> Outcome {
 async fn load(global: &Global, mut args: LoadArgs) -> Outcome {
     args.path = args.input.take().unwrap_or(args.path);
     if args.path.as_os_str() == "-" && terminal::stdin_is_tty() {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "standard input",
-            "refusing to read an archive from a terminal",
-        );
+        let error = ApiError::invalid("standard input", "refusing to read an archive from a terminal");
         return Err(error.hint("specify an archive file, or pipe one to stdin").into());
     }
     let client = Client::open(global).await?;
@@ -235,11 +229,7 @@ async fn export(global: &Global, args: ExportArgs) -> Outcome {
 /// Writes the archive sent by the cluster to a file or stdout.
 async fn receive(global: &Global, request: ExportImageRequest, to: Option<PathBuf>) -> Outcome {
     if to.is_none() && terminal::stdout_is_tty() {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            "standard output",
-            "refusing to write an archive to a terminal",
-        );
+        let error = ApiError::invalid("standard output", "refusing to write an archive to a terminal");
         return Err(error.hint("use --to FILE, or redirect the output").into());
     }
     let client = Client::open(global).await?;

@@ -77,7 +77,7 @@ async fn poll_until_drained(client: &Client, nodes: &[String], last: &mut Vec<Ex
             return Ok(());
         }
         if let Some(reply) = last.iter().find(|reply| !reply.failure.is_empty()) {
-            let error = ApiError::new(ErrorCode::Conflict, reply.object.clone(), reply.failure.clone());
+            let error = ApiError::conflict(reply.object.clone(), reply.failure.clone());
             return Err(error.hint(reply.hint.clone()).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -284,12 +284,8 @@ async fn server_on(client: &Client, node: &Node) -> Result<String, ApiError> {
         .find(|server| host(&server.address) == host(&node.address));
     found.map(|server| server.id.clone()).ok_or_else(|| {
         let object = format!("node {}", node.name);
-        ApiError::new(
-            gantry_model::ErrorCode::NotFound,
-            object,
-            "no server runs on that machine",
-        )
-        .hint("start one there with `gantry server --join` and a token from `gantry cluster token create server`")
+        ApiError::not_found(object, "no server runs on that machine")
+            .hint("start one there with `gantry server --join` and a token from `gantry cluster token create server`")
     })
 }
 

@@ -9,7 +9,7 @@ use gantry_env::{Env, System};
 use gantry_model::object::{NodeStatus, Replica, Service, Slot};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::{PortMode, PortSpec};
-use gantry_model::{ApiError, ErrorCode, ServiceId, Timestamp};
+use gantry_model::{ApiError, ServiceId, Timestamp};
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -91,7 +91,7 @@ pub async fn replicas(global: &Global, client: &Client, args: &PsArgs) -> Outcom
     let filters = Filters::parse(&args.filter, &["id", "name", "node", "desired-state"])?;
     let mut replicas = client.replicas(&args.stack, "").await?;
     if replicas.is_empty() {
-        let error = ApiError::new(ErrorCode::NotFound, format!("stack {}", args.stack), "nothing found");
+        let error = ApiError::not_found(format!("stack {}", args.stack), "nothing found");
         return Err(error.hint("run `gantry stack ls` to list stacks").into());
     }
     replicas.sort_by_cached_key(replicas::order);

@@ -122,7 +122,7 @@ async fn list_node(global: &Global, args: &ListArgs) -> Outcome {
     // Ignoring it would make `volume rm $(volume ls -q -n NAME)` remove the volumes of other namespaces.
     if global.namespace.is_some() {
         let reason = "-n/--namespace cannot be used with the listing of one node, which includes all namespaces";
-        let error = ApiError::new(gantry_model::ErrorCode::Invalid, "volume ls", reason);
+        let error = ApiError::invalid("volume ls", reason);
         return Err(error
             .hint("omit --node, -q, -o name and --format, and connect to a cluster")
             .into());

@@ -8,7 +8,7 @@ use gantry_model::container::Volume;
 use gantry_model::spec::is_anonymous_volume;
 use gantry_model::volume_copy::{CopyKind, VolumeCopy};
 use gantry_model::volume_move::VolumeMove;
-use gantry_model::{ApiError, ByteSize, ErrorCode, Timestamp};
+use gantry_model::{ApiError, ByteSize, Timestamp};
 use gantry_proto::Convert;
 use gantry_proto::api::{AdoptVolumeReply, AdoptVolumeRequest, ListVolumesRequest, VolumeRequest};
 use serde_json::json;
@@ -227,7 +227,7 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
     let copy = found
         .or_else(|| latest(&format!("{namespace}_{short}")))
         .ok_or_else(|| {
-            ApiError::new(ErrorCode::NotFound, format!("volume {name}"), "has no deleted copy")
+            ApiError::not_found(format!("volume {name}"), "has no deleted copy")
                 .hint("`gantry volume ls --deleted` lists the copies that can be recovered")
         })?;
     // Each node may have its own volume of a name, if these were deleted together.
@@ -240,7 +240,7 @@ fn choose<'a>(global: &Global, name: &str, candidates: &'a [Volume], all: &[Volu
         |other: &&Volume| Some(other.name.as_str()) == original(copy) && (is_alone || other.node == copy.node);
     all.iter().find(is_successor).map_or(Ok(copy), |current| {
         let reason = format!("exists again, on node {}", current.node);
-        Err(ApiError::new(ErrorCode::Conflict, format!("volume {}", current.name), reason).hint(format!(
+        Err(ApiError::conflict(format!("volume {}", current.name), reason).hint(format!(
             "if a service mounts it, `gantry volume adopt {0} --copy {1}` replaces it and restarts the replicas; otherwise run \
              `gantry volume rm {0} --node {2}`, and then `gantry volume undelete {1}`",
             current.name, copy.name, current.node

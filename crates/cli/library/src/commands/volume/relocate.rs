@@ -6,7 +6,7 @@ use clap::Args;
 use clap_complete::engine::ArgValueCompleter;
 use gantry_client::Client;
 use gantry_model::volume_move::{MovePhase, Origin, VolumeMove};
-use gantry_model::{ApiError, ByteSize, ErrorCode};
+use gantry_model::{ApiError, ByteSize};
 use gantry_proto::Convert;
 use gantry_proto::api::{CancelVolumeMoveRequest, MoveVolumeRequest, VolumeMoveReply};
 use serde_json::json;
@@ -87,7 +87,7 @@ pub async fn follow(client: &Client, mut reply: VolumeMoveReply) -> Result<Volum
                 Origin::Backup => format!("not restored on node {}: {failure}", reply.target),
                 Origin::Adopted => format!("not adopted on node {}: {failure}", reply.target),
             };
-            return Err(ApiError::new(ErrorCode::Conflict, current.transfer.to_string(), reason));
+            return Err(ApiError::conflict(current.transfer.to_string(), reason));
         }
         status.show(std::slice::from_ref(&reply.description));
         tokio::time::sleep(POLL_INTERVAL).await;

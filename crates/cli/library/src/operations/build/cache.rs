@@ -3,13 +3,12 @@
 //! **Invariant:** the old cache is kept until the new one is complete, and a layout that is not a build cache is never
 //! replaced.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use gantry_model::build::CACHE_ANNOTATION;
 use gantry_model::spec::{BuildCache, BuildSpec};
-use gantry_model::{ApiError, Digest, ErrorCode};
+use gantry_model::{ApiError, Digest};
 
 use super::sink::Sink;
 use crate::failure::file_error;
@@ -29,11 +28,7 @@ pub fn check(spec: &BuildSpec) -> Result<(), ApiError> {
         if let BuildCache::Local { dir, .. } = location
             && !may_replace(Path::new(&dir))
         {
-            let error = ApiError::new(
-                ErrorCode::Conflict,
-                format!("directory {dir}"),
-                "contains images that are not a build cache",
-            );
+            let error = ApiError::conflict(format!("directory {dir}"), "contains images that are not a build cache");
             return Err(error.hint("pass an empty or nonexistent directory to --cache-to"));
         }
     }

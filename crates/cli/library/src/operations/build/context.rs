@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use gantry_dialer::Dialer;
 use gantry_dockerfile::{GitSource, IgnoreRules, redact_credentials};
+use gantry_model::ApiError;
 use gantry_model::build::{ContextEntry, MAIN_CONTEXT, cache_context};
 use gantry_model::spec::{BuildCache, BuildSpec, ImageLayout};
-use gantry_model::{ApiError, ErrorCode};
 use gantry_registry_client::Downloader;
 
 use super::digests::DigestCache;
@@ -66,11 +66,7 @@ impl Contexts {
         let dockerfile_is_piped = spec.dockerfile.as_deref() == Some("-");
         if spec.context == "-" {
             if dockerfile_is_piped {
-                let error = ApiError::new(
-                    ErrorCode::Invalid,
-                    "standard input",
-                    "cannot be both the context and the Dockerfile",
-                );
+                let error = ApiError::invalid("standard input", "cannot be both the context and the Dockerfile");
                 return Err(error.hint("specify a path for one of them"));
             }
             contexts.load_piped(&read_stdin()?, "standard input")?;
@@ -120,8 +116,7 @@ impl Contexts {
     /// Resolves a context to a local directory, fetching it if necessary.
     fn locate(&mut self, what: &str, value: &str) -> Result<PathBuf, ApiError> {
         if let Some(source) = GitSource::parse_context(value).filter(|_| !Path::new(value).is_dir()) {
-            let mut source =
-                source.map_err(|reason| ApiError::new(ErrorCode::Invalid, format!("{what} {value}"), reason))?;
+            let mut source = source.map_err(|reason| ApiError::invalid(format!("{what} {value}"), reason))?;
             source.keep_git_dir |= self.keeps_git_dir;
             let location = TempDir::new()?;
             let path = repository::clone(&source, &location)?;
@@ -132,15 +127,11 @@ impl Contexts {
             if repository::is_archive(&bytes) {
                 return self.unpacked(&bytes, value);
             }
-            let error = ApiError::new(ErrorCode::Invalid, format!("{what} {value}"), "is not an archive");
+            let error = ApiError::invalid(format!("{what} {value}"), "is not an archive");
             return Err(error.hint("use a tar archive, optionally gzip-compressed"));
         }
         if value.contains("://") {
-            let error = ApiError::new(
-                ErrorCode::Invalid,
-                format!("{what} {value}"),
-                "is not a directory, repository or archive",
-            );
+            let error = ApiError::invalid(format!("{what} {value}"), "is not a directory, repository or archive");
             return Err(
                 error.hint("use a path, https://…/archive.tar.gz, a Git URL, docker-image://NAME or oci-layout://DIR")
             );
@@ -165,10 +156,8 @@ impl Contexts {
             return Ok(());
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        Err(
-            ApiError::new(ErrorCode::Invalid, name, "resolves outside the build context")
-                .hint("replace the symlink with a file in the repository or archive"),
-        )
+        Err(ApiError::invalid(name, "resolves outside the build context")
+            .hint("replace the symlink with a file in the repository or archive"))
     }
 
     /// Returns the directory of the main context, if any.
@@ -241,10 +230,8 @@ fn existing_dir(what: &str, value: &str) -> Result<PathBuf, ApiError> {
     let path = PathBuf::from(value);
     match path.metadata() {
         Ok(metadata) if metadata.is_dir() => Ok(path),
-        Ok(_) => Err(
-            ApiError::new(ErrorCode::Invalid, format!("{what} {value}"), "is not a directory")
-                .hint("specify the build context directory; use --file for the Dockerfile"),
-        ),
+        Ok(_) => Err(ApiError::invalid(format!("{what} {value}"), "is not a directory")
+            .hint("specify the build context directory; use --file for the Dockerfile")),
         Err(error) => Err(file_error("be read", &path, &error)),
     }
 }
@@ -266,10 +253,7 @@ pub fn read_ignore(path: &Path, contexts: &Contexts) -> Result<Option<IgnoreRule
     match std::fs::read_to_string(path) {
         Ok(text) => match IgnoreRules::parse(&text) {
             Ok(rules) => Ok(Some(rules)),
-            Err(error) => Err(
-                ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
-                    .hint("fix the pattern"),
-            ),
+            Err(error) => Err(ApiError::invalid(path.display().to_string(), error.to_string()).hint("fix the pattern")),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(file_error("be read", path, &error)),
@@ -286,7 +270,7 @@ fn read_stdin() -> Result<Vec<u8>, ApiError> {
 fn text_of(bytes: &[u8], origin: &str) -> Result<String, ApiError> {
     std::str::from_utf8(bytes)
         .map(ToString::to_string)
-        .map_err(|_| ApiError::new(ErrorCode::Invalid, origin, "is neither a tar archive nor a Dockerfile"))
+        .map_err(|_| ApiError::invalid(origin, "is neither a tar archive nor a Dockerfile"))
 }
 
 /// Downloads an HTTP URL that is not a Git repository; returns `None` for any other value. Uses a separate thread,
@@ -306,7 +290,7 @@ fn download_url(value: &str) -> Result<Option<Vec<u8>>, ApiError> {
     let failed = |error: io::Error| format!("download {}: {error}", redact_credentials(value));
     bytes
         .map(Some)
-        .map_err(|error| ApiError::new(ErrorCode::Invalid, "context", failed(error)))
+        .map_err(|error| ApiError::invalid("context", failed(error)))
 }
 
 async fn download(url: &str) -> io::Result<Vec<u8>> {

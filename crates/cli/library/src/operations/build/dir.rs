@@ -9,8 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use gantry_dockerfile::IgnoreRules;
+use gantry_model::ApiError;
 use gantry_model::build::{ContextEntry, ContextEntryKind};
-use gantry_model::{ApiError, ErrorCode};
 
 use super::digests::{ContextFile, DigestCache};
 use crate::failure::file_error;
@@ -112,7 +112,7 @@ impl Walker<'_> {
                 Err(name) if self.is_wholly_ignored(&Path::new(path).join(&name)) => {}
                 Err(name) => {
                     let object = location.join(name).display().to_string();
-                    let error = ApiError::new(ErrorCode::Invalid, object, "file name is not valid UTF-8");
+                    let error = ApiError::invalid(object, "file name is not valid UTF-8");
                     return Err(error.hint("rename it, or exclude it with .dockerignore"));
                 }
             }
@@ -175,13 +175,8 @@ fn kind(location: &Path, metadata: &Metadata) -> Result<ContextEntryKind, ApiErr
     if metadata.is_symlink() {
         let target = fs::read_link(location).map_err(|error| file_error("be read", location, &error))?;
         let target = target.to_str().map(ToString::to_string);
-        let target = target.ok_or_else(|| {
-            ApiError::new(
-                ErrorCode::Invalid,
-                location.display().to_string(),
-                "symlink target is not valid UTF-8",
-            )
-        })?;
+        let target = target
+            .ok_or_else(|| ApiError::invalid(location.display().to_string(), "symlink target is not valid UTF-8"))?;
         return Ok(ContextEntryKind::Link { target });
     }
     Ok(ContextEntryKind::File {

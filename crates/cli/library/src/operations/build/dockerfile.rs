@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use gantry_dockerfile::{Base, Diagnostic, Graph, IgnoreRules, PlanOptions, Platform, Source, Span};
 use gantry_model::build::BuildResult;
 use gantry_model::spec::BuildSpec;
-use gantry_model::{ApiError, Cause, ErrorCode};
+use gantry_model::{ApiError, Cause};
 
 use super::context::{Contexts, ignore_of, read_ignore};
 use super::session::BuildOutcome;
@@ -50,8 +50,7 @@ pub fn read(spec: &BuildSpec, contexts: &Contexts) -> Result<DockerfileSource, A
     contexts.check_confined(&path)?;
     let content = std::fs::read(&path).map_err(|error| file_error("be read", &path, &error))?;
     let content = String::from_utf8(content).map_err(|_| {
-        ApiError::new(ErrorCode::Invalid, path.display().to_string(), "is not valid UTF-8")
-            .hint("specify the Dockerfile with --file")
+        ApiError::invalid(path.display().to_string(), "is not valid UTF-8").hint("specify the Dockerfile with --file")
     })?;
     Ok(DockerfileSource {
         name: path.display().to_string(),
@@ -62,11 +61,7 @@ pub fn read(spec: &BuildSpec, contexts: &Contexts) -> Result<DockerfileSource, A
 
 fn locate(spec: &BuildSpec, contexts: &Contexts) -> Result<PathBuf, ApiError> {
     let Some(main) = contexts.main() else {
-        return Err(ApiError::new(
-            ErrorCode::Invalid,
-            "standard input",
-            "contains no Dockerfile",
-        ));
+        return Err(ApiError::invalid("standard input", "contains no Dockerfile"));
     };
     if let Some(file) = &spec.dockerfile {
         // As in Docker, the path is relative to the current directory. If it is not found there, try the context.
@@ -78,12 +73,8 @@ fn locate(spec: &BuildSpec, contexts: &Contexts) -> Result<PathBuf, ApiError> {
         .into_iter()
         .find(|path| path.is_file());
     found.ok_or_else(|| {
-        ApiError::new(
-            ErrorCode::NotFound,
-            main.join(NAMES[0]).display().to_string(),
-            "does not exist",
-        )
-        .hint("specify the Dockerfile with --file")
+        ApiError::not_found(main.join(NAMES[0]).display().to_string(), "does not exist")
+            .hint("specify the Dockerfile with --file")
     })
 }
 
@@ -167,9 +158,7 @@ fn options(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> Re
     options.ignore = Some(text.ignore.clone());
     if let Some(platform) = spec.platforms.first() {
         let platform: Result<Platform, _> = platform.parse();
-        let invalid = |error: gantry_dockerfile::PlatformError| {
-            ApiError::new(ErrorCode::Invalid, "--platform", error.to_string())
-        };
+        let invalid = |error: gantry_dockerfile::PlatformError| ApiError::invalid("--platform", error.to_string());
         options.target_platform = Some(platform.map_err(invalid)?);
     }
     Ok(options)

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use gantry_client::Engine;
 use gantry_model::build::{BuildOutputKind, BuildRequest, BuildResult};
 use gantry_model::spec::{BuildCache, BuildSpec};
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ImageReference};
 
 use self::context::Contexts;
 use self::dockerfile::DockerfileSource;
@@ -30,7 +30,6 @@ use super::images::publish::{named, publish_reported};
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::output::progress::Mode;
-
 pub use sink::Target;
 
 /// A build request, from `gantry build` or `gantry apply`.
@@ -103,14 +102,14 @@ async fn request(
     spec.ssh = spec.ssh.iter().map(|given| ssh::id_of(given).to_string()).collect();
     let mut hosts = registries.clone();
     for tag in &job.tags {
-        let reference: ImageReference = tag.parse().map_err(|error: gantry_model::ImageRefError| {
-            ApiError::new(ErrorCode::Invalid, "--tag", error.to_string())
-        })?;
+        let reference: ImageReference = tag
+            .parse()
+            .map_err(|error: gantry_model::ImageRefError| ApiError::invalid("--tag", error.to_string()))?;
         hosts.insert(reference.registry().to_string());
     }
     for cache in spec.cache_from.iter().chain(&spec.cache_to) {
         let cache: BuildCache = cache.parse().map_err(|error: gantry_model::spec::BuildCacheError| {
-            ApiError::new(ErrorCode::Invalid, "build cache", error.to_string())
+            ApiError::invalid("build cache", error.to_string())
         })?;
         let reference = cache
             .reference()
@@ -138,8 +137,7 @@ fn source_date_epoch() -> Result<Option<u64>, ApiError> {
         return Ok(None);
     };
     text.parse().map(Some).map_err(|_| {
-        ApiError::new(ErrorCode::Invalid, name, format!("invalid timestamp '{text}'"))
-            .hint("specify seconds since 1970-01-01")
+        ApiError::invalid(name, format!("invalid timestamp '{text}'")).hint("specify seconds since 1970-01-01")
     })
 }
 

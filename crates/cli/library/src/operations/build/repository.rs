@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use gantry_dockerfile::GitSource;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::platform::{self, Extraction, extract};
 use crate::temporary::TempDir;
@@ -26,11 +26,7 @@ pub fn clone(source: &GitSource, into: &TempDir) -> Result<PathBuf, ApiError> {
     let path = dir.display().to_string();
     let reference = source.reference.as_deref().unwrap_or("HEAD");
     if reference.starts_with('-') || source.remote.starts_with('-') {
-        let error = ApiError::new(
-            ErrorCode::Invalid,
-            format!("repository {}", source.remote),
-            "begins with '-'",
-        );
+        let error = ApiError::invalid(format!("repository {}", source.remote), "begins with '-'");
         return Err(error.hint("specify a branch, tag or commit after '#'"));
     }
     git(&source.remote, &["init", "--quiet", &path])?;
@@ -94,8 +90,7 @@ fn subdirectory(dir: &Path, source: &GitSource) -> Result<PathBuf, ApiError> {
         return Ok(dir.to_path_buf());
     };
     let missing = || {
-        ApiError::new(
-            ErrorCode::NotFound,
+        ApiError::not_found(
             format!("{} directory {inner}", source.remote),
             "not found in the repository",
         )
@@ -122,18 +117,15 @@ fn git(remote: &str, arguments: &[&str]) -> Result<(), ApiError> {
         .stdin(Stdio::null())
         .stdout(Stdio::null());
     let output = command.output().map_err(|error| {
-        ApiError::new(ErrorCode::Unavailable, "git", format!("failed to run: {error}"))
-            .hint("install git, or use a local directory")
+        ApiError::unavailable("git", format!("failed to run: {error}")).hint("install git, or use a local directory")
     })?;
     if output.status.success() {
         return Ok(());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr = stderr.trim().lines().last().unwrap_or("git failed").to_string();
-    Err(
-        ApiError::new(ErrorCode::Unavailable, format!("repository {remote}"), stderr)
-            .hint("check the URL, the reference after '#' and your credentials"),
-    )
+    Err(ApiError::unavailable(format!("repository {remote}"), stderr)
+        .hint("check the URL, the reference after '#' and your credentials"))
 }
 
 /// Returns whether the input is an archive rather than a Dockerfile.
@@ -151,7 +143,7 @@ pub fn is_archive(bytes: &[u8]) -> bool {
 pub fn unpack(bytes: &[u8], into: &TempDir, origin_name: &str) -> Result<PathBuf, ApiError> {
     let dir = into.path().join("archive");
     let invalid = |error: std::io::Error| {
-        ApiError::new(ErrorCode::Invalid, origin_name, format!("failed to unpack: {error}"))
+        ApiError::invalid(origin_name, format!("failed to unpack: {error}"))
             .hint("provide a tar archive, optionally gzip-compressed, for example: tar -c . | gantry build -")
     };
     let reader: Box<dyn Read + '_> = if bytes.starts_with(&GZIP_MAGIC) {

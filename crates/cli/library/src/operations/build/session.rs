@@ -11,7 +11,7 @@ use gantry_client::{Engine, stream_error};
 use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 use gantry_proto::Convert;
 use gantry_proto::api::build_input::Input;
 use gantry_proto::api::build_output::Output;
@@ -172,21 +172,13 @@ impl Session {
                 Event::Output(None) => {}
                 Event::Redraw => self.progress.redraw(System.monotonic()),
                 Event::Closed => {
-                    let error = ApiError::new(
-                        ErrorCode::Internal,
-                        "build",
-                        "the node closed the stream without a result",
-                    );
+                    let error = ApiError::internal("build", "the node closed the stream without a result");
                     return Ok(self.end(Some(error.hint("check the agent's log and retry the build"))));
                 }
                 Event::Broken(error) => return Ok(self.end(Some(error))),
                 // The node cancels the build when the connection closes.
                 Event::Interrupted => {
-                    return Ok(BuildOutcome::Aborted(ApiError::new(
-                        ErrorCode::Unavailable,
-                        "build",
-                        "interrupted",
-                    )));
+                    return Ok(BuildOutcome::Aborted(ApiError::unavailable("build", "interrupted")));
                 }
             }
         }

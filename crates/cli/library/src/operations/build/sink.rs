@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::failure::file_error;
 use crate::output::archive_writer;
@@ -38,7 +38,7 @@ impl Target {
         let Some(text) = text else { return Ok(Self::Image) };
         let object = format!("--export {text}");
         let hint = "use --export type=tar,dest=FILE; valid types are image, local, tar, oci, docker and none";
-        let invalid = |reason: &str| ApiError::new(ErrorCode::Invalid, object.clone(), reason).hint(hint);
+        let invalid = |reason: &str| ApiError::invalid(object.clone(), reason).hint(hint);
         if !text.contains('=') {
             return Ok(if text == "-" {
                 Self::Tar("-".into())

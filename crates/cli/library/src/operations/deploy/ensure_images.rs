@@ -14,7 +14,7 @@ use gantry_model::container::PullPolicy;
 use gantry_model::object::TagRecord;
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, BuildSpec, DataSpec, ServiceSpec};
-use gantry_model::{ApiError, Bytes64, ErrorCode, ImageReference, Name};
+use gantry_model::{ApiError, Bytes64, ImageReference, Name};
 use gantry_proto::api::Empty;
 use gantry_registry_client::DockerConfig;
 use serde_json::{Value, json};
@@ -292,10 +292,8 @@ fn in_build_order(sources: &BTreeMap<Name, ImageSource>) -> Result<Vec<&Name>, A
                 .map(Name::as_str)
                 .collect();
             let reason = "builds depend on each other or on an undefined service";
-            return Err(
-                ApiError::new(ErrorCode::Invalid, format!("services {}", left.join(", ")), reason)
-                    .hint("make additional_contexts refer to services in the manifest, without cycles"),
-            );
+            return Err(ApiError::invalid(format!("services {}", left.join(", ")), reason)
+                .hint("make additional_contexts refer to services in the manifest, without cycles"));
         }
     }
     Ok(order)
@@ -354,9 +352,10 @@ async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> 
 /// Stops at the first build that fails.
 pub async fn run(global: &Global, client: &Client, steps: Vec<Step>, progress: Mode) -> Outcome {
     for step in steps {
-        let reference: ImageReference = step.tag.parse().map_err(|error: gantry_model::ImageRefError| {
-            ApiError::new(ErrorCode::Invalid, &step.image, error.to_string())
-        })?;
+        let reference: ImageReference = step
+            .tag
+            .parse()
+            .map_err(|error: gantry_model::ImageRefError| ApiError::invalid(&step.image, error.to_string()))?;
         if !matches!(progress, Mode::Quiet | Mode::Rawjson) {
             output::note(&step.line(true));
         }

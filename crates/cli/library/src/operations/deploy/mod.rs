@@ -8,8 +8,8 @@ pub mod plan;
 use gantry_apply::shared_data;
 use gantry_auth::{resource, verb};
 use gantry_client::Client;
+use gantry_model::ApiError;
 use gantry_model::spec::Application;
-use gantry_model::{ApiError, ErrorCode};
 use gantry_proto::api::{DeleteServicesReply, DeleteServicesRequest};
 
 use self::binds::Binds;
@@ -61,7 +61,7 @@ pub fn require_services(application: &Application) -> Result<(), ApiError> {
         return Ok(());
     }
     let object = format!("project {}", application.namespace);
-    let error = ApiError::new(ErrorCode::Invalid, object, "no service is active");
+    let error = ApiError::invalid(object, "no service is active");
     Err(error.hint("define a service, or activate a profile with --profile"))
 }
 
@@ -95,6 +95,6 @@ pub async fn require_node_access(client: &Client) -> Result<(), ApiError> {
         return Ok(());
     }
     let reason = "requires access to nodes (create nodes/proxy)";
-    let error = ApiError::new(ErrorCode::Denied, "--volumes", reason);
+    let error = ApiError::denied("--volumes", reason);
     Err(error.hint("delete without --volumes, and ask an admin to remove the volumes"))
 }

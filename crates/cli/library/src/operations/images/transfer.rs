@@ -1,7 +1,7 @@
 //! Lets a node pull or push an image.
 
 use gantry_client::{Engine, next_message};
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ImageReference};
 use gantry_proto::api::{ImportImageReply, PullImageRequest, PushImageRequest, RegistryAccess, TransferProgress};
 use tonic::Streaming;
 
@@ -90,7 +90,7 @@ async fn follow(mut steps: Streaming<TransferProgress>, image: &str, quiet: bool
         }
     }
     let reason = "the connection closed before the transfer completed";
-    Err(ApiError::new(ErrorCode::Unavailable, format!("image {image}"), reason)
+    Err(ApiError::unavailable(format!("image {image}"), reason)
         .hint("retry the command; data already transferred is kept")
         .into())
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use gantry_apply::kubernetes::is_kubernetes;
 use gantry_compose::limits::DOCUMENT_BYTES_MAX;
 use gantry_compose::{Files as _, STDIN, Source};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::failure::file_error;
 use crate::operations::manifest::DiskFiles;
@@ -45,7 +45,7 @@ fn expand(path: &Path) -> Result<Vec<PathBuf>, ApiError> {
         let directory = path.display().to_string();
         let hint = format!("pass the output of `{command} {directory}` to `-f -`");
         let reason = format!("contains {file}, so it must be rendered first");
-        return Err(ApiError::new(ErrorCode::Invalid, directory, reason).hint(hint));
+        return Err(ApiError::invalid(directory, reason).hint(hint));
     }
     let entries = std::fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = entries.map_err(|error| file_error("be read", path, &error))?;
@@ -66,7 +66,7 @@ fn read_file(path: &Path) -> Result<Source, ApiError> {
         .to_string();
     let bytes = DiskFiles.read(&absolute(path));
     let bytes = bytes.map_err(|error| file_error("be read", path, &error))?;
-    let invalid = |reason: String| ApiError::new(ErrorCode::Invalid, name.clone(), reason);
+    let invalid = |reason: String| ApiError::invalid(name.clone(), reason);
     if bytes.len() > DOCUMENT_BYTES_MAX {
         return Err(invalid(format!("is larger than {} MiB", DOCUMENT_BYTES_MAX >> 20)));
     }

@@ -7,7 +7,7 @@ mod wait;
 
 use gantry_apply::kubernetes::{Change, Object, Report, Session, parse, validate};
 use gantry_client::Client;
-use gantry_model::{ApiError, ErrorCode, plural};
+use gantry_model::{ApiError, plural};
 use gantry_proto::api::change::Action;
 use serde_json::{Value, json};
 
@@ -41,7 +41,7 @@ pub fn read(global: &Global, args: &ManifestArgs, options: &[(&str, bool)]) -> R
         return Ok(None);
     };
     if let Some((option, _)) = options.iter().find(|(_, is_given)| *is_given) {
-        return Err(ApiError::new(ErrorCode::Invalid, *option, "does not apply to Kubernetes manifests").into());
+        return Err(ApiError::invalid(*option, "does not apply to Kubernetes manifests").into());
     }
     // Some of these may come from the environment, so they are not errors.
     for option in args.project_options() {

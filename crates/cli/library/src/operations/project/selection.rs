@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_client::Client;
 use gantry_model::object::Service;
 use gantry_model::spec::{Application, Dependency, ServiceSpec};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 
 use crate::operations::manifest::Manifest;
 
@@ -49,7 +49,7 @@ impl<'a> Services<'a> {
             let owner = self.find(name)?;
             if !names.iter().any(|name| name == owner.as_str()) {
                 let reason = format!("runs in the replicas of service {owner}, and cannot be stopped separately");
-                let error = ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+                let error = ApiError::invalid(format!("service {name}"), reason);
                 return Err(error.hint(format!("name {owner} to act on both")));
             }
         }
@@ -73,7 +73,7 @@ impl<'a> Services<'a> {
                 true => "the project has no services".to_string(),
                 false => format!("the project's services are: {}", known.join(", ")),
             };
-            ApiError::new(ErrorCode::NotFound, format!("service {text}"), "no such service").hint(hint)
+            ApiError::not_found(format!("service {text}"), "no such service").hint(hint)
         })
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_model::object::{ConditionKind, ConditionReason, Replica, Service, ServiceStatus, Slot, Suspension};
 use gantry_model::phase::{Desired, Phase};
 use gantry_model::spec::Mode;
-use gantry_model::{ApiError, ErrorCode, Name, ReplicaId};
+use gantry_model::{ApiError, Name, ReplicaId};
 
 use super::display::Progress;
 use crate::operations::follow;
@@ -103,7 +103,7 @@ impl View {
                     Progress::Done("Exited")
                 }
                 Goal::Started | Goal::Ready => {
-                    let error = ApiError::new(ErrorCode::NotFound, format!("service {name}"), "was deleted");
+                    let error = ApiError::not_found(format!("service {name}"), "was deleted");
                     Progress::Failed(error.hint("see `gantry events`"))
                 }
             };

@@ -52,7 +52,7 @@ pub struct InstallArgs {
 fn read_release_keys(path: &Path) -> Result<String, ApiError> {
     let text = std::fs::read_to_string(path).map_err(|error| file_error("be read", path, &error))?;
     ReleaseKeys::parse(&text).map_err(|error| {
-        ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
+        ApiError::invalid(path.display().to_string(), error.to_string())
             .hint("use the release.pub that `cargo xtask package` writes")
     })?;
     Ok(text)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::str::FromStr;
 
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 use tokio::io::{AsyncRead, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
@@ -84,13 +84,7 @@ impl Ssh<'_> {
 
     /// Calls a function with `input` as its stdin, and returns its output.
     pub async fn run(&self, action: &str, words: &[&str], input: impl AsyncRead + Unpin) -> Result<String, ApiError> {
-        let failed = |reason: &str| {
-            ApiError::new(
-                ErrorCode::Unavailable,
-                self.name(),
-                format!("failed to {action}: {reason}"),
-            )
-        };
+        let failed = |reason: &str| ApiError::unavailable(self.name(), format!("failed to {action}: {reason}"));
         let mut command = Command::new("ssh");
         for option in self.options.iter().map(String::as_str).chain(DEFAULT_OPTIONS) {
             command.args(["-o", option]);

@@ -13,7 +13,7 @@ use gantry_model::resource::{
     ANNOTATION_PRIVILEGED_FOR, Kind, NamespaceSpec, PodSecurityLevel, Resource, ResourceKey, Spec,
 };
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ApiError, ErrorCode, Name, ObjectKind, ObjectRef};
+use gantry_model::{ApiError, Name, ObjectKind, ObjectRef};
 use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
@@ -136,11 +136,9 @@ pub(super) fn check_change(state: &State, namespace: &str, level: PodSecurityLev
         return Ok(());
     };
     let reason = format!("must remain privileged while {object} has host access ({setting})");
-    Err(
-        ApiError::new(ErrorCode::Denied, format!("namespace {namespace}"), reason).hint(
-            "delete such services and volumes or remove their host access, and wait until their replicas have stopped",
-        ),
-    )
+    Err(ApiError::denied(format!("namespace {namespace}"), reason).hint(
+        "delete such services and volumes or remove their host access, and wait until their replicas have stopped",
+    ))
 }
 
 /// Returns the levels of the namespaces whose settings the operations store or delete.

@@ -286,7 +286,7 @@ fn check_assigned(
         return Ok(());
     }
     let reason = format!("has settings that only an administrator can add: {}", list(&requested));
-    Err(ApiError::new(ErrorCode::Denied, object, reason)
+    Err(ApiError::denied(object, reason)
         .hint("change these settings, or ask a user with the permission 'use hostaccess' to apply them once"))
 }
 
@@ -340,7 +340,7 @@ fn check_images(state: &State, service: &Service) -> Result<(), ApiError> {
 
 fn denied(object: String, level: PodSecurityLevel, violations: &[String]) -> ApiError {
     let reason = format!("violates Pod Security level {level}: {}", list(violations));
-    ApiError::new(ErrorCode::Denied, object, reason)
+    ApiError::denied(object, reason)
         .hint("change these settings, or ask an administrator to change the level of the namespace")
 }
 

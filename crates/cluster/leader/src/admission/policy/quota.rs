@@ -128,11 +128,11 @@ fn check_limits(
             let after = quantity.format(after);
             let limit = quantity.format(limit);
             let reason = format!("exceeded quota for {name}: {after} requested in total, limited to {limit}");
-            return Err(
-                ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason).caused_by(cause).hint(
+            return Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
+                .caused_by(cause)
+                .hint(
                     "scale down or delete services, let rollouts complete, or ask an administrator to raise the quota",
-                ),
-            );
+                ));
         }
         check_stopping(state, namespace, &written, quantity, limit)?;
         is_increased |= after > before;
@@ -165,10 +165,8 @@ fn check_stopping(
     let stopping = quantity.format(stopping);
     let limit = quantity.format(limit);
     let reason = format!("exceeded quota for {name}: {stopping} in use by stopping replicas, limited to {limit}");
-    Err(
-        ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-            .hint("wait until they have stopped, or ask an administrator to raise the quota"),
-    )
+    Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
+        .hint("wait until they have stopped, or ask an administrator to raise the quota"))
 }
 
 /// Limits the stored frontends of a namespace, each of which takes virtual IPs and ports like a service, to its number of services.
@@ -182,10 +180,8 @@ pub(super) fn check_frontends(state: &State, written: Claimant<'_>, quota: &Quot
         return Ok(());
     }
     let reason = format!("exceeded quota for frontends: limited to {limit}, like services");
-    Err(
-        ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-            .hint("delete frontends, or ask an administrator to raise the quota"),
-    )
+    Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
+        .hint("delete frontends, or ask an administrator to raise the quota"))
 }
 
 /// Checks the size of a namespace's configs and secrets after `ops`, which store `written`.
@@ -228,10 +224,8 @@ pub(super) fn check_data(state: &State, namespace: &Name, written: &[&Resource],
         return Ok(());
     }
     let reason = format!("its configs and secrets would exceed {}", ByteSize(DATA_BYTES_MAX));
-    Err(
-        ApiError::new(ErrorCode::Exhausted, format!("namespace {namespace}"), reason)
-            .hint("move large files into an image, or ask an administrator to apply the manifest"),
-    )
+    Err(ApiError::exhausted(format!("namespace {namespace}"), reason)
+        .hint("move large files into an image, or ask an administrator to apply the manifest"))
 }
 
 /// Fails if the write adds containers without a limit on the quantity.

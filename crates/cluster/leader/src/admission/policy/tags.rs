@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::object::Service;
-use gantry_model::{ApiError, ErrorCode, ImageReference};
+use gantry_model::{ApiError, ImageReference};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::has_host_access;
@@ -29,7 +29,7 @@ pub fn privileged_tags(state: &State) -> BTreeMap<String, &Service> {
 /// Checks that a transaction sets and deletes none of the [`privileged_tags`].
 ///
 /// # Errors
-/// [`ErrorCode::Denied`] if it does.
+/// `ErrorCode::Denied` if it does.
 pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
     let mut privileged = None;
     for op in &transaction.ops {
@@ -42,8 +42,9 @@ pub fn check_tag_changes(state: &State, transaction: &Transaction) -> Result<(),
         };
         if let Some(service) = privileged.get_or_insert_with(|| privileged_tags(state)).get(reference) {
             let reason = format!("is used by {}, which has access to its nodes", service.object());
-            return Err(ApiError::new(ErrorCode::Denied, format!("image {reference}"), reason)
-                .hint("use another tag, or ask an administrator"));
+            return Err(
+                ApiError::denied(format!("image {reference}"), reason).hint("use another tag, or ask an administrator")
+            );
         }
     }
     Ok(())

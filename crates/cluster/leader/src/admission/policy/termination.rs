@@ -1,7 +1,7 @@
 //! A namespace that is being deleted accepts no new objects.
 
 use gantry_model::resource::{Kind, ResourceKey};
-use gantry_model::{ApiError, ErrorCode, Name};
+use gantry_model::{ApiError, Name};
 use gantry_state::{Object, Op, State};
 
 /// Returns whether a namespace is being deleted.
@@ -20,11 +20,7 @@ pub(super) fn check(state: &State, ops: &[Op]) -> Result<(), ApiError> {
             && is_terminating(state, namespace.as_str())
         {
             let object = format!("namespace {namespace}");
-            let error = ApiError::new(
-                ErrorCode::Denied,
-                object,
-                "is being deleted, and accepts no new objects",
-            );
+            let error = ApiError::denied(object, "is being deleted, and accepts no new objects");
             return Err(error.hint("wait until it is gone; `kubectl get namespace` lists it until then"));
         }
     }

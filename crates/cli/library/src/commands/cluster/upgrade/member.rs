@@ -94,7 +94,7 @@ impl Member {
                 "" => format!("restarted with another binary, {}", after.digest),
                 failure => format!("was rolled back: {failure}"),
             };
-            return Err(ApiError::new(ErrorCode::Conflict, self.object, reason)
+            return Err(ApiError::conflict(self.object, reason)
                 .hint("its log has the output of the new binary; run the command again to resume"));
         }
         output::note(&format!(

@@ -62,14 +62,14 @@ struct Plan {
 /// Runs the command.
 pub async fn run(global: &Global, args: &UpgradeArgs) -> Outcome {
     if !(5_000..=3_600_000).contains(&args.timeout.0) {
-        return Err(ApiError::new(ErrorCode::Invalid, "--timeout", "expected 5s to 1h").into());
+        return Err(ApiError::invalid("--timeout", "expected 5s to 1h").into());
     }
     let mut binaries = BTreeMap::new();
     for path in &args.files {
         let binary = Binary::read(path)?;
         if let Some(other) = binaries.insert(binary.architecture.clone(), binary) {
             let reason = format!("is the second binary for {}", other.architecture);
-            return Err(ApiError::new(ErrorCode::Invalid, path.display().to_string(), reason).into());
+            return Err(ApiError::invalid(path.display().to_string(), reason).into());
         }
     }
     let client = Client::open(global).await?;
@@ -90,7 +90,7 @@ pub async fn run(global: &Global, args: &UpgradeArgs) -> Outcome {
     })?;
     if !plan.skipped.is_empty() {
         let reason = format!("some members cannot be upgraded: {}", plan.skipped.join("; "));
-        let error = ApiError::new(ErrorCode::Conflict, "cluster", reason);
+        let error = ApiError::conflict("cluster", reason);
         return Err(error
             .hint("upgrade them on their machines, or run the command again when they are back")
             .into());
@@ -167,8 +167,9 @@ impl Plan {
             Some(binary) => self.agents.push((member, binary.clone())),
             None => {
                 let reason = format!("runs on {}, and no file is for that architecture", status.architecture);
-                return Err(ApiError::new(ErrorCode::Invalid, member.object, reason)
-                    .hint("pass one binary or package for each architecture"));
+                return Err(
+                    ApiError::invalid(member.object, reason).hint("pass one binary or package for each architecture")
+                );
             }
         }
         Ok(())

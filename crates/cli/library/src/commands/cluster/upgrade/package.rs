@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flate2::read::GzDecoder;
 use gantry_archive::limits::Limits;
 use gantry_archive::{Kind, TarReader};
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 use crate::failure::file_error;
 
@@ -32,14 +32,14 @@ impl Binary {
     pub fn read(path: &Path) -> Result<Self, ApiError> {
         let file = std::fs::read(path).map_err(|error| file_error("be read", path, &error))?;
         let mut binary = Self::parse(file).map_err(|error| {
-            ApiError::new(ErrorCode::Invalid, path.display().to_string(), error.to_string())
+            ApiError::invalid(path.display().to_string(), error.to_string())
                 .hint("use the gantry binary, or the .deb or .tar.gz of a release")
         })?;
         if binary.signature.is_empty() {
             let signature_file = path.with_added_extension("minisig");
             binary.signature = std::fs::read_to_string(&signature_file).map_err(|error| {
                 let reason = format!("is not signed: failed to read {}: {error}", signature_file.display());
-                ApiError::new(ErrorCode::Invalid, path.display().to_string(), reason)
+                ApiError::invalid(path.display().to_string(), reason)
                     .hint("run `cargo xtask package --binary FILE`, and pass the package that it has signed")
             })?;
         }

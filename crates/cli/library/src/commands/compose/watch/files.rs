@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use gantry_compose::WatchRule;
 use gantry_dockerfile::IgnoreRules;
-use gantry_model::{ApiError, ErrorCode};
+use gantry_model::ApiError;
 
 /// Version control, and the temporary files of editors.
 const ALWAYS_IGNORED: &str =
@@ -43,7 +43,7 @@ impl Files {
     pub fn new(rule: &WatchRule, context: Option<&Path>) -> Result<Self, ApiError> {
         let invalid = |error: gantry_dockerfile::IgnoreError| {
             let object = format!("watch rule for {}", rule.path.display());
-            ApiError::new(ErrorCode::Invalid, object, error.to_string())
+            ApiError::invalid(object, error.to_string())
         };
         let patterns = |texts: &[String]| IgnoreRules::from_patterns(texts.iter().map(String::as_str)).map_err(invalid);
         let always = IgnoreRules::from_patterns(ALWAYS_IGNORED.split(' ')).map_err(invalid)?;

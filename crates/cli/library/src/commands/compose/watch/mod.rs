@@ -63,7 +63,7 @@ pub struct WatchArgs {
 pub async fn run(global: &Global, files: &ManifestArgs, args: &WatchArgs) -> Outcome {
     if !args.prune {
         let reason = "the cluster removes an image that has no tag and that no revision uses";
-        let error = ApiError::new(ErrorCode::Invalid, "--prune=false", reason);
+        let error = ApiError::invalid("--prune=false", reason);
         return Err(error.hint("keep an image with `gantry tag`").into());
     }
     let watcher = Watcher::new(global, files, &args.services, args.quiet).await?;
@@ -269,7 +269,7 @@ impl Watcher {
                 None => break "the connection closed before it exited".to_string(),
             }
         };
-        Err(ApiError::new(ErrorCode::Conflict, object, reason).into())
+        Err(ApiError::conflict(object, reason).into())
     }
 }
 
@@ -286,7 +286,7 @@ fn report(outcome: Outcome) -> Result<bool, Failure> {
 
 /// Returns the named services that have rules, or all of them.
 fn watched(manifest: &Manifest, named: &[String]) -> Result<Vec<Watched>, ApiError> {
-    let invalid = |name: &str, reason: &str| ApiError::new(ErrorCode::Invalid, format!("service {name}"), reason);
+    let invalid = |name: &str, reason: &str| ApiError::invalid(format!("service {name}"), reason);
     let is_declared = |name: &str| manifest.images.keys().any(|declared| declared.as_str() == name);
     if let Some(unknown) = named.iter().find(|name| !is_declared(name)) {
         return Err(invalid(unknown, "is not in the manifest"));
@@ -321,7 +321,7 @@ fn watched(manifest: &Manifest, named: &[String]) -> Result<Vec<Watched>, ApiErr
     }
     if services.is_empty() {
         let object = format!("project {}", manifest.application.namespace);
-        let error = ApiError::new(ErrorCode::Invalid, object, "no selected service has files to watch");
+        let error = ApiError::invalid(object, "no selected service has files to watch");
         return Err(error.hint("add 'develop.watch' to a service"));
     }
     Ok(services)

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use clap::Args;
 use gantry_model::container::{PullPolicy, RunSpec};
 use gantry_model::spec::{ContainerSpec, RestartCondition, RestartPolicy, User};
-use gantry_model::{ApiError, DurationMs, ErrorCode};
+use gantry_model::{ApiError, DurationMs};
 
 use crate::args::pull_policy;
 use crate::unsupported_flags::UnsupportedFlags;
@@ -158,8 +158,7 @@ impl ContainerOptions {
         if self.rm && restart.condition != RestartCondition::None {
             let reason = "conflicts with --rm: a removed container cannot be restarted";
             return Err(
-                ApiError::new(ErrorCode::Invalid, format!("--restart {}", self.restart), reason)
-                    .hint("remove one of the two options"),
+                ApiError::invalid(format!("--restart {}", self.restart), reason).hint("remove one of the two options")
             );
         }
         Ok(RunSpec {
@@ -261,6 +260,8 @@ pub(super) fn restart(text: &str) -> Result<(RestartPolicy, bool), ApiError> {
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::ErrorCode;
+
     use clap::Parser;
     use gantry_model::ByteSize;
     use gantry_model::container::NetworkMode;

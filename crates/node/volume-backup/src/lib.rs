@@ -10,7 +10,7 @@
 //!
 //! Memory use does not depend on the size of a volume, but the format stores each directory as one blob, which is held
 //! in memory. The format is implemented here because `rustic_core` 0.13 holds the whole index in memory and cannot skip
-//! holes; ARCHITECTURE.md has the figures.
+//! holes; `docs/design/crates.md` has the figures.
 
 mod backend;
 mod backup;

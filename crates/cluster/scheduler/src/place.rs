@@ -341,11 +341,7 @@ impl SchedulerCache {
         if placement.preferences.is_empty() {
             return SpreadDomains::none();
         }
-        let keys: Vec<_> = placement
-            .preferences
-            .iter()
-            .map(|preference| preference.key().clone())
-            .collect();
+        let keys = ctx.spread_keys();
         let service = (ctx.request.service, ctx.request.revision);
         let class = self
             .classes

@@ -93,6 +93,12 @@ impl AffinityTerm {
 }
 
 impl SchedulingContext<'_> {
+    /// Returns the node attributes that the service is spread over.
+    pub(crate) fn spread_keys(&self) -> Vec<ConstraintKey> {
+        let preferences = self.request.spec.placement.preferences.iter();
+        preferences.map(|preference| preference.key().clone()).collect()
+    }
+
     pub(crate) fn count(&self, node: NodeIx) -> NodeCount {
         self.counts.of(node)
     }
@@ -289,12 +295,7 @@ impl SchedulerCache {
 
     /// Scores a node that already runs a replica, ignoring free capacity. Returns `None` if the node is ineligible.
     pub(crate) fn candidate_at(&mut self, ctx: &SchedulingContext<'_>, node: NodeIx) -> Option<Candidate> {
-        let placement = &ctx.request.spec.placement;
-        let keys: Vec<ConstraintKey> = placement
-            .preferences
-            .iter()
-            .map(|preference| preference.key().clone())
-            .collect();
+        let keys = ctx.spread_keys();
         let service = (ctx.request.service, ctx.request.revision);
         let platform = ctx.platform.as_deref();
         let class = self.classes.of(service, &ctx.request.spec, platform, &self.nodes);
@@ -351,12 +352,7 @@ impl SchedulerCache {
         spare: SpareNodes,
         mut found: impl FnMut(Candidate),
     ) -> u32 {
-        let placement = &ctx.request.spec.placement;
-        let keys: Vec<ConstraintKey> = placement
-            .preferences
-            .iter()
-            .map(|preference| preference.key().clone())
-            .collect();
+        let keys = ctx.spread_keys();
         let service = (ctx.request.service, ctx.request.revision);
         let class = self
             .classes

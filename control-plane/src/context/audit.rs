@@ -83,7 +83,7 @@ impl Context {
 
     async fn propose_audit(&self, records: &[AuditRecord]) -> Result<(), ApiError> {
         let ops: Vec<Op> = records.iter().cloned().map(Box::new).map(Op::Audit).collect();
-        match self.raft.propose(Transaction::new(self.env.now(), ops)).await?.outcome {
+        match self.raft.propose(Transaction::new(self.env.now(), ops)).await? {
             Outcome::Committed { .. } => Ok(()),
             Outcome::Rejected(rejection) => Err(ApiError::internal("audit log", rejection.to_string())),
         }

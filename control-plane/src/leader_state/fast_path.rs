@@ -5,8 +5,7 @@ use std::sync::{Mutex, PoisonError};
 
 use gantry_leader::Controller;
 use gantry_model::ApiError;
-use gantry_raft::Proposed;
-use gantry_state::Transaction;
+use gantry_state::{Outcome, Transaction};
 use tokio::sync::oneshot;
 
 /// The slot in which an idle controller waits for a write.
@@ -22,11 +21,11 @@ pub struct WriteRequest {
     pub reply: ReplySender,
 }
 
-pub type ReplySender = oneshot::Sender<Result<Proposed, ApiError>>;
+pub type ReplySender = oneshot::Sender<Result<Outcome, ApiError>>;
 
 impl FastPathSlot {
     /// Offers a write to the controller and returns the outcome, or `None` if the caller must propose the write itself.
-    pub async fn offer(&self, write: &Transaction, decided_at: u64) -> Option<Result<Proposed, ApiError>> {
+    pub async fn offer(&self, write: &Transaction, decided_at: u64) -> Option<Result<Outcome, ApiError>> {
         let controller = Controller::can_schedule_inline(write).then(|| self.exchange(None))??;
         let (reply, response) = oneshot::channel();
         controller

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use gantry_leader::{Clocks, Controller, OutcomeUnknown, TermStatus, VolatileState};
 use gantry_model::object::NodeStatus;
 use gantry_model::{ApiError, DurationMs, ReplicaId};
-use gantry_raft::{ChangeFeed, ProposeError, Proposed, Update};
+use gantry_raft::{ChangeFeed, ProposeError, Update};
 use gantry_rpc::task;
 use gantry_state::{Op, Outcome, Transaction};
 use gantry_telemetry::SPAN_TARGET;
@@ -86,7 +86,7 @@ struct Driver {
     feed: ChangeFeed,
     reports: mpsc::Receiver<Vec<Op>>,
     /// The transaction in flight.
-    proposal: Option<JoinHandle<Result<Proposed, ProposeError>>>,
+    proposal: Option<JoinHandle<Result<Outcome, ProposeError>>>,
     /// A write received on the fast path.
     write_request: Option<WriteRequest>,
     lag: EventLoopLag,
@@ -102,7 +102,7 @@ struct Driver {
 enum Event {
     Feed(Option<Update>),
     Reports(Option<Vec<Op>>),
-    Proposed(Result<Proposed, ProposeError>),
+    Proposed(Result<Outcome, ProposeError>),
     FastPathWrite(WriteRequest),
     Acknowledged,
     Tick,
@@ -174,13 +174,13 @@ impl Driver {
         true
     }
 
-    fn proposed(&mut self, result: Result<Proposed, ProposeError>) -> bool {
+    fn proposed(&mut self, result: Result<Outcome, ProposeError>) -> bool {
         let result = match result {
-            Ok(proposed) => {
-                if let Outcome::Rejected(rejection) = &proposed.outcome {
+            Ok(outcome) => {
+                if let Outcome::Rejected(rejection) = &outcome {
                     tracing::debug!(%rejection, "controller transaction failed its preconditions");
                 }
-                Ok(proposed.outcome)
+                Ok(outcome)
             }
             Err(ProposeError::TooLarge { bytes }) => {
                 tracing::warn!(
@@ -292,7 +292,7 @@ async fn propose(
     context: Arc<Context>,
     transaction: Transaction,
     writer: Option<ReplySender>,
-) -> Result<Proposed, ProposeError> {
+) -> Result<Outcome, ProposeError> {
     let span =
         tracing::debug_span!(target: SPAN_TARGET, "controller commit", gantry.operations = transaction.ops.len());
     let started_us = context.env.monotonic_us();

@@ -266,10 +266,7 @@ async fn partitioned_leader_steps_down_before_successor_marks_node_down() {
     assert!(newer.is_some_and(|newer| newer.term > term.term));
 
     net.isolate(None);
-    let outcome = proposing
-        .await
-        .expect("proposal task does not panic")
-        .map(|proposed| proposed.outcome);
+    let outcome = proposing.await.expect("proposal task does not panic");
     assert!(!matches!(outcome, Ok(Outcome::Committed { .. })), "{outcome:?}");
     let read = isolated.raft.linearizable().await.expect("quorum is restored");
     assert!(read.events().all(|event| event.kind != EventKind::from("decided")));

@@ -171,7 +171,7 @@ impl Context {
                     revision: state.revision(),
                 });
             }
-            match self.raft.propose(decision.transaction.clone()).await?.outcome {
+            match self.raft.propose(decision.transaction.clone()).await? {
                 Outcome::Committed { revision } => return Ok(Committed { decision, revision }),
                 Outcome::Rejected(rejection @ PreconditionFailure::Failed) => {
                     return Err(ApiError::internal("", rejection.to_string()).hint("see the server log"));
@@ -200,7 +200,7 @@ impl Context {
         } else {
             self.raft.propose(write).await?
         };
-        Ok(match proposed.outcome {
+        Ok(match proposed {
             Outcome::Committed { revision } => Some(Committed { decision, revision }),
             Outcome::Rejected(_) => None,
         })

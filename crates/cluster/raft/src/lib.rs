@@ -55,7 +55,7 @@ pub use log_store::DiskStats;
 pub use members::{Member, Members, Voting};
 pub use new_cluster::{LocalHistory, read_history, write_new_cluster};
 pub use options::Options;
-pub use replicated::{Health, Proposed, Replicated};
+pub use replicated::{Health, Replicated};
 pub use resource_history::{RESOURCE_HISTORY_BYTES, ResourceHistory, Topic};
 pub use transport::{Peer, Transport, TransportError};
 pub use types::PROPOSAL_BYTES_MAX;

@@ -42,7 +42,6 @@ use crate::types::{Metrics, ServerAddress, TypeConfig};
 use crate::{ChangeError, OpenError};
 
 pub use health::Health;
-pub use propose::Proposed;
 
 /// Timeout of the leadership transfer at shutdown. If it expires, the other servers hold an election.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,13 +12,6 @@ use crate::types::Proposal;
 use crate::wire::{Attempt, Forwarded, PROPOSAL_BYTES_MAX, Request, Response};
 use crate::{ProposeError, Replicated};
 
-/// The result of a proposal that a majority stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposed {
-    /// Whether the state machine applied or rejected the transaction.
-    pub outcome: Outcome,
-}
-
 impl LeaderRequest for Proposal {
     const RETRY_AFTER: Option<Duration> = None;
     type Response = Outcome;
@@ -60,7 +53,7 @@ impl Replicated {
     ///
     /// # Errors
     /// See [`ProposeError`]; each variant states whether the transaction may have been applied.
-    pub async fn propose(&self, transaction: Transaction) -> Result<Proposed, ProposeError> {
+    pub async fn propose(&self, transaction: Transaction) -> Result<Outcome, ProposeError> {
         let proposal = encoded(transaction)?;
         let timeout = Duration::from_millis(self.inner.options.deadline_ms);
         let deadline = Deadline::after(timeout);
@@ -69,7 +62,7 @@ impl Replicated {
                 if let Outcome::Committed { revision } = outcome {
                     self.inner.wait_applied(revision, deadline.remaining()).await;
                 }
-                Ok(Proposed { outcome })
+                Ok(outcome)
             }
             Routed::Failed(never) => match never {},
             Routed::NoLeader => Err(ProposeError::NoLeader {

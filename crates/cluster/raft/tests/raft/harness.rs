@@ -10,8 +10,8 @@ use gantry_model::event::EventKind;
 use gantry_model::object::TagRecord;
 use gantry_model::{ObjectKind, ObjectRef, ServerId, Timestamp};
 use gantry_raft::wire::{Request, Response, SnapshotHeader, Vote};
-use gantry_raft::{Options, Peer, ProposeError, Proposed, Replicated, Transport, TransportError};
-use gantry_state::{Key, NewEvent, Object, Op, State, Transaction};
+use gantry_raft::{Options, Peer, ProposeError, Replicated, Transport, TransportError};
+use gantry_state::{Key, NewEvent, Object, Op, Outcome, State, Transaction};
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 
@@ -274,9 +274,9 @@ pub async fn put_all(server: &Replicated, numbers: impl IntoIterator<Item = u64>
     }
 }
 
-pub fn committed(proposed: Result<Proposed, ProposeError>) -> u64 {
-    match proposed.expect("proposal succeeds").outcome {
-        gantry_state::Outcome::Committed { revision } => revision,
-        refused @ gantry_state::Outcome::Rejected(_) => panic!("{refused:?}"),
+pub fn committed(proposed: Result<Outcome, ProposeError>) -> u64 {
+    match proposed.expect("proposal succeeds") {
+        Outcome::Committed { revision } => revision,
+        refused @ Outcome::Rejected(_) => panic!("{refused:?}"),
     }
 }

@@ -109,7 +109,7 @@ async fn write_of_a_deposed_leader_is_rejected_by_its_term() {
     let new = cluster.leader_after(term).await;
     let now = cluster.server(new).leadership().borrow().term;
     let late = put(1).requiring(Precondition::Term(term));
-    let outcome = cluster.server(old).propose(late).await.unwrap().outcome;
+    let outcome = cluster.server(old).propose(late).await.unwrap();
     assert_eq!(
         outcome,
         Outcome::Rejected(PreconditionFailure::Term {
@@ -119,7 +119,7 @@ async fn write_of_a_deposed_leader_is_rejected_by_its_term() {
     );
     let timely = put(1).requiring(Precondition::Term(now));
     assert!(matches!(
-        cluster.server(old).propose(timely).await.unwrap().outcome,
+        cluster.server(old).propose(timely).await.unwrap(),
         Outcome::Committed { .. }
     ));
     cluster.stop_all().await;

@@ -120,7 +120,7 @@ async fn write_decided_on_a_lease_read_is_rejected_after_a_leader_change() {
         .await
         .expect("there is a majority");
     assert!(
-        matches!(late.outcome, Outcome::Rejected(PreconditionFailure::Term { .. })),
+        matches!(late, Outcome::Rejected(PreconditionFailure::Term { .. })),
         "{late:?}"
     );
     cluster.net.heal();

@@ -108,7 +108,7 @@ async fn one_of_two_conflicting_transactions_is_rejected() {
     for number in 1..=20 {
         let claim = || put(number).requiring(Precondition::Absent(key(number)));
         let (left, right) = tokio::join!(servers[0].propose(claim()), servers[1].propose(claim()));
-        let outcomes = [left.unwrap().outcome, right.unwrap().outcome];
+        let outcomes = [left.unwrap(), right.unwrap()];
         let rejected = Outcome::Rejected(PreconditionFailure::Exists(key(number)));
         assert_eq!(
             outcomes.iter().filter(|outcome| **outcome == rejected).count(),

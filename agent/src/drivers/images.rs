@@ -6,7 +6,6 @@ pub(crate) mod pinned;
 pub(crate) mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;

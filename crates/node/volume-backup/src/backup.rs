@@ -24,7 +24,7 @@ use crate::scan::{self, Draft, LargeFiles, Scan};
 use crate::snapshot::{self, SnapshotFile, Summary};
 use crate::spool::Spool;
 use crate::stamp::Flush;
-use crate::store::{self, Store};
+use crate::store::Store;
 use crate::{BackupRequest, Error, Freeze, Result, Snapshot};
 
 /// A live pass that takes longer than this is repeated, so that less has changed when the writers are frozen.

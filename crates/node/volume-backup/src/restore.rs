@@ -252,7 +252,7 @@ mod tests {
     use crate::listing::ListingBuilder;
     use crate::pack::Writer;
     use crate::snapshot::{SnapshotFile, Summary};
-    use crate::store::{self, tests::temporary};
+    use crate::store::tests::temporary;
 
     fn node(name: &str, kind: Kind) -> Node {
         let uid = nix::unistd::getuid().as_raw();

@@ -3,7 +3,6 @@
 use std::io::Read;
 
 use gantry_dialer::Dialer;
-use gantry_env::Env;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@ use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_state::State;
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Write, document};
 
 /// The handler of such a kind.
 pub(crate) struct WithBuiltIns {
@@ -59,14 +59,8 @@ impl Handler for WithBuiltIns {
         }
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
         self.check_writable(resource, new)?;
         (self.check)(write, resource, old, new)?;
         document::put(write, resource, new)

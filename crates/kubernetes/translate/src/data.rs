@@ -14,7 +14,7 @@ use gantry_model::spec::DataKind;
 use gantry_state::{Key, State};
 use serde_json::{Map, Value};
 
-use crate::{Entry, Handler, Object, Source, Write, document};
+use crate::{Entry, Handler, Object, Put, Source, Write, document};
 
 /// The type of a secret whose native type is empty.
 const OPAQUE: &str = "Opaque";
@@ -44,14 +44,8 @@ impl Handler for ConfigMaps {
         Some(object)
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let mut rest = new.clone();
         let mut data = decode(new, "binaryData")?;
         // The document only records which keys are binary.
@@ -85,14 +79,8 @@ impl Handler for Secrets {
         Some(object)
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let data_type = Some(new.text("type")).filter(|name| *name != OPAQUE);
         let object = DataObject {
             data_type: data_type.unwrap_or_default().to_string(),

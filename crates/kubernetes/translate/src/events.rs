@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use self::subject::Subjects;
 use crate::handler::Renderer;
 use crate::workloads::problems::{self, Reason};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, messages, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, messages, uid};
 
 /// How long a created event is kept at least, as in kube-apiserver (`--event-ttl`).
 const RETENTION: DurationMs = DurationMs::secs(3600);
@@ -99,14 +99,8 @@ impl Handler for Events {
         entries
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
         let key = ObjectKey::of(new);
         check_created(resource, &key)?;
         if old.is_none() {

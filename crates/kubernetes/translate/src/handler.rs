@@ -16,6 +16,32 @@ pub type Renderer<'a> = Box<dyn FnMut(&Entry) -> Option<Object> + Send + 'a>;
 /// that the entry must be rendered instead.
 pub type Encoder<'a> = Box<dyn FnMut(&Entry) -> Option<Vec<u8>> + Send + 'a>;
 
+/// The creation or update of a valid object.
+#[derive(Debug, Clone, Copy)]
+pub struct Put<'a> {
+    /// The type of the object.
+    pub resource: &'a ResourceType,
+    /// Empty, `status` or `scale`.
+    pub subresource: &'a str,
+    /// The current rendering; `None` for a creation.
+    pub old: Option<&'a Value>,
+    /// The whole object, also for a subresource.
+    pub new: &'a Value,
+}
+
+impl<'a> Put<'a> {
+    /// Returns the creation of an object.
+    #[must_use]
+    pub const fn create(resource: &'a ResourceType, new: &'a Value) -> Self {
+        Self {
+            resource,
+            subresource: "",
+            old: None,
+            new,
+        }
+    }
+}
+
 /// The behavior of a kind. The default methods store objects as documents without any effect.
 pub trait Handler: Sync {
     /// Returns everything that the other read methods depend on.
@@ -61,18 +87,12 @@ pub trait Handler: Sync {
         document::entry_of(resource, &change.key).into_iter().collect()
     }
 
-    /// Creates or updates a valid object. `subresource` is empty, `status` or `scale`; `new` is always the whole object.
+    /// Creates or updates an object.
     ///
     /// # Errors
     /// Fails if the cluster cannot carry the object out.
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _subresource: &str,
-        _old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         document::put(write, resource, new)
     }
 

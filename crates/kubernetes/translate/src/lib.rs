@@ -34,7 +34,7 @@ pub mod workloads;
 mod write;
 
 pub use collector::collect;
-pub use handler::Handler;
+pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
 pub use policy::record_usage;
 pub use write::{Write, status_of};

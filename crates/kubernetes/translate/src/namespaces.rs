@@ -17,7 +17,7 @@ use gantry_model::{NAME_LENGTH_MAX, Name, Timestamp, Uid};
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// The namespaces that always exist.
 const BUILT_IN: [&str; 3] = ["default", "kube-public", "kube-system"];
@@ -106,14 +106,8 @@ impl Handler for Namespaces {
         vec![entry(name)]
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let name = new.text("metadata.name");
         let stored = write.state().resource(&key(name)).cloned();
         let mut spec = match stored.as_ref().map(|stored| &stored.spec) {
@@ -153,7 +147,7 @@ impl Handler for Namespaces {
             return Err(Status::forbidden(resource, name, "this namespace may not be deleted"));
         }
         if write.state().resource(&key(name)).is_none() {
-            self.put(write, resource, "", None, old)?;
+            self.put(write, Put::create(resource, old))?;
         }
         let namespace = Name::new(name).map_err(Status::internal)?;
         let services = write.state().services_in(&namespace);

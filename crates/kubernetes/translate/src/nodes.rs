@@ -11,7 +11,7 @@ use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, status_of, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, status_of, uid};
 
 /// The version of Kubernetes whose API is served.
 const KUBELET_VERSION: &str = "v1.34.3+gantry";
@@ -58,14 +58,13 @@ impl Handler for Nodes {
         entries.collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+        } = put;
         let name = new.text("metadata.name");
         let (Some(old), Some(mut node)) = (old, write.state().node_named(name).cloned()) else {
             let message = "a node joins the cluster through its agent; see `gantry node add`";

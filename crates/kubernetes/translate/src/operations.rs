@@ -5,7 +5,7 @@ use gantry_kube_objects::{Json, ResourceType, Status, patch};
 use gantry_state::{Key, State};
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Write, document, namespaces, support};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Write, document, namespaces, support};
 
 /// Returns the handler of a type.
 #[must_use]
@@ -101,7 +101,13 @@ pub fn put(
     let new = unversioned(new);
     if old.is_none_or(|old| unversioned(old) != new) {
         crate::policy::authorize(write, resource, &key)?;
-        handler.put(write, resource, subresource, old, &new)?;
+        let put = Put {
+            resource,
+            subresource,
+            old,
+            new: &new,
+        };
+        handler.put(write, put)?;
     }
     // An update that removes the last finalizer deletes the object.
     let revision = write.state().revision();

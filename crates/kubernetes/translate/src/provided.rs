@@ -7,7 +7,7 @@ use gantry_model::resource::Kind;
 use gantry_state::{Change, Key, Op, State};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, namespaces, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, namespaces, uid};
 
 /// The handler of a kind with one such object.
 pub(crate) struct Provided {
@@ -93,19 +93,13 @@ impl Handler for Provided {
         }
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
         let is_root_ca = self.name == ROOT_CA && new.text("metadata.name") == ROOT_CA;
         if is_root_ca && (*new.at("data") != root_ca(write.state()) || new.has("binaryData")) {
             return Err(Status::forbidden(resource, ROOT_CA, "the cluster maintains its data"));
         }
-        self.stored.put(write, resource, subresource, old, new)?;
+        self.stored.put(write, put)?;
         if self.name != ROOT_CA && old.is_some_and(is_constant) {
             keep_creation_time(write, &ObjectKey::of(new))?;
         }
@@ -126,7 +120,7 @@ impl Handler for Provided {
         }
         // Its successor has another uid, which revokes its tokens and ends the wait of `kubectl delete`.
         match self.constant(write.state(), resource, &key) {
-            Some(successor) if !is_stored(write) => self.stored.put(write, resource, "", None, &successor.value),
+            Some(successor) if !is_stored(write) => self.stored.put(write, Put::create(resource, &successor.value)),
             _ => Ok(()),
         }
     }

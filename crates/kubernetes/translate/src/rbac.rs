@@ -10,7 +10,7 @@ use gantry_model::resource::{BUILT_IN_ROLES, Kind, Resource, RoleBindingSpec, Ro
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
@@ -57,14 +57,8 @@ impl Handler for Roles {
         Some(object)
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let key = ObjectKey::of(new);
         check_not_built_in(resource, &key)?;
         let spec = Spec::Role(parse_role(new));
@@ -110,14 +104,8 @@ impl Handler for Bindings {
         Some(object)
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let key = ObjectKey::of(new);
         let role = parse_role_ref(new).ok_or_else(|| {
             let cause = FieldError::invalid("roleRef.name", new.at("roleRef.name"), document::NAME_RULE);

@@ -2,9 +2,8 @@
 
 use gantry_kube_objects::webhook::{Operation, Webhook};
 use gantry_kube_objects::{ResourceType, Status};
-use serde_json::Value;
 
-use crate::{Handler, Write, document};
+use crate::{Handler, Put, Write, document};
 
 /// The kinds that controllers create in Kubernetes, and that are views here.
 const VIEWS: [&str; 5] = ["Pod", "ReplicaSet", "ControllerRevision", "Endpoints", "EndpointSlice"];
@@ -13,14 +12,8 @@ const VIEWS: [&str; 5] = ["Pod", "ReplicaSet", "ControllerRevision", "Endpoints"
 pub(crate) struct Configurations;
 
 impl Handler for Configurations {
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _subresource: &str,
-        _old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         for webhook in Webhook::all_of(new) {
             let views = VIEWS.map(ResourceType::named).into_iter();
             let views = views.filter(|view| webhook.matching_type(Operation::Create, view, "").is_some());

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME};
 use super::{entry, protocol_name, service_view};
 use crate::workloads::pods;
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
 /// Returns the replicas that receive the connections to a TCP port of a Service, each with its container port.
 #[must_use]
@@ -319,14 +319,8 @@ impl Handler for EndpointViews {
         entries.into_iter().collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
         self.check_writable(write.state(), resource, new)?;
         document::put(write, resource, new)?;
         let service = listed::service_of(resource, new);

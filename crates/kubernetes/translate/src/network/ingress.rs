@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::ingress_class::{BUILT_IN, foreign_class};
 use super::part::Part;
 use super::{changes_addresses, entry, load_balancer_status, number, service_view};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// The port of a rule for a named port of a Service that does not exist. The rule is not served, but keeps its host and path.
 const PORT_UNKNOWN: u16 = 80;
@@ -72,14 +72,13 @@ impl Handler for Ingresses {
         }
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            new,
+            ..
+        } = put;
         let mut ingress = new.clone();
         if subresource.is_empty() && route_of(&ObjectKey::of(new)).stored(write.state()).is_some() {
             // The addresses of the nodes were rendered, not stored.

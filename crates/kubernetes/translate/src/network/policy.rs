@@ -1,22 +1,15 @@
 //! NetworkPolicies. Storing one puts it into effect, so this only rejects what the dispatcher would not enforce as written.
 
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_kube_objects::{FieldError, Json, Status};
 use gantry_model::resource::NetworkPolicy;
-use serde_json::Value;
 
-use crate::{Handler, Write, document};
+use crate::{Handler, Put, Write, document};
 
 pub(crate) struct NetworkPolicies;
 
 impl Handler for NetworkPolicies {
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         let name = new.text("metadata.name");
         let invalid = |reason: String| Status::invalid(resource, name, &[FieldError::forbidden("spec", reason)]);
         // Admission limits the size, and so the cost of parsing.

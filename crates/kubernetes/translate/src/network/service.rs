@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
 use super::{changes_addresses, entry, ingress, listed, number, protocol_of};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// The annotation that preceded `spec.loadBalancerSourceRanges`.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -61,14 +61,13 @@ impl Handler for Services {
             .collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        _: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            new,
+            ..
+        } = put;
         let key = &ObjectKey::of(new);
         check_writable(write.state(), resource, key)?;
         if !subresource.is_empty() {

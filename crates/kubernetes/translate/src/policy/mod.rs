@@ -16,7 +16,7 @@ use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_state::{Change, Key, State, Table};
 use serde_json::Value;
 
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, appearance, document, status_of};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, appearance, document, status_of};
 
 pub use autoscaler::usage::record_usage;
 pub(crate) use budget::eviction_blocker;
@@ -65,14 +65,13 @@ impl Handler for Policies {
         })
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+        } = put;
         if subresource == "status" {
             return Err(Status::forbidden(
                 resource,

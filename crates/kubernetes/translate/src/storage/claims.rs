@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{CLASS, PROVISIONER, entry, is_in_use, policies, reclaim, records, stateful_sets};
 use crate::input::Input;
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, policy};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, policy};
 
 /// Keeps a deleted claim while it is in use.
 pub(crate) const FINALIZER: &str = "kubernetes.io/pvc-protection";
@@ -51,14 +51,13 @@ impl Handler for Claims {
         found.into_iter().collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+        } = put;
         let key = ObjectKey::of(new);
         let mut stored = new.clone();
         if subresource == "status" {

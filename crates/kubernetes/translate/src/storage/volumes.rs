@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::reclaim::{self, DELETE, RETAIN, volume_name};
 use super::{CLASS, PROVISIONER, records};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, status_of, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
 
 /// Unlike that of a provisioner, the name of a driver must be a DNS name.
 const DRIVER: &str = "local.gantry.io";
@@ -65,14 +65,8 @@ impl Handler for Volumes {
         entries
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        _: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, old, new, .. } = put;
         let name = new.text("metadata.name");
         let Some((record, old)) = record_named(write.state(), name).cloned().zip(old) else {
             write.warn("no claim is bound to a submitted volume: use hostPath or nfs in the pod");

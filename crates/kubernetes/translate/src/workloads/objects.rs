@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::template::{self, ANNOTATION_REVISION};
 use super::{entry, identity, is_view, kind_by_mode, put_document, service, service_of, services, status, views};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// Deployments, StatefulSets, DaemonSets, ReplicationControllers, Jobs and CronJobs.
 pub(crate) struct Workloads;
@@ -77,14 +77,13 @@ impl Handler for Workloads {
         entries
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+        } = put;
         let key = ObjectKey::of(new);
         let existing = service_of(write.state(), resource, &key).cloned();
         if let (Some(service), None) = (&existing, document::stored(write.state(), resource, &key)) {

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::template::{self, set_entry};
 use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
 /// The handler of pods.
 pub(crate) struct Pods;
@@ -231,14 +231,13 @@ impl Handler for Pods {
             .collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put {
+            resource,
+            subresource,
+            old,
+            new,
+        } = put;
         let key = ObjectKey::of(new);
         let is_stored = old.is_none() || document::stored(write.state(), resource, &key).is_some();
         let is_changed = |path| old.is_some_and(|old| old.at(path) != new.at(path));

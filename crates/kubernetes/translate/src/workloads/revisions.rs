@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::template::{self, ANNOTATION_REVISION};
 use super::{Workloads, entry, identity, name_and_uid, pods, service_of, services, status};
 use crate::handler::Stored;
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Source, Write, document, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
 
 /// The handler of a kind that has both views and submitted objects.
 pub(crate) struct Revisions<Submitted> {
@@ -152,16 +152,10 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
         entries.into_iter().collect()
     }
 
-    fn put(
-        &self,
-        write: &mut Write<'_>,
-        resource: &ResourceType,
-        subresource: &str,
-        old: Option<&Value>,
-        new: &Value,
-    ) -> Result<(), Status> {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let Put { resource, new, .. } = put;
         self.check_is_submitted(write.state(), resource, new)?;
-        self.submitted.put(write, resource, subresource, old, new)
+        self.submitted.put(write, put)
     }
 
     fn delete(

@@ -15,7 +15,7 @@ use gantry_sys::seccomp::pack;
 
 use crate::capability;
 pub use profile::plan as seccomp_plan;
-use program::{Architecture, ArgumentTest, Verdict};
+use program::{ALLOW, Architecture, Comparison, Condition, DENY, NO_SUCH_CALL, Rule, Verdict};
 
 const ALLOWED: &str = include_str!("allowed.txt");
 
@@ -65,8 +65,7 @@ fn compile(capabilities: u64) -> Vec<u64> {
         .map(|(audit, table)| Architecture {
             audit: *audit,
             verdicts: verdicts(&numbers(table), capabilities),
-            unknown: Verdict::NO_SUCH_CALL,
-            rules: Vec::new(),
+            unknown: NO_SUCH_CALL,
         })
         .collect();
     program::assemble(&architectures).into_iter().map(pack).collect()
@@ -81,29 +80,50 @@ fn numbers(table: &str) -> BTreeMap<&str, u32> {
 }
 
 /// Returns the same verdict for each system call in the table.
-fn uniform_verdicts(numbers: &BTreeMap<&str, u32>, verdict: Verdict) -> BTreeMap<u32, Verdict> {
-    numbers.values().map(|number| (*number, verdict)).collect()
+fn uniform_verdicts(numbers: &BTreeMap<&str, u32>, outcome: u32) -> BTreeMap<u32, Verdict> {
+    numbers
+        .values()
+        .map(|number| (*number, Verdict::always(outcome)))
+        .collect()
+}
+
+/// Returns `outcome` if the first argument, masked, is one of `values`. The system calls that are filtered this way
+/// ignore its high 32 bits.
+fn by_first_argument(mask: u32, values: &[u32], outcome: u32, otherwise: u32) -> Verdict {
+    let rule = |value: &u32| Rule {
+        conditions: vec![Condition {
+            index: 0,
+            comparison: Comparison::MaskedEqual(mask.into()),
+            value: (*value).into(),
+        }],
+        outcome,
+    };
+    Verdict {
+        rules: values.iter().map(rule).collect(),
+        otherwise,
+    }
 }
 
 /// Returns the verdict of the default profile for each system call in the table.
 fn verdicts(numbers: &BTreeMap<&str, u32>, capabilities: u64) -> BTreeMap<u32, Verdict> {
-    let mut verdicts = uniform_verdicts(numbers, Verdict::DENY);
+    let mut verdicts = uniform_verdicts(numbers, DENY);
     let mut set = |name: &str, verdict: Verdict| {
         if let Some(number) = numbers.get(name) {
             verdicts.insert(*number, verdict);
         }
     };
-    set("clone", Verdict::Test(ArgumentTest::AllOfMaskClear(CLONE_NAMESPACES)));
+    set("clone", by_first_argument(CLONE_NAMESPACES, &[0], ALLOW, DENY));
     // ENOSYS makes libc assume an old kernel and fall back to clone, whose flags can be filtered.
-    set("clone3", Verdict::NO_SUCH_CALL);
-    set("socket", Verdict::Test(ArgumentTest::Not(VSOCK)));
-    set("personality", Verdict::Test(ArgumentTest::OneOf(PERSONALITIES)));
+    set("clone3", Verdict::always(NO_SUCH_CALL));
+    set("socket", by_first_argument(u32::MAX, &[VSOCK], DENY, ALLOW));
+    set("personality", by_first_argument(u32::MAX, PERSONALITIES, ALLOW, DENY));
     let mut applies = false;
     for line in ALLOWED.lines().filter(|line| !line.starts_with('#')) {
         if let Some(section) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
             applies = section == "ALWAYS" || capability::bit(section).is_some_and(|bit| capabilities & bit != 0);
         } else if applies {
-            line.split_whitespace().for_each(|name| set(name, Verdict::Allow));
+            line.split_whitespace()
+                .for_each(|name| set(name, Verdict::always(ALLOW)));
         }
     }
     verdicts
@@ -158,6 +178,17 @@ mod tests {
     }
 
     #[test]
+    fn high_bits_of_an_argument_do_not_get_past_the_default_filter() {
+        let (audit, table) = ARCHITECTURES[0];
+        let program: Vec<_> = compile(0).into_iter().map(unpack).collect();
+        let vsock = (1 << 32) | u64::from(VSOCK);
+        assert_eq!(
+            run(&program, numbers(table)["socket"], audit, [vsock, 0, 0, 0, 0, 0]),
+            EPERM
+        );
+    }
+
+    #[test]
     fn capabilities_allow_their_system_calls() {
         for (name, argument) in [("mount", 0), ("clone", 0x1000_0011), ("clone3", 0), ("reboot", 0)] {
             assert_eq!(outcome(capability::ALL, 0, name, argument), ALLOW, "{name}");
@@ -170,12 +201,8 @@ mod tests {
         let program: Vec<_> = compile(default).into_iter().map(unpack).collect();
         for (audit, table) in ARCHITECTURES {
             let verdicts = verdicts(&numbers(table), default);
-            for (number, verdict) in &verdicts {
-                let expected = match verdict {
-                    Verdict::Allow => ALLOW,
-                    Verdict::Errno(errno) => 0x0005_0000 | u32::from(*errno),
-                    Verdict::Test(_) | Verdict::Return(_) | Verdict::Rules(_) => continue,
-                };
+            for (number, verdict) in verdicts.iter().filter(|(_, verdict)| verdict.rules.is_empty()) {
+                let expected = verdict.otherwise;
                 assert_eq!(run(&program, *number, audit, [0; 6]), expected, "call {number}");
             }
             let highest = verdicts.keys().last().expect("the table is not empty");
@@ -197,8 +224,7 @@ mod tests {
         let program = program::assemble(&[Architecture {
             audit,
             verdicts: verdicts(&numbers, 0),
-            unknown: Verdict::NO_SUCH_CALL,
-            rules: Vec::new(),
+            unknown: NO_SUCH_CALL,
         }]);
         assert_eq!(run(&program, numbers["set_tls"], audit, [0; 6]), ALLOW);
         assert_eq!(run(&program, numbers["usr26"], audit, [0; 6]), EPERM);

@@ -8,16 +8,15 @@ use gantry_shim::plan::SeccompPlan;
 use gantry_sys::seccomp::pack;
 use serde::Deserialize;
 
-use super::program::{Architecture, Comparison, Condition, Rule, RuleList, Verdict, assemble};
+use super::program::{
+    ALLOW, Architecture, Comparison, Condition, ERRNO, KILL_PROCESS, NO_SUCH_CALL, Rule, Verdict, assemble,
+};
 use super::{ARCHITECTURES, numbers, uniform_verdicts};
 use crate::capability;
 
 /// `BPF_MAXINSNS`, the kernel's limit on program length.
 const INSTRUCTIONS_MAX: usize = 4096;
 
-/// `SECCOMP_RET_*`.
-const ALLOW: u32 = 0x7fff_0000;
-const ERRNO: u32 = 0x0005_0000;
 /// EPERM, the default errno.
 const ERRNO_DEFAULT: u32 = 1;
 
@@ -172,10 +171,9 @@ fn architecture(profile: &Profile, audit: u32, table: &str, capabilities: u64) -
             by_number.entry(*number).or_default().extend(rules.iter().cloned());
         }
     }
-    let mut lists = Vec::new();
-    let mut verdicts = uniform_verdicts(&numbers, Verdict::Return(default));
+    let mut verdicts = uniform_verdicts(&numbers, default);
     for (number, rules) in by_number {
-        verdicts.insert(number, verdict(rules, default, &mut lists));
+        verdicts.insert(number, verdict(rules, default));
     }
     Ok(Architecture {
         audit,
@@ -183,24 +181,22 @@ fn architecture(profile: &Profile, audit: u32, table: &str, capabilities: u64) -
         // A system call that is newer than the profile returns ENOSYS instead of being denied, so that programs fall
         // back.
         unknown: if default >> 16 == ERRNO >> 16 {
-            Verdict::NO_SUCH_CALL
+            NO_SUCH_CALL
         } else {
-            Verdict::Return(default)
+            default
         },
-        rules: lists,
     })
 }
 
 /// An unconditional rule takes precedence over conditional ones.
-fn verdict(rules: Vec<Rule>, default: u32, lists: &mut Vec<RuleList>) -> Verdict {
+fn verdict(rules: Vec<Rule>, default: u32) -> Verdict {
     if let Some(rule) = rules.iter().rfind(|rule| rule.conditions.is_empty()) {
-        return Verdict::Return(rule.outcome);
+        return Verdict::always(rule.outcome);
     }
-    lists.push(RuleList {
+    Verdict {
         rules,
         otherwise: default,
-    });
-    Verdict::Rules(lists.len() - 1)
+    }
 }
 
 /// Several conditions on the same argument are alternatives, because libseccomp cannot combine them in one rule.
@@ -250,7 +246,7 @@ fn outcome(action: &str, errno: Option<u32>) -> Result<u32, ApiError> {
         "SCMP_ACT_ALLOW" => ALLOW,
         "SCMP_ACT_ERRNO" => ERRNO | data(),
         "SCMP_ACT_KILL" | "SCMP_ACT_KILL_THREAD" => 0,
-        "SCMP_ACT_KILL_PROCESS" => 0x8000_0000,
+        "SCMP_ACT_KILL_PROCESS" => KILL_PROCESS,
         "SCMP_ACT_TRAP" => 0x0003_0000,
         "SCMP_ACT_TRACE" => 0x7ff0_0000 | data(),
         "SCMP_ACT_LOG" => 0x7ffc_0000,

@@ -5,37 +5,30 @@ use std::collections::BTreeMap;
 
 use gantry_sys::seccomp::Instruction;
 
-/// The action for a system call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// Allow the call.
-    Allow,
-    /// Fail the call with this errno.
-    Errno(u16),
-    /// Allow the call or fail it with EPERM, depending on its first argument.
-    Test(ArgumentTest),
-    /// A raw filter return value.
-    Return(u32),
-    /// Evaluate the rule list at this index of [`Architecture::rules`].
-    Rules(usize),
+/// `SECCOMP_RET_*`.
+pub(super) const ALLOW: u32 = 0x7fff_0000;
+pub(super) const ERRNO: u32 = 0x0005_0000;
+pub(super) const KILL_PROCESS: u32 = 0x8000_0000;
+/// Fails the call with EPERM.
+pub(super) const DENY: u32 = ERRNO | 1;
+/// Fails the call with ENOSYS.
+pub(super) const NO_SUCH_CALL: u32 = ERRNO | 0x26;
+
+/// The action for a system call: the outcome of the first rule whose conditions all hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Verdict {
+    pub(super) rules: Vec<Rule>,
+    /// The return value if no rule matches.
+    pub(super) otherwise: u32,
 }
 
 impl Verdict {
-    /// EPERM.
-    pub(super) const DENY: Self = Self::Errno(1);
-    /// ENOSYS.
-    pub(super) const NO_SUCH_CALL: Self = Self::Errno(38);
-}
-
-/// A condition on the low 32 bits of the first argument. The affected system calls ignore the high bits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ArgumentTest {
-    /// None of these bits is set.
-    AllOfMaskClear(u32),
-    /// The argument differs from this value.
-    Not(u32),
-    /// The argument is one of these values.
-    OneOf(&'static [u32]),
+    pub(super) const fn always(outcome: u32) -> Self {
+        Self {
+            rules: Vec::new(),
+            otherwise: outcome,
+        }
+    }
 }
 
 /// The verdicts of one architecture.
@@ -44,17 +37,8 @@ pub(super) struct Architecture {
     pub(super) audit: u32,
     /// The verdicts by system call number.
     pub(super) verdicts: BTreeMap<u32, Verdict>,
-    /// The verdict for all other numbers.
-    pub(super) unknown: Verdict,
-    pub(super) rules: Vec<RuleList>,
-}
-
-/// An ordered list of rules. The first rule whose conditions all hold applies.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RuleList {
-    pub(super) rules: Vec<Rule>,
-    /// The return value if no rule matches.
-    pub(super) otherwise: u32,
+    /// The return value for all other numbers.
+    pub(super) unknown: u32,
 }
 
 /// A return value and the conditions under which it applies.
@@ -92,7 +76,6 @@ mod op {
     pub(super) const JUMP: u16 = 0x05;
     pub(super) const JUMP_EQUAL: u16 = 0x15;
     pub(super) const JUMP_AT_LEAST: u16 = 0x35;
-    pub(super) const JUMP_ANY_BIT: u16 = 0x45;
     pub(super) const JUMP_GREATER: u16 = 0x25;
     pub(super) const AND: u16 = 0x54;
     pub(super) const RETURN: u16 = 0x06;
@@ -102,11 +85,6 @@ mod op {
 const NUMBER: u32 = 0;
 const ARCHITECTURE: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
-
-/// `SECCOMP_RET_*`.
-const ALLOW: u32 = 0x7fff_0000;
-const ERRNO: u32 = 0x0005_0000;
-const KILL_PROCESS: u32 = 0x8000_0000;
 
 const fn plain(code: u16, k: u32) -> Instruction {
     Instruction { code, jt: 0, jf: 0, k }
@@ -121,7 +99,7 @@ pub(super) fn assemble(architectures: &[Architecture]) -> Vec<Instruction> {
     let mut program = vec![plain(op::LOAD, ARCHITECTURE)];
     for architecture in architectures {
         let mut section = vec![plain(op::LOAD, NUMBER)];
-        section.extend(search(&runs(architecture), &architecture.rules));
+        section.extend(search(&runs(architecture)));
         // For another architecture, skip this section. That needs a jump, because it is out of range for a branch.
         program.push(branch(op::JUMP_EQUAL, architecture.audit, 1, 0));
         program.push(plain(op::JUMP, section.len() as u32));
@@ -133,23 +111,23 @@ pub(super) fn assemble(architectures: &[Architecture]) -> Vec<Instruction> {
 
 /// Returns the first number and the verdict of each run of equal verdicts.
 fn runs(architecture: &Architecture) -> Vec<(u32, Verdict)> {
-    let mut starts = BTreeMap::from([(0, architecture.unknown)]);
+    let mut starts = BTreeMap::from([(0, Verdict::always(architecture.unknown))]);
     for (number, verdict) in &architecture.verdicts {
-        starts.insert(*number, *verdict);
-        starts.insert(number + 1, architecture.unknown);
+        starts.insert(*number, verdict.clone());
+        starts.insert(number + 1, Verdict::always(architecture.unknown));
     }
     let mut runs: Vec<(u32, Verdict)> = starts.into_iter().collect();
-    runs.dedup_by_key(|(_, verdict)| *verdict);
+    runs.dedup_by(|next, previous| next.1 == previous.1);
     runs
 }
 
-fn search(runs: &[(u32, Verdict)], rules: &[RuleList]) -> Vec<Instruction> {
+fn search(runs: &[(u32, Verdict)]) -> Vec<Instruction> {
     let [_, .., _] = runs else {
-        return runs.first().map_or_else(Vec::new, |(_, verdict)| leaf(*verdict, rules));
+        return runs.first().map_or_else(Vec::new, |(_, verdict)| leaf(verdict));
     };
     let (below, from) = runs.split_at(runs.len() / 2);
-    let mut left = search(below, rules);
-    let right = search(from, rules);
+    let mut left = search(below);
+    let right = search(from);
     let first = from[0].0;
     let mut program = match u8::try_from(left.len()) {
         Ok(over) => vec![branch(op::JUMP_AT_LEAST, first, over, 0)],
@@ -163,34 +141,9 @@ fn search(runs: &[(u32, Verdict)], rules: &[RuleList]) -> Vec<Instruction> {
     program
 }
 
-fn leaf(verdict: Verdict, rules: &[RuleList]) -> Vec<Instruction> {
-    let deny = plain(op::RETURN, ERRNO | 1);
-    let allow = plain(op::RETURN, ALLOW);
-    let test = match verdict {
-        Verdict::Allow => return vec![allow],
-        Verdict::Errno(errno) => return vec![plain(op::RETURN, ERRNO | u32::from(errno))],
-        Verdict::Return(outcome) => return vec![plain(op::RETURN, outcome)],
-        Verdict::Rules(position) => return list(&rules[position]),
-        Verdict::Test(test) => test,
-    };
-    let mut program = vec![plain(op::LOAD, FIRST_ARGUMENT)];
-    match test {
-        ArgumentTest::AllOfMaskClear(mask) => program.extend([branch(op::JUMP_ANY_BIT, mask, 1, 0), allow, deny]),
-        ArgumentTest::Not(value) => program.extend([branch(op::JUMP_EQUAL, value, 1, 0), allow, deny]),
-        ArgumentTest::OneOf(values) => {
-            for (index, value) in values.iter().enumerate() {
-                // Jump to the final allow instruction. The lists are short, so the offset fits.
-                program.push(branch(op::JUMP_EQUAL, *value, (values.len() - index) as u8, 0));
-            }
-            program.extend([deny, allow]);
-        }
-    }
-    program
-}
-
-fn list(list: &RuleList) -> Vec<Instruction> {
+fn leaf(verdict: &Verdict) -> Vec<Instruction> {
     let mut program = Vec::new();
-    for rule in &list.rules {
+    for rule in &verdict.rules {
         let mut block: Vec<Step> = rule.conditions.iter().flat_map(condition).collect();
         block.push(Step::Plain(plain(op::RETURN, rule.outcome)));
         let length = block.len();
@@ -201,7 +154,7 @@ fn list(list: &RuleList) -> Vec<Instruction> {
                 .map(|(at, step)| step.resolve(length - at - 1)),
         );
     }
-    program.push(plain(op::RETURN, list.otherwise));
+    program.push(plain(op::RETURN, verdict.otherwise));
     program
 }
 
@@ -314,7 +267,6 @@ pub(super) fn run(program: &[Instruction], number: u32, architecture: u32, argum
             op::JUMP_EQUAL => take(accumulator == instruction.k),
             op::JUMP_AT_LEAST => take(accumulator >= instruction.k),
             op::JUMP_GREATER => take(accumulator > instruction.k),
-            op::JUMP_ANY_BIT => take(accumulator & instruction.k != 0),
             op::RETURN => return instruction.k,
             other => panic!("unknown operation {other:#x}"),
         }

@@ -175,9 +175,8 @@ impl NodeService {
     }
 
     async fn record(&self, text: &str) -> Result<Record, ApiError> {
-        let shared = Arc::clone(&self.shared);
         let wanted = text.to_string();
-        let record = blocking(move || shared.disk.find_record(&wanted));
+        let record = self.shared.on_disk(move |disk| disk.find_record(&wanted));
         record.await?.ok_or_else(|| {
             let reason = format!("not found on node {}", self.node);
             ApiError::not_found(format!("container or replica {text}"), reason)

@@ -1,6 +1,7 @@
 //! State shared by all tasks of an agent.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 use crate::data_dir::Disk;
 use crate::drivers::Drivers;
 use crate::drivers::volumes::gate::MoveGate;
+use crate::host::blocking;
 use crate::host::clock::Clock;
 use crate::node::cluster_view::ClusterView;
 use crate::node::ingress::NodeIngress;
@@ -61,4 +63,15 @@ pub struct Shared {
     pub standalone: std::sync::OnceLock<std::sync::Weak<dyn crate::drivers::StandaloneContainers>>,
     /// The cluster versions that the agent supports.
     pub versions: VersionRange,
+}
+
+impl Shared {
+    /// Runs an operation on the data directory in the blocking thread pool.
+    pub(crate) async fn on_disk<T: Send + 'static>(
+        self: &Arc<Self>,
+        operation: impl FnOnce(&Disk) -> T + Send + 'static,
+    ) -> T {
+        let shared = Arc::clone(self);
+        blocking(move || operation(&shared.disk)).await
+    }
 }

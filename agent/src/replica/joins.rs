@@ -27,8 +27,7 @@ const POLLS_MAX: u32 = 30;
 
 /// Returns the record of the lowest slot of a service on this node: its current replica, or else its newest.
 pub(super) async fn first_replica(shared: &Arc<Shared>, namespace: &Name, service: &Name) -> Result<Record, Failure> {
-    let own = Arc::clone(shared);
-    let records = blocking(move || own.disk.records()).await.map_err(retry)?;
+    let records = shared.on_disk(move |disk| disk.records()).await.map_err(retry)?;
     let of_service = records
         .into_iter()
         .filter(|record| record.item.namespace == *namespace && record.item.service_name == *service);
@@ -177,9 +176,8 @@ async fn source_process(
             Ok((name.clone(), pid.map_err(standalone_failure)?))
         }
         JoinSource::Container(name) => {
-            let own = Arc::clone(shared);
             let id = item.id;
-            let record = blocking(move || own.disk.record(id)).await.map_err(retry)?;
+            let record = shared.on_disk(move |disk| disk.record(id)).await.map_err(retry)?;
             let record = record.ok_or_else(|| retry("it is not running"))?;
             Ok((name.to_string(), init_process(shared, &record, name).await?))
         }

@@ -41,8 +41,7 @@ async fn await_deleted_predecessor(shared: &Arc<Shared>, item: &ReplicaAssignmen
             && !machine.observed().phase.is_terminal()
     };
     while item.spec.is_single_writer() {
-        let disk = Arc::clone(shared);
-        let records = blocking(move || disk.disk.records()).await.unwrap_or_default();
+        let records = shared.on_disk(move |disk| disk.records()).await.unwrap_or_default();
         if !records.iter().any(is_predecessor) {
             return;
         }

@@ -27,7 +27,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_dir::Record;
-use crate::host::blocking;
 use crate::limits::{SAVED_ENDPOINTS_DELAY, SET_SAVE_INTERVAL, SET_SAVE_SHARE};
 use crate::network::applier::{DesiredNetwork, SetNumber};
 use crate::node::cluster_view::ClusterView;
@@ -503,8 +502,7 @@ impl Supervisor {
 
 async fn save_set(shared: Arc<Shared>, set: AssignmentSet) -> TaskResult {
     let start = shared.clock.now();
-    let disk = Arc::clone(&shared);
-    if let Err(error) = blocking(move || disk.disk.save_set(&set.items())).await {
+    if let Err(error) = shared.on_disk(move |disk| disk.save_set(&set.items())).await {
         tracing::warn!(%error, "failed to save the assignment set");
     }
     TaskResult::Saved(shared.clock.now().since(start))
@@ -530,11 +528,13 @@ async fn all_stopped(shared: Arc<Shared>, replicas: BTreeSet<ReplicaId>) {
 }
 
 async fn scan_replicas(shared: Arc<Shared>) -> TaskResult {
-    let disk = Arc::clone(&shared);
-    let mut found = blocking(move || disk.disk.replicas()).await.unwrap_or_else(|error| {
-        tracing::warn!(%error, "failed to scan for leftover replicas");
-        Vec::new()
-    });
+    let mut found = shared
+        .on_disk(move |disk| disk.replicas())
+        .await
+        .unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to scan for leftover replicas");
+            Vec::new()
+        });
     match shared.drivers.network.attached().await {
         Ok(attached) => found.extend(attached),
         Err(error) => tracing::warn!(%error, "failed to scan for leftover network namespaces"),
@@ -558,6 +558,5 @@ async fn remove_leftover(shared: &Arc<Shared>, id: ReplicaId) -> Result<(), ApiE
     shared.drivers.runtime.release(id).await?;
     shared.drivers.network.detach(id).await?;
     shared.drivers.volumes.remove(id).await?;
-    let disk = Arc::clone(shared);
-    blocking(move || disk.disk.remove_replica(id)).await
+    shared.on_disk(move |disk| disk.remove_replica(id)).await
 }

@@ -476,9 +476,8 @@ impl Worker {
         let joining = (!container.joins.is_empty()).then(|| (self.record.item.clone(), container.clone()));
         self.starts.spawn_boxed(async move {
             // The host may have lost power after the start of a one-off command and before that was recorded.
-            let node = Arc::clone(&shared);
             let id = launch.id;
-            let may_have_run = runs_once && blocking(move || node.disk.has_rebooted_since_start(id)).await;
+            let may_have_run = runs_once && shared.on_disk(move |disk| disk.has_rebooted_since_start(id)).await;
             let joined = match &joining {
                 _ if may_have_run => Err(Failure {
                     reason: "its host rebooted while it was starting, so it may have run".to_string(),
@@ -495,9 +494,8 @@ impl Worker {
                 }
             };
             if reruns || runs_once {
-                let shared = Arc::clone(&shared);
                 let id = launch.id;
-                if let Err(error) = blocking(move || shared.disk.save_boot(id, options)).await {
+                if let Err(error) = shared.on_disk(move |disk| disk.save_boot(id, options)).await {
                     tracing::warn!(%error, container = %id, "failed to save the boot ID");
                 }
             }
@@ -666,8 +664,7 @@ impl Worker {
         let id = self.id();
         let unassigned = self.unassigned;
         self.current = Some(Box::pin(async move {
-            let disk = Arc::clone(&shared);
-            if let Err(error) = blocking(move || disk.disk.remove_replica(id)).await {
+            if let Err(error) = shared.on_disk(move |disk| disk.remove_replica(id)).await {
                 tracing::warn!(%error, replica = %id, "failed to remove replica directory");
             }
             shared.outbox.removed(id);
@@ -700,9 +697,8 @@ impl Worker {
             for (id, attempt, reruns) in wanted {
                 let process = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
                 let has_succeeded = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0);
-                let shared = Arc::clone(&shared);
                 let is_stale =
-                    reruns && has_succeeded && blocking(move || shared.disk.has_rebooted_since_start(id)).await;
+                    reruns && has_succeeded && shared.on_disk(move |disk| disk.has_rebooted_since_start(id)).await;
                 found.push(if is_stale { RecoveredContainer::Missing } else { process });
             }
             Some(Event::Recovered(found))
@@ -763,8 +759,7 @@ async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), Ap
         }
         shared.drivers.volumes.remove(id).await?;
         if id != item.id {
-            let disk = Arc::clone(shared);
-            blocking(move || disk.disk.remove_replica(id)).await?;
+            shared.on_disk(move |disk| disk.remove_replica(id)).await?;
         }
     }
     Ok(())

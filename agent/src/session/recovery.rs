@@ -18,7 +18,6 @@ use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
 use crate::data_dir::Record;
-use crate::host::blocking;
 use crate::node::context::Shared;
 use crate::replica::supervisor::Incoming;
 
@@ -38,8 +37,7 @@ impl RecoveryService {
             self.servers.set_addresses(request.servers);
             super::save_servers(&self.shared, &self.servers);
         }
-        let shared = Arc::clone(&self.shared);
-        let records = blocking(move || shared.disk.records()).await?;
+        let records = self.shared.on_disk(move |disk| disk.records()).await?;
         if request.stop_unknown {
             let known: BTreeSet<u64> = request.known.into_iter().collect();
             let ids = records.iter().map(|record| record.item.id);

@@ -25,7 +25,7 @@ use gantry_proto::api::{
 };
 use gantry_proto::internal::PinImageRequest;
 use gantry_proto::internal::node_agent_client::NodeAgentClient;
-use gantry_rpc::{Channels, Credentials, Remote};
+use gantry_rpc::{Channels, Credentials, Remote, WithLimits};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};

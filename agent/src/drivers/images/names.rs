@@ -124,7 +124,10 @@ mod tests {
     /// Imports an image without files and returns its digest.
     fn with_image(store: &Store, content: &str) -> Digest {
         let options = gantry_image_store::ImportOptions {
-            cmd: vec![content.to_string()],
+            config: gantry_image_store::RuntimeConfig {
+                cmd: Some(vec![content.to_string()]),
+                ..Default::default()
+            },
             ..Default::default()
         };
         let reference = WEB.parse().expect("a reference");

@@ -48,16 +48,7 @@ pub(in crate::grpc) fn import_options(changes: &[String]) -> Result<ImportOption
     let mut config = RuntimeConfig::default();
     apply_all(&mut config, changes)?;
     Ok(ImportOptions {
-        cmd: config.cmd.unwrap_or_default(),
-        entrypoint: config.entrypoint.unwrap_or_default(),
-        env: config.env,
-        working_dir: config.working_dir,
-        user: config.user,
-        exposed_ports: config.exposed_ports.into_keys().collect(),
-        volumes: config.volumes.into_keys().collect(),
-        labels: config.labels,
-        stop_signal: Some(config.stop_signal).filter(|signal| !signal.is_empty()),
-        on_build: config.on_build,
+        config,
         ..ImportOptions::default()
     })
 }
@@ -260,11 +251,11 @@ mod tests {
     fn import_accepts_the_same_instructions() {
         let changes =
             ["ENV A=1 B=2", "LABEL x=y z=\"a b\"", "EXPOSE 80", "STOPSIGNAL SIGQUIT"].map(ToString::to_string);
-        let options = import_options(&changes).expect("valid");
+        let options = import_options(&changes).expect("valid").config;
         assert_eq!(options.env, ["A=1", "B=2"]);
         assert_eq!(options.labels.get("z").map(String::as_str), Some("a b"));
-        assert_eq!(options.exposed_ports, ["80/tcp"]);
-        assert_eq!(options.stop_signal.as_deref(), Some("SIGQUIT"));
+        assert_eq!(Vec::from_iter(options.exposed_ports.keys()), ["80/tcp"]);
+        assert_eq!(options.stop_signal, "SIGQUIT");
         assert!(import_options(&["RUN true".to_string()]).is_err());
     }
 }

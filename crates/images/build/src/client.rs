@@ -123,30 +123,6 @@ pub trait NetworkAttachment: Send + Debug {
     fn resolv_conf(&self) -> Vec<u8>;
 }
 
-/// Runs `RUN` in the host network, for nodes without container networking.
-#[derive(Debug, Clone, Copy)]
-pub struct HostNetwork;
-
-impl Networks for HostNetwork {
-    fn attach(&self, _id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError> {
-        Ok(Box::new(Self))
-    }
-}
-
-impl NetworkAttachment for HostNetwork {
-    fn network(&self) -> gantry_runtime::Network {
-        gantry_runtime::Network::Host
-    }
-
-    fn addresses(&self) -> Vec<IpAddr> {
-        Vec::new()
-    }
-
-    fn resolv_conf(&self) -> Vec<u8> {
-        Networks::resolv_conf(self)
-    }
-}
-
 /// Maximum archive bytes per message.
 const CHUNK_BYTES: usize = 256 << 10;
 

@@ -40,6 +40,6 @@ mod work;
 pub use builder::{Builder, BuilderConfig, PrunedCache, Usage};
 pub use cache::{CacheRecord, ROOTS};
 pub use cancel::Cancel;
-pub use client::{BaseImageRequest, BaseImages, CacheRequest, Client, HostNetwork, NetworkAttachment, Networks};
+pub use client::{BaseImageRequest, BaseImages, CacheRequest, Client, NetworkAttachment, Networks};
 pub use contents::{Contents, Incoming};
 pub use error::{BuildError, Result};

@@ -6,7 +6,7 @@ use gantry_image_spec::{HealthcheckConfig, RuntimeConfig, host_architecture, or_
 use gantry_model::spec::{HealthCheck, HealthTest};
 use gantry_model::{Digest, DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
 use crate::document::{invalid, json as parse_json, to_json};
 use crate::error::Result;
@@ -51,28 +51,8 @@ pub struct ImageConfig {
 /// Config settings for an image created by `import`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImportOptions {
-    /// Arguments to the entrypoint, or the command if there is no entrypoint.
-    pub cmd: Vec<String>,
-    /// The entrypoint.
-    pub entrypoint: Vec<String>,
-    /// `NAME=value`.
-    pub env: Vec<String>,
-    /// Absolute working directory.
-    pub working_dir: String,
-    /// `user` or `user:group`, by name or ID.
-    pub user: String,
-    /// `8080`, `53/udp`.
-    pub exposed_ports: Vec<String>,
-    /// Directories that get an anonymous volume.
-    pub volumes: Vec<String>,
-    /// Labels.
-    pub labels: BTreeMap<String, String>,
-    /// Name or number of the stop signal.
-    pub stop_signal: Option<String>,
-    /// The image's health check.
-    pub healthcheck: Option<HealthCheck>,
-    /// `ONBUILD` triggers.
-    pub on_build: Vec<String>,
+    /// The settings of its containers.
+    pub config: RuntimeConfig,
     /// The creation time. The same input and time produce the same digest.
     pub created_at: Option<Timestamp>,
     /// Replaces the default comment in the image's history.
@@ -155,48 +135,13 @@ impl ImportOptions {
     /// Returns the config of a single-layer image with these options.
     pub(crate) fn to_config(&self, diff_id: Digest) -> Result<Vec<u8>> {
         self.check()?;
-        let mut config = Map::new();
-        let mut set = |key: &str, value: Value| {
-            let empty = match &value {
-                Value::Null => true,
-                Value::String(text) => text.is_empty(),
-                Value::Array(items) => items.is_empty(),
-                Value::Object(items) => items.is_empty(),
-                Value::Bool(_) | Value::Number(_) => false,
-            };
-            if !empty {
-                config.insert(key.to_string(), value);
-            }
-        };
-        let keys = |items: &mut dyn Iterator<Item = String>| Value::Object(items.map(|key| (key, json!({}))).collect());
-        let port = |port: &String| {
-            if port.contains('/') {
-                port.clone()
-            } else {
-                format!("{port}/tcp")
-            }
-        };
-        set("User", json!(self.user));
-        set("ExposedPorts", keys(&mut self.exposed_ports.iter().map(port)));
-        set("Env", json!(self.env));
-        set("Entrypoint", json!(self.entrypoint));
-        set("Cmd", json!(self.cmd));
-        set(
-            "Healthcheck",
-            self.healthcheck.as_ref().map_or(Value::Null, raw_health_check),
-        );
-        set("Volumes", keys(&mut self.volumes.iter().cloned()));
-        set("WorkingDir", json!(self.working_dir));
-        set("Labels", json!(self.labels));
-        set("StopSignal", json!(self.stop_signal));
-        set("OnBuild", json!(self.on_build));
         let mut document = Map::new();
         if let Some(created) = self.created_at.and_then(rfc3339) {
             document.insert("created".to_string(), json!(created));
         }
         document.insert("architecture".to_string(), json!(host_architecture()));
         document.insert("os".to_string(), json!("linux"));
-        document.insert("config".to_string(), Value::Object(config));
+        document.insert("config".to_string(), json!(self.config));
         document.insert("rootfs".to_string(), json!({"type": "layers", "diff_ids": [diff_id]}));
         let comment = self.comment.as_deref().unwrap_or("imported by gantry");
         let comment = match document.get("created") {
@@ -210,23 +155,24 @@ impl ImportOptions {
     fn check(&self) -> Result<()> {
         let fail = |reason: String| Err(invalid("import options", reason));
         if let Some(entry) = self
+            .config
             .env
             .iter()
             .find(|entry| !entry.contains('=') || entry.starts_with('='))
         {
             return fail(format!("invalid environment variable '{entry}': expected NAME=value"));
         }
-        if !self.working_dir.is_empty() && !self.working_dir.starts_with('/') {
+        if !self.config.working_dir.is_empty() && !self.config.working_dir.starts_with('/') {
             return fail(format!(
                 "invalid working directory '{}': must be an absolute path",
-                self.working_dir
+                self.config.working_dir
             ));
         }
         let is_port = |port: &String| {
             let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
             number.parse::<u16>().is_ok_and(|number| number > 0) && ["tcp", "udp", "sctp"].contains(&protocol)
         };
-        if let Some(port) = self.exposed_ports.iter().find(|port| !is_port(port)) {
+        if let Some(port) = self.config.exposed_ports.keys().find(|port| !is_port(port)) {
             return fail(format!("invalid port '{port}': expected 8080, 8080/tcp or 53/udp"));
         }
         Ok(())
@@ -258,31 +204,6 @@ fn health_check(raw: &HealthcheckConfig) -> Option<HealthCheck> {
     Some(check)
 }
 
-fn raw_health_check(check: &HealthCheck) -> Value {
-    let nanos = |duration: DurationMs| {
-        i64::try_from(duration.0)
-            .unwrap_or(i64::MAX)
-            .saturating_mul(NANOS_PER_MS)
-    };
-    let word = |word: &str| vec![word.to_string()];
-    let test = match &check.test {
-        HealthTest::Disabled => word("NONE"),
-        // An empty list inherits the test.
-        HealthTest::Image => Vec::new(),
-        HealthTest::Exec(arguments) => [word("CMD"), arguments.clone()].concat(),
-        HealthTest::Shell(line) => [word("CMD-SHELL"), vec![line.clone()]].concat(),
-    };
-    // `HealthcheckConfig` omits zeros, which would change the digests of imported images.
-    json!({
-        "Test": test,
-        "Interval": nanos(check.interval),
-        "Timeout": nanos(check.timeout),
-        "StartPeriod": nanos(check.start_period),
-        "StartInterval": nanos(check.start_interval),
-        "Retries": check.retries,
-    })
-}
-
 fn timestamp(text: &str) -> Option<Timestamp> {
     let time: jiff::Timestamp = text.parse().ok()?;
     u64::try_from(time.as_millisecond()).ok().map(Timestamp)
@@ -302,6 +223,13 @@ mod tests {
 
     fn parse(text: &str) -> Result<ImageConfig> {
         ImageConfig::parse(digest_of(text.as_bytes()), text.as_bytes())
+    }
+
+    fn options_of(config: serde_json::Value) -> ImportOptions {
+        ImportOptions {
+            config: serde_json::from_value(config).expect("a config"),
+            ..ImportOptions::default()
+        }
     }
 
     #[test]
@@ -332,52 +260,38 @@ mod tests {
         let mut check = HealthCheck::with_defaults(HealthTest::Exec(vec!["/ok".into()]));
         check.interval = DurationMs(1500);
         let options = ImportOptions {
-            cmd: vec!["serve".into()],
-            entrypoint: vec!["/app".into()],
-            env: vec!["A=b=c".into()],
-            working_dir: "/srv".into(),
-            user: "1000:1000".into(),
-            exposed_ports: vec!["8080".into()],
-            volumes: vec!["/data".into()],
-            labels: BTreeMap::from([("k".into(), "v".into())]),
-            stop_signal: Some("SIGINT".into()),
-            healthcheck: Some(check),
-            on_build: vec!["RUN true".into()],
             created_at: Some(Timestamp(1_714_557_600_500)),
             comment: Some("custom comment".into()),
+            ..options_of(json!({
+                "Cmd": ["serve"], "Entrypoint": ["/app"], "Env": ["A=b=c"], "WorkingDir": "/srv", "User": "1000:1000",
+                "ExposedPorts": {"8080/tcp": {}}, "Volumes": {"/data": {}}, "Labels": {"k": "v"}, "StopSignal": "SIGINT",
+                "Healthcheck": {"Test": ["CMD", "/ok"], "Interval": 1_500_000_000}, "OnBuild": ["RUN true"],
+            }))
         };
         let diff_id = digest_of(b"layer");
         let bytes = options.to_config(diff_id).expect("valid options");
         assert!(String::from_utf8_lossy(&bytes).contains(r#""comment":"custom comment""#));
         let config = ImageConfig::parse(digest_of(&bytes), &bytes).expect("generated config is valid");
-        assert_eq!(config.healthcheck, options.healthcheck);
+        assert_eq!(config.healthcheck, Some(check));
         assert_eq!(config.created_at, options.created_at);
+        let wanted = options.config;
         assert_eq!(
-            (config.cmd, config.entrypoint, config.env),
-            (options.cmd, options.entrypoint, options.env)
+            (Some(config.cmd), Some(config.entrypoint), config.env),
+            (wanted.cmd, wanted.entrypoint, wanted.env)
         );
-        assert_eq!((config.user, config.working_dir), (options.user, options.working_dir));
+        assert_eq!((config.user, config.working_dir), (wanted.user, wanted.working_dir));
         assert_eq!(
             (config.stop_signal, config.labels),
-            (options.stop_signal, options.labels)
+            (Some(wanted.stop_signal), wanted.labels)
         );
         assert_eq!(config.diff_ids, [diff_id]);
     }
 
     #[test]
     fn invalid_import_options_are_rejected() {
-        let env = |entry: &str| ImportOptions {
-            env: vec![entry.into()],
-            ..ImportOptions::default()
-        };
-        let port = |port: &str| ImportOptions {
-            exposed_ports: vec![port.into()],
-            ..ImportOptions::default()
-        };
-        let workdir = ImportOptions {
-            working_dir: "srv".into(),
-            ..ImportOptions::default()
-        };
+        let env = |entry: &str| options_of(json!({"Env": [entry]}));
+        let port = |port: &str| options_of(json!({"ExposedPorts": {port: {}}}));
+        let workdir = options_of(json!({"WorkingDir": "srv"}));
         for options in [env("A"), env("=b"), port("0"), port("80/ip"), port("x"), workdir] {
             assert!(options.to_config(digest_of(b"")).is_err(), "{options:?}");
         }

@@ -86,18 +86,6 @@ impl Lease {
         self.leases.change(self, |record| record.nodes.insert(node))
     }
 
-    /// Extends the lease to `ttl` from now.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn renew(&self, ttl: DurationMs) -> Result<()> {
-        let expires_at = self.leases.env.now().after(ttl);
-        self.leases.change(self, |record| {
-            record.expires_at = expires_at;
-            true
-        })
-    }
-
     /// Keeps the lease alive until it expires, for an operation that another process continues.
     #[must_use]
     pub fn detach(self) -> LeaseId {

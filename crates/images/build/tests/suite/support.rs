@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
+use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use gantry_build::{
-    BaseImageRequest, BaseImages, Builder, BuilderConfig, CacheRequest, Cancel, Client, Contents, HostNetwork,
+    BaseImageRequest, BaseImages, Builder, BuilderConfig, CacheRequest, Cancel, Client, Contents, NetworkAttachment,
+    Networks,
 };
 use gantry_cgroup::{Group, Layout};
 use gantry_dialer::{AddressPolicy, Dialer};
@@ -482,5 +484,29 @@ fn list(root: &Path, dir: &Path, found: &mut Vec<String>) {
         if root.join(&path).symlink_metadata().expect("metadata").is_dir() {
             list(root, &path, found);
         }
+    }
+}
+
+/// Runs `RUN` in the host network.
+#[derive(Debug, Clone, Copy)]
+struct HostNetwork;
+
+impl Networks for HostNetwork {
+    fn attach(&self, _id: &str) -> Result<Box<dyn NetworkAttachment>, ApiError> {
+        Ok(Box::new(Self))
+    }
+}
+
+impl NetworkAttachment for HostNetwork {
+    fn network(&self) -> gantry_runtime::Network {
+        gantry_runtime::Network::Host
+    }
+
+    fn addresses(&self) -> Vec<IpAddr> {
+        Vec::new()
+    }
+
+    fn resolv_conf(&self) -> Vec<u8> {
+        Networks::resolv_conf(self)
     }
 }

@@ -12,9 +12,12 @@ use crate::fixtures::{TarBuilder, TestStore, docker_archive, names, reference, t
 fn inspect_uses_docker_field_names() {
     let world = TestStore::new();
     let options = ImportOptions {
-        cmd: vec!["/app".into()],
-        env: vec!["A=1".into()],
-        exposed_ports: vec!["80".into()],
+        config: gantry_image_store::RuntimeConfig {
+            cmd: Some(vec!["/app".into()]),
+            env: vec!["A=1".into()],
+            exposed_ports: [("80/tcp".to_string(), serde_json::json!({}))].into(),
+            ..Default::default()
+        },
         ..ImportOptions::default()
     };
     let tar = TarBuilder::default().file("app", "x").end();

@@ -38,7 +38,10 @@ fn saved(world: &TestStore, format: Format, name: &str) -> String {
 fn web(world: &TestStore) -> gantry_image_store::ImageInfo {
     let tar = gzip(&TarBuilder::default().file("app", "binary").end());
     let options = ImportOptions {
-        env: vec!["VERSION=v1".into()],
+        config: gantry_image_store::RuntimeConfig {
+            env: vec!["VERSION=v1".into()],
+            ..Default::default()
+        },
         ..ImportOptions::default()
     };
     world

@@ -7,9 +7,12 @@ use crate::fixtures::{TarBuilder, TestStore, docker_archive, gzip, names, refere
 
 fn options() -> ImportOptions {
     ImportOptions {
-        cmd: vec!["/app".into()],
-        env: vec!["VERSION=v1".into()],
-        exposed_ports: vec!["8080".into()],
+        config: gantry_image_store::RuntimeConfig {
+            cmd: Some(vec!["/app".into()]),
+            env: vec!["VERSION=v1".into()],
+            exposed_ports: [("8080/tcp".to_string(), serde_json::json!({}))].into(),
+            ..Default::default()
+        },
         ..ImportOptions::default()
     }
 }

@@ -267,7 +267,6 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
     let filters = Filters::parse(&args.filter, &["id", "name", "label"])?;
     let mut table = Table::new(&["NAME", "NAMESPACE", "KEYS", "CREATED"]);
     let now = System.now();
-    let mut names = String::new();
     for resource in client.list_resources(kind, &global.namespace()).await? {
         let name = resource.metadata.name.as_str();
         let namespace = namespace_of(&resource);
@@ -279,7 +278,6 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
         }
         let keys = keys(&resource).join(",");
         let created = age::ago(now, resource.metadata.created_at);
-        names.push_str(&format!("{namespace}/{name}\n"));
         // A bare name would denote the object of the default namespace.
         table.push(
             format!("{namespace}/{name}"),
@@ -289,7 +287,7 @@ async fn list(global: &Global, client: &Client, kind: Kind, args: &ListArgs) -> 
         table.add_docker(docker(&resource));
     }
     match args.quiet {
-        true => output::emit(&names)?,
+        true => output::list(Format::Name, &table, "")?,
         false => global.print_list(&table, &format!("no {} found", kind.plural()))?,
     }
     Ok(())

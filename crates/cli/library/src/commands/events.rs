@@ -175,18 +175,14 @@ async fn next_of_cluster(watch: &mut Option<EventWatch>) -> Result<Vec<Event>, A
 fn print(format: Format, args: &EventsArgs, formatted: &FormattedEvent) -> Outcome {
     let is_wanted = args.since.is_none_or(|since| formatted.at >= since);
     if is_wanted && args.until.is_none_or(|until| formatted.at <= until) {
-        let FormattedEvent {
-            object,
-            line,
-            json,
-            docker,
-            ..
-        } = formatted;
+        let docker = &formatted.docker;
         if format.is_docker_json() && docker.is_object() {
             // Docker's JSON output uses different field names than its templates.
             return Ok(output::emit(&format!("{}\n", docker_json_names(docker)))?);
         }
-        output::stream_item(format, object, (json, docker), || line.clone())?;
+        output::stream_item(format, &formatted.object, (&formatted.json, docker), || {
+            formatted.line.clone()
+        })?;
     }
     Ok(())
 }
@@ -250,15 +246,10 @@ fn node_event(message: gantry_proto::api::EngineEvent) -> Result<FormattedEvent,
         .get("name")
         .filter(|_| event.subject == Subject::Container);
     let object = format!("{} {}", event.subject.as_str(), name.unwrap_or(&event.id));
-    let detail = ["exitCode", "signal", "oldName"];
-    let detail = detail.iter().find_map(|key| {
-        let word = match *key {
-            "exitCode" => "exit code",
-            "oldName" => "was",
-            key => key,
-        };
-        event.attributes.get(*key).map(|value| format!("{word} {value}"))
-    });
+    let details = [("exitCode", "exit code"), ("signal", "signal"), ("oldName", "was")];
+    let detail = details
+        .iter()
+        .find_map(|(key, word)| Some(format!("{word} {}", event.attributes.get(*key)?)));
     Ok(FormattedEvent {
         at: event.at,
         line: line(event.at, &object, &event.action, &detail.unwrap_or_default()),

@@ -8,7 +8,7 @@ use gantry_model::object::NodeStatus;
 use gantry_model::resource::{Kind, RouteRule, Spec};
 use gantry_model::spec::{IngressRule, IngressTls};
 use gantry_model::{ApiError, ErrorCode};
-use gantry_proto::api::{Empty, IngressReportReply};
+use gantry_proto::api::Empty;
 use serde_json::json;
 
 use crate::args::Global;
@@ -111,7 +111,8 @@ async fn stats(global: &Global, node: Option<String>) -> Outcome {
     ])
     .wide(&["UNSERVED", "UPGRADES"]);
     for name in names {
-        let report = report(global, &name).await?;
+        let engine = Engine::open(global, Some(name.as_str())).await?;
+        let report = engine.ingress_report(Empty {}).await?;
         for warning in &report.problems {
             output::note(&format!("node {name}: {warning}"));
         }
@@ -152,9 +153,4 @@ async fn ready_nodes(global: &Global) -> Result<Vec<String>, ApiError> {
     let nodes = client.nodes().await?;
     let ready = nodes.into_iter().filter(|node| node.status == NodeStatus::Ready);
     Ok(ready.map(|node| node.name).collect())
-}
-
-async fn report(global: &Global, node: &str) -> Result<IngressReportReply, ApiError> {
-    let engine = Engine::open(global, Some(node)).await?;
-    Ok(engine.ingress_report(Empty {}).await?)
 }

@@ -207,8 +207,8 @@ async fn list(global: &Global, args: &ListArgs) -> Outcome {
         networks.retain(|network| filter.matches(network));
     }
     if args.quiet {
-        let names = networks.iter().map(|network| format!("{}\n", network.name));
-        return Ok(output::emit(&names.collect::<String>())?);
+        let names = networks.iter().map(|network| &network.name);
+        return Ok(output::emit(&output::lines(names))?);
     }
     let mut table = Table::new(&["NAME", "SERVICES", "CONTAINERS", "ATTACHABLE", "CREATED"]);
     let now = System.now();

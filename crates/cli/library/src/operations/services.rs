@@ -14,7 +14,7 @@ use gantry_proto::api::ServiceReply;
 use crate::complete;
 use crate::failure::Failure;
 use crate::filter::Filters;
-use crate::output::{self, style};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
@@ -110,7 +110,7 @@ pub fn with_status(service: &Service, status: Option<&ServiceStatus>) -> serde_j
 pub fn report_change(reply: &ServiceReply, done: &str) -> Result<Service, Failure> {
     let service = Service::from_proto(reply.service.clone()).map_err(ApiError::from)?;
     for warning in &reply.warnings {
-        output::note(&format!("{} {warning}", style::warning("warning:", style::on_stderr())));
+        output::warn(warning);
     }
     let namespace = &service.namespace;
     let name = &service.name;

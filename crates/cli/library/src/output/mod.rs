@@ -83,6 +83,11 @@ pub fn note(text: &str) {
     note_lines(&format!("{text}\n"));
 }
 
+/// Prints a line to stderr after a highlighted `warning:`.
+pub fn warn(text: &str) {
+    note(&format!("{} {text}", style::warning("warning:", style::on_stderr())));
+}
+
 /// Prints any number of complete lines to stderr, with their control characters escaped.
 pub fn note_lines(text: &str) {
     // Ignore errors in case stderr is closed.
@@ -118,7 +123,7 @@ fn render_list(format: Format, table: &Table) -> io::Result<String> {
         Format::Wide => table.render(true),
         Format::Json => pretty(&documents()),
         Format::Yaml => yaml::to_yaml(&documents()),
-        Format::Name => table.rows.iter().map(|row| format!("{}\n", row.name)).collect(),
+        Format::Name => lines(table.rows.iter().map(|row| &row.name)),
         Format::Template(template) => template.lists(&[table]).map_err(template_error)?.0,
     })
 }
@@ -192,23 +197,17 @@ pub fn inspect(format: Format, objects: &[InspectedObject]) -> io::Result<()> {
         format => format,
     };
     let text = match (format, objects) {
-        (Format::Name, _) => objects
-            .iter()
-            .map(|render_one| format!("{}\n", render_one.name))
-            .collect(),
+        (Format::Name, _) => lines(objects.iter().map(|object| &object.name)),
         (Format::Json, [only]) => pretty(&only.json),
-        (Format::Json, several) => pretty(&several.iter().map(|render_one| render_one.json.clone()).collect()),
+        (Format::Json, several) => pretty(&several.iter().map(|object| object.json.clone()).collect()),
         (Format::Table | Format::Wide | Format::Yaml, objects) => {
-            let texts: Vec<String> = objects
-                .iter()
-                .map(|render_one| yaml::to_yaml(&render_one.json))
-                .collect();
+            let texts: Vec<String> = objects.iter().map(|object| yaml::to_yaml(&object.json)).collect();
             texts.join("---\n")
         }
         (Format::Template(template), objects) => {
             let named = objects
                 .iter()
-                .map(|render_one| template::template_data(&render_one.json, &render_one.docker));
+                .map(|object| template::template_data(&object.json, &object.docker));
             let named: Vec<Value> = named.collect();
             template.objects(named.iter()).map_err(template_error)?
         }
@@ -221,12 +220,7 @@ pub fn inspect(format: Format, objects: &[InspectedObject]) -> io::Result<()> {
 /// # Errors
 /// See [`emit`].
 pub fn inspect_as_docker(format: Format, objects: &[InspectedObject]) -> io::Result<()> {
-    let shown = || {
-        objects
-            .iter()
-            .map(|render_one| render_one.docker.clone())
-            .collect::<Value>()
-    };
+    let shown = || objects.iter().map(|object| object.docker.clone()).collect::<Value>();
     match format {
         Format::Table | Format::Wide => emit(&pretty(&shown())),
         Format::Template(template) if template.is_json() => emit(&format!("{}\n", shown())),

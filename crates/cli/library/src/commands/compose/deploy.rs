@@ -10,7 +10,7 @@ use gantry_model::spec::{self, Application};
 use gantry_model::{ApiError, Name};
 use gantry_proto::Convert;
 use gantry_proto::api::change::Action;
-use gantry_proto::api::{ApplyReply, ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
+use gantry_proto::api::{ApplyRequest, DeleteServicesRequest, Kind, PlanRequest, ScaleServiceRequest};
 
 use super::down;
 use super::lifecycle::preview;
@@ -24,8 +24,8 @@ use crate::operations::project::selection::{self, Names, Services, strings};
 use crate::operations::project::tracker::Tracker;
 use crate::operations::project::view::Goal;
 use crate::operations::project::{StopTimeout, request_start};
+use crate::output;
 use crate::output::progress::Mode;
-use crate::output::{self, style};
 use crate::values;
 
 /// The annotation of a service whose replica count was set by scaling, not by its manifest.
@@ -258,7 +258,11 @@ impl Plan {
             remove_replaced(&client, &namespace, &request, self.renewed, progress).await?;
         }
         let reply = client.apply_request(request).await?;
-        print_warnings(&namespace, &reply);
+        for change in &reply.changes {
+            for warning in &change.warnings {
+                output::warn(&format!("{namespace}/{}: {warning}", change.name));
+            }
+        }
         let mut tracker = Tracker::new(&client, &namespace, reply.revision, progress);
         let is_changed = |name: &Name| {
             let mut changes = reply
@@ -351,22 +355,12 @@ fn set_scales(application: &mut Application, scales: &BTreeMap<Name, u32>) -> Re
         let hooks = &spec.template.init_containers;
         let has_hooks = |main: &spec::Container| hooks.iter().any(|hook| hook.has_volumes_of(&main.name));
         if replicas > 1 && spec.mode.slots() <= Some(1) && spec.template.containers.iter().any(has_hooks) {
-            let label = style::warning("warning:", style::on_stderr());
-            output::note(&format!(
-                "{label} {name}: its pre_start hooks run in each new replica, possibly at the same time"
+            output::warn(&format!(
+                "{name}: its pre_start hooks run in each new replica, possibly at the same time"
             ));
         }
         spec.mode = spec::Mode::Replicated { replicas };
         application.keep_replicas.remove(name);
     }
     Ok(())
-}
-
-fn print_warnings(namespace: &str, reply: &ApplyReply) {
-    let label = style::warning("warning:", style::on_stderr());
-    for change in &reply.changes {
-        for warning in &change.warnings {
-            output::note(&format!("{label} {namespace}/{}: {warning}", change.name));
-        }
-    }
 }

@@ -19,7 +19,7 @@ use crate::operations::deploy::ensure_images::cluster_images;
 use crate::operations::images;
 use crate::operations::project::StopTimeout;
 use crate::operations::project::selection::{self, Names, Services, strings};
-use crate::output::{self, style};
+use crate::output;
 
 // Arguments of `gantry compose down`.
 #[derive(Debug, Args)]
@@ -165,9 +165,8 @@ pub fn orphans(defined: &Names, stored: &[Service]) -> Names {
 pub fn warn_about_orphans(orphans: &Names) {
     let ignored = std::env::var("COMPOSE_IGNORE_ORPHANS").unwrap_or_default();
     if !orphans.is_empty() && !matches!(ignored.to_lowercase().as_str(), "1" | "true") {
-        output::note(&format!(
-            "{} found orphan services that the Compose file does not define: {}; --remove-orphans removes them",
-            style::warning("warning:", style::on_stderr()),
+        output::warn(&format!(
+            "found orphan services that the Compose file does not define: {}; --remove-orphans removes them",
             strings(orphans).join(", ")
         ));
     }

@@ -194,11 +194,14 @@ pub async fn run(global: &Global, args: &ListArgs) -> Outcome {
             }
         };
         let ids = images.iter().filter(|image| named(image));
-        let ids = ids.map(|image| match args.no_trunc {
-            true => format!("{}\n", image.config_digest),
-            false => format!("{}\n", short_id(image)),
+        let ids = ids.map(|image| {
+            if args.no_trunc {
+                image.config_digest.as_str()
+            } else {
+                short_id(image)
+            }
         });
-        return Ok(output::emit(&ids.collect::<String>())?);
+        return Ok(output::emit(&output::lines(ids))?);
     }
     let nodes = client.node_names().await?;
     let table = table(&images, &tags, &nodes, (&requested, System.now()));

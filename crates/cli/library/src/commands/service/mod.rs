@@ -37,7 +37,7 @@ pub enum Command {
     Create(Box<create::CreateArgs>),
     /// Remove one or more services, keeping their volumes
     #[command(alias = "remove")]
-    Rm(RemoveArgs),
+    Rm(ChangeArgs),
     /// List services
     #[command(alias = "list")]
     Ls(ListArgs),
@@ -56,7 +56,7 @@ pub enum Command {
     /// Show the revision history of a service
     History(ServiceArg),
     /// Restart all replicas with a rollout
-    Restart(RestartArgs),
+    Restart(ChangeArgs),
     /// Pause a rollout
     Pause(ServiceArg),
     /// Resume a paused rollout, ignoring its failures so far
@@ -65,14 +65,6 @@ pub enum Command {
     Promote(PromoteArgs),
     /// Abort a rollout and roll back to the previous revision
     Abort(RolloutArgs),
-}
-
-#[derive(Debug, Args)]
-pub struct RemoveArgs {
-    #[command(flatten)]
-    services: ServicesArg,
-    #[command(flatten)]
-    wait: WaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -127,7 +119,7 @@ pub struct RollbackArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct RestartArgs {
+pub struct ChangeArgs {
     #[command(flatten)]
     services: ServicesArg,
     #[command(flatten)]
@@ -146,7 +138,7 @@ fn variable(text: &str) -> Result<String, String> {
 pub async fn run(global: &Global, command: Command) -> Outcome {
     let client = || Client::open(global);
     match command {
-        Command::Ps(args) => run_service(global, &args).await,
+        Command::Ps(args) => show(global, &args.selection, args.quiet).await,
         Command::Logs(args) => logs::run(global, &args).await,
         Command::Create(args) => create::run(global, &client().await?, &args).await,
         Command::Rm(args) => remove(global, &client().await?, &args).await,
@@ -221,7 +213,7 @@ async fn inspect(global: &Global, client: &Client, args: &ServicesArg) -> Outcom
 }
 
 /// Removes nothing unless all names are valid.
-async fn remove(global: &Global, client: &Client, args: &RemoveArgs) -> Outcome {
+async fn remove(global: &Global, client: &Client, args: &ChangeArgs) -> Outcome {
     let mut by_namespace: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for text in &args.services.services {
         let (namespace, name) = names::service(global, client, text).await?;
@@ -288,7 +280,7 @@ async fn rollback(global: &Global, client: &Client, args: &RollbackArgs) -> Outc
     wait_for(client, &args.wait, &[changed]).await
 }
 
-async fn restart(global: &Global, client: &Client, args: &RestartArgs) -> Outcome {
+async fn restart(global: &Global, client: &Client, args: &ChangeArgs) -> Outcome {
     let mut changed = Vec::new();
     for text in &args.services.services {
         let (namespace, service) = names::service(global, client, text).await?;
@@ -336,11 +328,6 @@ pub struct ServicePsArgs {
     /// Only display replica IDs
     #[arg(short, long)]
     quiet: bool,
-}
-
-/// Lists only replicas.
-pub async fn run_service(global: &Global, args: &ServicePsArgs) -> Outcome {
-    show(global, &args.selection, args.quiet).await
 }
 
 #[cfg(test)]

@@ -100,10 +100,7 @@ fn main_ignore_rules(contexts: &Contexts) -> Result<IgnoreRules, ApiError> {
 pub fn plan(text: &DockerfileSource, spec: &BuildSpec, contexts: &Contexts) -> Result<LocalPlan, Failure> {
     let graph = graph(text, spec, contexts)?;
     for name in &graph.unused_args {
-        let word = style::warning("warning:", style::on_stderr());
-        output::note(&format!(
-            "{word} --build-arg {name} is not used by any ARG in the Dockerfile"
-        ));
+        output::warn(&format!("--build-arg {name} is not used by any ARG in the Dockerfile"));
     }
     Ok(LocalPlan {
         registries: registries(&graph),

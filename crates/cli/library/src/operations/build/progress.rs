@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use gantry_model::build::BuildEvent;
 use gantry_model::{ByteSize, DurationMs, Timestamp};
 
+use crate::output;
 use crate::output::progress::Mode;
 use crate::output::screen::{Screen, sanitize};
-use crate::output::{self, style};
 use crate::terminal;
 
 /// Number of output lines shown on a terminal for a running command.
@@ -327,7 +327,6 @@ impl Progress {
         if matches!(self.style, Style::Json | Style::Quiet) {
             return;
         }
-        let word = style::warning("warning:", style::on_stderr());
         self.warnings.sort_by_key(|(_, _, line)| *line);
         for (rule, message, line) in &self.warnings {
             let location = if *line == 0 {
@@ -340,7 +339,7 @@ impl Progress {
             } else {
                 format!("{rule}: ")
             };
-            output::note(&format!("{word} {rule}{message}{location}"));
+            output::warn(&format!("{rule}{message}{location}"));
         }
     }
 }

@@ -11,7 +11,6 @@ use gantry_auth::{resource, verb};
 use gantry_client::Client;
 use gantry_compose::ImageSource;
 use gantry_model::container::PullPolicy;
-use gantry_model::object::TagRecord;
 use gantry_model::resource::{NAMESPACE_IMAGE_PREFIX, image_namespace};
 use gantry_model::spec::{Application, BuildSpec, DataSpec, ServiceSpec};
 use gantry_model::{ApiError, Bytes64, ImageReference, Name};
@@ -340,12 +339,6 @@ pub async fn cluster_images(client: &Client) -> Result<ClusterImages, ApiError> 
     Ok(ClusterImages::new(images, tags))
 }
 
-/// Returns the tag records by reference.
-async fn tags(client: &Client) -> Result<BTreeMap<String, TagRecord>, ApiError> {
-    let tags = client.images().await?.1.into_iter();
-    Ok(tags.map(|tag| (tag.reference.clone(), tag)).collect())
-}
-
 /// Runs the builds sequentially.
 ///
 /// # Errors
@@ -388,10 +381,10 @@ async fn wait_until_reported(client: &Client, reference: &ImageReference, digest
     let requested = reference.to_string();
     let poll = async {
         loop {
-            let is_updated = tags(client)
-                .await?
-                .get(&requested)
-                .is_some_and(|tag| digests.contains(&tag.digest));
+            let (_, tags) = client.images().await?;
+            let is_updated = tags
+                .iter()
+                .any(|tag| tag.reference == requested && digests.contains(&tag.digest));
             if is_updated || reference.digest().is_some() {
                 return Ok::<(), ApiError>(());
             }

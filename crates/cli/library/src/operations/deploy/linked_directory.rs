@@ -7,7 +7,7 @@ use gantry_compose::directory_name;
 use gantry_model::ApiError;
 use gantry_model::resource::Kind;
 
-use crate::output::{self, style};
+use crate::output;
 
 /// Prints a warning if `namespace` is new and named after a link, while a project that is named after the link's target exists.
 pub(super) async fn warn(client: &Client, namespace: &str, directory: &Path) {
@@ -17,10 +17,9 @@ pub(super) async fn warn(client: &Client, namespace: &str, directory: &Path) {
     // The user may have no access to the other namespace.
     let (own, other) = tokio::join!(exists(client, namespace), exists(client, &target));
     if let (Ok(false), Ok(true)) = (own, other) {
-        output::note(&format!(
-            "{} '{}' is a symbolic link, so this is a new project '{namespace}' with its own volumes; \
+        output::warn(&format!(
+            "'{}' is a symbolic link, so this is a new project '{namespace}' with its own volumes; \
              to update the existing project, set 'name: {target}' in the Compose file",
-            style::warning("warning:", style::on_stderr()),
             directory.display()
         ));
     }

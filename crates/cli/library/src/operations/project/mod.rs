@@ -14,8 +14,8 @@ use self::selection::{Names, Services, strings};
 use self::tracker::Tracker;
 use self::view::Goal;
 use crate::failure::Outcome;
+use crate::output;
 use crate::output::progress::Mode;
-use crate::output::{self, style};
 
 // The option of the commands that stop replicas.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -100,11 +100,8 @@ pub async fn stop_services(
         .iter()
         .filter(|replica| names.contains(&replica.service_name) && replica.holds_resources());
     for replica in unconfirmed {
-        let label = style::warning("warning:", style::on_stderr());
         let object = replica.object();
-        output::note(&format!(
-            "{label} {object}: its node is down, and stops it when it reconnects"
-        ));
+        output::warn(&format!("{object}: its node is down, and stops it when it reconnects"));
     }
     Ok(())
 }

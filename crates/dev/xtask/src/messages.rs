@@ -36,7 +36,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("build/src/add/git.rs", "the output of git"),
     ("docker_config/helper.rs", "the output of credential helpers"),
     ("firewall/diagnosis.rs", "the output of nft"),
-    ("firewall/program.rs", "the output of nft and iptables"),
+    ("datapath/src/program.rs", "the output of nft and iptables"),
     ("kubernetes/report.rs", "the field paths in the statuses of Kubernetes"),
     // These only choose how an error is displayed.
     ("moves/standby.rs", "an error, to log it once"),

@@ -17,14 +17,12 @@ use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
-use rtnetlink::packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use rtnetlink::sys::Socket;
 
-use crate::NetworkError;
 use crate::host_ports::local_addresses;
 use crate::netfilter::Netfilter;
+use crate::{NetworkError, netlink};
 
 /// Addresses that are no longer endpoints.
 #[derive(Debug)]
@@ -55,15 +53,17 @@ pub(crate) async fn delete_udp(
 ) -> Result<BTreeSet<Ipv4Addr>, NetworkError> {
     run_blocking(netfilter, move |socket| {
         let mut others = BTreeSet::new();
-        let is_replica = |entry: &Entry| subnets.iter().any(|subnet| subnet.contains(entry.reply_source));
-        let found = entries(socket, |entry| match entry.protocol {
-            // Machines outside the cluster may use addresses of a pool.
-            Protocol::Udp if removed.contains(entry.reply_source) => entry.is_translated_udp || is_replica(entry),
-            Protocol::Udp if is_replica(entry) => {
-                others.insert(entry.reply_source);
-                false
+        let found = dump(socket, |entry| {
+            let Some(source) = entry.reply_ipv4().filter(|_| entry.protocol == Protocol::Udp) else {
+                return false;
+            };
+            let is_replica = subnets.iter().any(|subnet| subnet.contains(source));
+            if removed.contains(source) {
+                // Machines outside the cluster may use addresses of a pool.
+                return is_replica || entry.destination.ip() != entry.reply_source;
             }
-            _ => false,
+            others.extend(is_replica.then_some(source));
+            false
         })?;
         found.iter().try_for_each(|original| delete(socket, original))?;
         Ok(others)
@@ -80,39 +80,12 @@ pub(crate) async fn delete_stale(netfilter: &Arc<Netfilter>, stale: StaleFlows) 
         // Listing the addresses dumps every interface, so it is done only when an entry has one of the ports.
         let local = LazyCell::new(local_addresses);
         let is_local = |address: IpAddr| address.is_loopback() || local.contains(&address);
-        let found = dump(socket, |original, reply, _| {
-            let flow = udp_flow(original).zip(udp_flow(reply));
-            flow.is_some_and(|((_, destination), (reply_address, _))| {
-                stale.matches(destination, reply_address, is_local)
-            })
+        let found = dump(socket, |entry| {
+            entry.protocol == Protocol::Udp && stale.matches(entry.destination, entry.reply_source, is_local)
         })?;
         found.iter().try_for_each(|original| delete(socket, original))
     })
     .await
-}
-
-/// Returns the source address and the destination of one direction of a UDP flow.
-fn udp_flow(tuples: &[Tuple]) -> Option<(IpAddr, SocketAddr)> {
-    let mut source = None;
-    let mut destination = None;
-    let mut port = None;
-    for tuple in tuples {
-        match tuple {
-            Tuple::Ip(parts) => parts.iter().for_each(|part| match part {
-                IPTuple::SourceAddress(address) => source = Some(*address),
-                IPTuple::DestinationAddress(address) => destination = Some(*address),
-                _ => {}
-            }),
-            Tuple::Proto(parts) if parts.contains(&ProtoTuple::Protocol(Protocol::Udp)) => {
-                port = parts.iter().find_map(|part| match part {
-                    ProtoTuple::DestinationPort(port) => Some(*port),
-                    _ => None,
-                });
-            }
-            _ => {}
-        }
-    }
-    Some((source?, SocketAddr::new(destination?, port?)))
 }
 
 /// The original tuples of unreplied TCP connections.
@@ -125,9 +98,10 @@ pub(crate) async fn list_unreplied(
     removed: impl Fn(Ipv4Addr) -> bool + Send + 'static,
 ) -> Result<Unreplied, NetworkError> {
     run_blocking(netfilter, move |socket| {
-        let is_wanted =
-            |entry: &Entry| entry.protocol == Protocol::Tcp && !entry.is_replied && removed(entry.reply_source);
-        entries(socket, is_wanted).map(Unreplied)
+        let is_wanted = |entry: &Entry| {
+            entry.protocol == Protocol::Tcp && !entry.is_replied && entry.reply_ipv4().is_some_and(&removed)
+        };
+        dump(socket, is_wanted).map(Unreplied)
     })
     .await
 }
@@ -142,10 +116,10 @@ pub(crate) async fn delete_unreplied(
     }
     run_blocking(netfilter, move |socket| {
         for original in &connections {
-            let request = ConntrackMessage::Get(vec![ConntrackAttribute::CtaTupleOrig(original.clone())]);
-            send((socket, family_of(original)), request, NLM_F_REQUEST | NLM_F_ACK)?;
             let mut is_unreplied = false;
-            receive(socket, |attributes| is_unreplied = !is_replied(&attributes))?;
+            request(socket, ConntrackMessage::Get, original, |attributes| {
+                is_unreplied = !is_replied(&attributes);
+            })?;
             if is_unreplied {
                 delete(socket, original)?;
             }
@@ -159,16 +133,12 @@ async fn run_blocking<T: Send + 'static>(
     netfilter: &Arc<Netfilter>,
     operation: impl FnOnce(&Socket) -> io::Result<T> + Send + 'static,
 ) -> Result<T, NetworkError> {
-    let netfilter = Arc::clone(netfilter);
-    let done = tokio::task::spawn_blocking(move || netfilter.exchange(|socket| operation(socket))).await;
-    let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+    let done = netfilter.run(move |socket| operation(socket)).await;
     done.map_err(|source| NetworkError::Conntrack { source })
 }
 
 fn delete(socket: &Socket, original: &[Tuple]) -> io::Result<()> {
-    let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original.to_vec())]);
-    send((socket, family_of(original)), delete, NLM_F_REQUEST | NLM_F_ACK)?;
-    receive(socket, |_| {})
+    request(socket, ConntrackMessage::Delete, original, |_| {})
 }
 
 fn is_replied(attributes: &[ConntrackAttribute]) -> bool {
@@ -176,130 +146,121 @@ fn is_replied(attributes: &[ConntrackAttribute]) -> bool {
     attributes.iter().any(seen_reply)
 }
 
-fn family_of(tuples: &[Tuple]) -> NetfilterProtoFamily {
-    let is_ipv6 = tuples.iter().any(|tuple| match tuple {
-        Tuple::Ip(parts) => parts
-            .iter()
-            .any(|part| matches!(part, IPTuple::SourceAddress(IpAddr::V6(_)))),
-        _ => false,
-    });
-    if is_ipv6 {
-        NetfilterProtoFamily::IPv6
-    } else {
-        NetfilterProtoFamily::IPv4
+/// One direction of a flow that has ports.
+struct Direction {
+    protocol: Protocol,
+    source: IpAddr,
+    destination: SocketAddr,
+}
+
+impl Direction {
+    fn of(tuples: &[Tuple]) -> Option<Self> {
+        let mut protocol = None;
+        let mut source = None;
+        let mut destination = None;
+        let mut port = None;
+        for tuple in tuples {
+            match tuple {
+                Tuple::Ip(parts) => parts.iter().for_each(|part| match part {
+                    IPTuple::SourceAddress(address) => source = Some(*address),
+                    IPTuple::DestinationAddress(address) => destination = Some(*address),
+                    _ => {}
+                }),
+                Tuple::Proto(parts) => parts.iter().for_each(|part| match part {
+                    ProtoTuple::Protocol(number) => protocol = Some(*number),
+                    ProtoTuple::DestinationPort(number) => port = Some(*number),
+                    _ => {}
+                }),
+                _ => {}
+            }
+        }
+        Some(Self {
+            protocol: protocol?,
+            source: source?,
+            destination: SocketAddr::new(destination?, port?),
+        })
     }
 }
 
 /// Summary of a conntrack entry.
 struct Entry {
     protocol: Protocol,
-    /// Source of the reply direction. For an IPv6 connection, the replica's IPv4 address.
-    reply_source: Ipv4Addr,
+    /// The destination before any translation.
+    destination: SocketAddr,
+    reply_source: IpAddr,
     is_replied: bool,
-    /// Whether this is a UDP flow whose destination address was translated.
-    is_translated_udp: bool,
+}
+
+impl Entry {
+    /// Returns the source of the replies, if it can be a replica. For an IPv6 connection, that is the replica's IPv4 address.
+    fn reply_ipv4(&self) -> Option<Ipv4Addr> {
+        match self.reply_source {
+            IpAddr::V4(source) => Some(source),
+            IpAddr::V6(source) => unmapped_ipv4(source),
+        }
+    }
 }
 
 /// Returns the original tuples of the entries that match. Dumps the whole table once for both families, which takes the
 /// kernel 20 ms.
-fn entries(socket: &Socket, mut is_wanted: impl FnMut(&Entry) -> bool) -> io::Result<Vec<Vec<Tuple>>> {
-    dump(socket, |original, reply, is_replied| {
-        let flow = udp_flow(original).zip(udp_flow(reply));
-        reply_source(reply).is_some_and(|(protocol, reply_origin)| {
-            is_wanted(&Entry {
-                protocol,
-                reply_source: reply_origin,
-                is_replied,
-                is_translated_udp: flow.is_some_and(|((_, destination), (source, _))| destination.ip() != source),
-            })
-        })
-    })
-}
-
-/// Returns the original tuples of the entries that pass `filter`, which gets both directions and whether a reply was seen.
-fn dump(socket: &Socket, mut filter: impl FnMut(&[Tuple], &[Tuple], bool) -> bool) -> io::Result<Vec<Vec<Tuple>>> {
-    let all = ConntrackMessage::Get(Vec::new());
-    send((socket, NetfilterProtoFamily::Unspec), all, NLM_F_REQUEST | NLM_F_DUMP)?;
+fn dump(socket: &Socket, mut is_wanted: impl FnMut(&Entry) -> bool) -> io::Result<Vec<Vec<Tuple>>> {
     let mut wanted = Vec::new();
-    receive(socket, |attributes| {
-        let is_answered = is_replied(&attributes);
-        let mut original = None;
+    let all = ConntrackMessage::Get(Vec::new());
+    exchange(socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP, |attributes| {
+        let is_replied = is_replied(&attributes);
+        let mut original = Vec::new();
         let mut reply = None;
         for attribute in attributes {
             match attribute {
-                ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-                ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(tuples),
+                ConntrackAttribute::CtaTupleOrig(tuples) => original = tuples,
+                ConntrackAttribute::CtaTupleReply(tuples) => reply = Direction::of(&tuples),
                 _ => {}
             }
         }
-        if let (Some(original), Some(reply)) = (original, reply)
-            && filter(&original, &reply, is_answered)
-        {
+        let entry = Direction::of(&original).zip(reply).map(|(forward, reply)| Entry {
+            protocol: forward.protocol,
+            destination: forward.destination,
+            reply_source: reply.source,
+            is_replied,
+        });
+        if entry.is_some_and(|entry| is_wanted(&entry)) {
             wanted.push(original);
         }
     })?;
     Ok(wanted)
 }
 
-/// Returns the protocol and source address of the reply direction, or `None` if the source cannot be a replica.
-fn reply_source(reply: &[Tuple]) -> Option<(Protocol, Ipv4Addr)> {
-    let mut protocol = None;
-    let mut address = None;
-    for tuple in reply {
-        match tuple {
-            Tuple::Ip(parts) => {
-                address = parts.iter().find_map(|part| match part {
-                    IPTuple::SourceAddress(IpAddr::V4(source)) => Some(*source),
-                    IPTuple::SourceAddress(IpAddr::V6(source)) => unmapped_ipv4(*source),
-                    _ => None,
-                });
-            }
-            Tuple::Proto(parts) => {
-                let of = |known: Protocol| parts.contains(&ProtoTuple::Protocol(known)).then_some(known);
-                protocol = of(Protocol::Udp).or(of(Protocol::Tcp));
-            }
-            _ => {}
-        }
-    }
-    protocol.zip(address)
+/// Sends a request about one entry.
+fn request(
+    socket: &Socket,
+    message: fn(Vec<ConntrackAttribute>) -> ConntrackMessage,
+    original: &[Tuple],
+    receive: impl FnMut(Vec<ConntrackAttribute>),
+) -> io::Result<()> {
+    let family = match Direction::of(original).is_some_and(|forward| forward.source.is_ipv6()) {
+        true => NetfilterProtoFamily::IPv6,
+        false => NetfilterProtoFamily::IPv4,
+    };
+    let message = message(vec![ConntrackAttribute::CtaTupleOrig(original.to_vec())]);
+    exchange(socket, family, message, NLM_F_ACK, receive)
 }
 
-fn send((socket, family): (&Socket, NetfilterProtoFamily), message: ConntrackMessage, flags: u16) -> io::Result<()> {
-    let mut header = NetlinkHeader::default();
-    header.flags = flags;
+/// Passes each entry of the response to `receive`. An entry that no longer exists is not an error.
+fn exchange(
+    socket: &Socket,
+    family: NetfilterProtoFamily,
+    message: ConntrackMessage,
+    flags: u16,
+    mut receive: impl FnMut(Vec<ConntrackAttribute>),
+) -> io::Result<()> {
     let message = NetfilterMessage::new(NetfilterHeader::new(family, 0, 0), message);
-    let mut packet = NetlinkMessage::new(header, NetlinkPayload::from(message));
-    packet.finalize();
-    let mut bytes = vec![0; packet.buffer_len()];
-    packet.serialize(&mut bytes);
-    socket.send(&bytes, 0).map(|_| ())
-}
-
-/// Reads one response up to the end of the dump or the acknowledgement. An entry that no longer exists is not an error.
-fn receive(socket: &Socket, mut entry: impl FnMut(Vec<ConntrackAttribute>)) -> io::Result<()> {
-    loop {
-        let (bytes, _) = socket.recv_from_full()?;
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            let invalid =
-                |error| io::Error::new(io::ErrorKind::InvalidData, format!("invalid netlink message: {error}"));
-            let length = NetlinkBuffer::new_checked(rest).map_err(invalid)?.length() as usize;
-            let packet = NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(invalid)?;
-            match packet.payload {
-                NetlinkPayload::Done(_) => return Ok(()),
-                NetlinkPayload::Error(error) => {
-                    let error = error.to_io();
-                    let benign = [None, Some(0), Some(nix::libc::ENOENT)].contains(&error.raw_os_error());
-                    return if benign { Ok(()) } else { Err(error) };
-                }
-                NetlinkPayload::InnerMessage(message) => {
-                    if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner {
-                        entry(attributes);
-                    }
-                }
-                _ => {}
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+    let result = netlink::exchange(socket, message, NLM_F_REQUEST | flags, |response| {
+        if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = response.inner {
+            receive(attributes);
         }
+    });
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
 }

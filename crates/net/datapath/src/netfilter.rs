@@ -4,10 +4,12 @@
 //! 10 ms after each transaction.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use rtnetlink::sys::Socket;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use rtnetlink::sys::{Socket, SocketAddr};
+
+use crate::netlink;
 
 /// Netfilter access for one network namespace. Concurrent callers each get their own socket.
 #[derive(Default)]
@@ -18,22 +20,24 @@ impl Netfilter {
     /// response.
     pub(crate) fn exchange<T>(&self, request: impl FnOnce(&mut Socket) -> io::Result<T>) -> io::Result<T> {
         let cached = self.cached().take();
-        let mut socket = cached.map_or_else(open, Ok)?;
+        let mut socket = cached.map_or_else(|| netlink::open(NETLINK_NETFILTER), Ok)?;
         let response = request(&mut socket)?;
         let spare = self.cached().replace(socket);
         drop(spare);
         Ok(response)
     }
 
+    /// Like [`Self::exchange`], on a thread that may block.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        request: impl FnOnce(&mut Socket) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let netfilter = Arc::clone(self);
+        let done = tokio::task::spawn_blocking(move || netfilter.exchange(request)).await;
+        done.unwrap_or_else(|panic| Err(io::Error::other(panic)))
+    }
+
     fn cached(&self) -> std::sync::MutexGuard<'_, Option<Socket>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Opens a socket in the calling thread's namespace.
-fn open() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    Ok(socket)
 }

@@ -1,42 +1,14 @@
 //! Commits nftables transactions by running `nft`. Each run takes 2.5 ms, or longer with many rules. Small transactions
 //! avoid that cost (`nft_netlink`).
 
-use std::process::{Output, Stdio};
-use std::time::Duration;
+use std::process::Output;
 
-use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
-use tokio::time::timeout;
-
-use crate::NetworkError;
 use crate::watch::DriftWatcher;
-
-/// Timeout for external programs. A transaction of 20,000 elements takes 160 ms, so reaching it means that the host is
-/// stuck.
-pub(crate) const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::{NetworkError, program};
 
 /// Commits one transaction atomically.
 pub(crate) async fn commit(table: &str, text: &str) -> Result<(), NetworkError> {
-    let program = |source| NetworkError::Program { program: "nft", source };
-    let mut child = Command::new("nft")
-        .args(["-f", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .map_err(program)?;
-    let mut stdin = child.stdin.take().expect("stdin is piped");
-    let text = text.as_bytes().to_vec();
-    // Write concurrently with the wait, because nft may write to stderr before it has read all input.
-    let feed = async move {
-        let _ = stdin.write_all(&text).await;
-        drop(stdin);
-    };
-    let run = async { tokio::join!(feed, child.wait_with_output()).1 };
-    let output = timeout(PROGRAM_TIMEOUT, run).await;
-    let output = output.map_err(|_| NetworkError::ProgramTimeout { program: "nft" })?;
-    let output = output.map_err(program)?;
+    let output = run(&["-f", "-"], text).await?;
     if output.status.success() {
         return Ok(());
     }
@@ -82,23 +54,21 @@ pub(crate) async fn has_chain(table: &str, chain: &str) -> Result<bool, NetworkE
 
 /// Returns the output of `nft list`, numeric and without counters. Empty if the object no longer exists.
 pub(crate) async fn list_with_elements(object: &[&str]) -> Result<String, NetworkError> {
-    let output = run(&[&["-n", "-s", "list"][..], object].concat()).await?;
+    let output = run(&[&["-n", "-s", "list"][..], object].concat(), "").await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 async fn exists(arguments: &[&str]) -> Result<bool, NetworkError> {
-    Ok(run(arguments).await?.status.success())
+    Ok(run(arguments, "").await?.status.success())
 }
 
-async fn run(arguments: &[&str]) -> Result<Output, NetworkError> {
-    let listed = Command::new("nft")
-        .args(arguments)
-        .stdin(Stdio::null())
-        .kill_on_drop(true)
-        .output();
-    let output = timeout(PROGRAM_TIMEOUT, listed).await;
-    let output = output.map_err(|_| NetworkError::ProgramTimeout { program: "nft" })?;
-    output.map_err(|source| NetworkError::Program { program: "nft", source })
+async fn run(arguments: &[&str], input: &str) -> Result<Output, NetworkError> {
+    program::run("nft", arguments, input)
+        .await?
+        .ok_or_else(|| NetworkError::Program {
+            program: "nft",
+            source: nix::errno::Errno::ENOENT.into(),
+        })
 }
 
 /// Removes the table and its temporary table, if they exist, in one transaction.

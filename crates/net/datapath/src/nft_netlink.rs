@@ -15,8 +15,8 @@ use gantry_model::spec::Protocol;
 use gantry_netplan::{Command, Key, LbAlgorithm, LbChain, MatchKey, Rule, Target, Transaction, ipv6_equivalent};
 use rtnetlink::sys::Socket;
 
-use crate::NetworkError;
 use crate::netfilter::Netfilter;
+use crate::{NetworkError, netlink};
 
 /// Larger transactions are left to `nft`, because the kernel requires a transaction in a single write.
 const BYTES_MAX: usize = 60_000;
@@ -26,9 +26,7 @@ const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 const CREATE: u16 = 0x400;
 const APPEND: u16 = 0x800;
-const ERROR: u16 = 2;
 const NESTED: u16 = 1 << 15;
-const HEADER_LENGTH: usize = 16;
 /// Offset of the flags in a message header.
 const FLAGS_OFFSET: usize = 6;
 
@@ -94,6 +92,10 @@ impl Attributes {
         self.nest(1, inner)
     }
 
+    fn list(self, kind: u16, items: impl Iterator<Item = Self>) -> Self {
+        self.nest(kind, &items.fold(Self::default(), |list, item| list.item(&item)))
+    }
+
     fn expression(self, name: &str, data: &Self) -> Self {
         self.item(&Self::default().text(1, name).nest(2, data))
     }
@@ -139,10 +141,7 @@ pub(crate) fn encode(transaction: &Transaction, table: &str) -> Option<Vec<u8>> 
 
 /// Commits a transaction atomically.
 pub(crate) async fn commit(netfilter: &Arc<Netfilter>, table: &str, transaction: Vec<u8>) -> Result<(), NetworkError> {
-    let netfilter = Arc::clone(netfilter);
-    let result =
-        tokio::task::spawn_blocking(move || netfilter.exchange(|socket| send_batch(socket, &transaction))).await;
-    let result = result.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+    let result = netfilter.run(move |socket| send_batch(socket, &transaction)).await;
     result.map_err(|error| NetworkError::Rules {
         table: table.to_string(),
         message: error.to_string(),
@@ -164,30 +163,19 @@ pub(crate) fn has_address(socket: &mut Socket, (table, set): (&str, &str), addre
         batch.message(ELEMENT_GET, ACKNOWLEDGE, &request);
         socket.send(&batch.bytes, 0)?;
         // If the element exists, it precedes the acknowledgement.
-        let code = loop {
+        let result = loop {
             let (response, _) = socket.recv_from_full()?;
-            if let (Some(ERROR), Some(code)) = parse_header(&response) {
-                break code;
+            if let Some(result) = netlink::messages(&response).find_map(netlink::outcome) {
+                break result;
             }
         };
-        match -code {
-            0 => return Ok(true),
+        match result {
             // The element does not exist, or this family has no such table.
-            nix::libc::ENOENT => {}
-            code => return Err(io::Error::from_raw_os_error(code)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result.map(|()| true),
         }
     }
     Ok(false)
-}
-
-/// Returns the message type and the error code of a response.
-fn parse_header(response: &[u8]) -> (Option<u16>, Option<i32>) {
-    let kind = response.get(4..).and_then(<[u8]>::first_chunk);
-    let code = response.get(HEADER_LENGTH..).and_then(<[u8]>::first_chunk);
-    (
-        kind.map(|kind| u16::from_ne_bytes(*kind)),
-        code.map(|code| i32::from_ne_bytes(*code)),
-    )
 }
 
 fn send_batch(socket: &mut Socket, transaction: &[u8]) -> io::Result<()> {
@@ -196,14 +184,9 @@ fn send_batch(socket: &mut Socket, transaction: &[u8]) -> io::Result<()> {
     socket.set_non_blocking(true)?;
     let (response, _) = socket.recv_from_full()?;
     socket.set_non_blocking(false)?;
-    match parse_header(&response) {
-        (Some(ERROR), Some(0)) => Ok(()),
-        (Some(ERROR), Some(code)) => Err(io::Error::from_raw_os_error(-code)),
-        _ => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "unexpected response to an nftables transaction",
-        )),
-    }
+    let reason = "unexpected response to an nftables transaction";
+    let first = netlink::messages(&response).next().and_then(netlink::outcome);
+    first.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::InvalidData, reason)))
 }
 
 impl Batch<'_> {
@@ -224,25 +207,25 @@ impl Batch<'_> {
             }
             Command::AddElements(name, elements) => {
                 let elements = elements.iter().map(|(key, chain)| self.element(*key, chain.as_deref()));
-                let list = elements.fold(Attributes::default(), |list, element| list.item(&element));
-                self.message(ELEMENT_NEW, CREATE, &table.text(2, name).nest(3, &list));
+                let attributes = table.text(2, name).list(3, elements);
+                self.message(ELEMENT_NEW, CREATE, &attributes);
             }
             Command::DeleteElements(name, keys) => {
                 let elements = keys.iter().map(|key| self.element(*key, None));
-                let list = elements.fold(Attributes::default(), |list, element| list.item(&element));
-                self.message(ELEMENT_DELETE, 0, &table.text(2, name).nest(3, &list));
+                let attributes = table.text(2, name).list(3, elements);
+                self.message(ELEMENT_DELETE, 0, &attributes);
             }
             Command::AddTargets(by, targets) => {
                 let elements = targets
                     .iter()
                     .map(|(key, bucket, target)| self.target(*key, *bucket, Some(*target)));
-                let list = elements.fold(Attributes::default(), |list, element| list.item(&element));
-                self.message(ELEMENT_NEW, CREATE, &table.text(2, by.targets()).nest(3, &list));
+                let attributes = table.text(2, by.targets()).list(3, elements);
+                self.message(ELEMENT_NEW, CREATE, &attributes);
             }
             Command::DeleteTargets(by, buckets) => {
                 let elements = buckets.iter().map(|(key, bucket)| self.target(*key, *bucket, None));
-                let list = elements.fold(Attributes::default(), |list, element| list.item(&element));
-                self.message(ELEMENT_DELETE, 0, &table.text(2, by.targets()).nest(3, &list));
+                let attributes = table.text(2, by.targets()).list(3, elements);
+                self.message(ELEMENT_DELETE, 0, &attributes);
             }
             Command::AddChain(_, Some(_)) | Command::AddSet(..) | Command::DeleteSet(_) => {
                 return None;
@@ -388,15 +371,8 @@ impl Batch<'_> {
 
     fn append(&mut self, (kind, flags): (u16, u16), (family, resource): (u8, u16), body: &[u8]) {
         self.last = self.bytes.len();
-        let length = (HEADER_LENGTH + 4 + body.len()) as u32;
-        self.bytes.extend_from_slice(&length.to_ne_bytes());
-        self.bytes.extend_from_slice(&kind.to_ne_bytes());
-        self.bytes.extend_from_slice(&flags.to_ne_bytes());
-        // Sequence number and port ID, which the kernel does not need.
-        self.bytes.extend_from_slice(&[0; 8]);
-        self.bytes.extend_from_slice(&[family, 0]);
-        self.bytes.extend_from_slice(&resource.to_be_bytes());
-        self.bytes.extend_from_slice(body);
+        let message = [&[family, 0][..], &resource.to_be_bytes(), body].concat();
+        self.bytes.extend(netlink::encode(kind, flags, &message));
     }
 
     /// Requests an acknowledgement for the last message.

@@ -8,23 +8,20 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr as SocketAddress};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use gantry_model::DurationMs;
 use gantry_model::spec::Protocol;
 use gantry_netplan::HostListener;
+use rtnetlink::packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE};
 use rtnetlink::sys::protocols::NETLINK_SOCK_DIAG;
-use rtnetlink::sys::{Socket, SocketAddr};
 
+use crate::netlink::{self, attribute};
 use crate::{NetworkError, namespace};
 
-// linux/netlink.h, linux/sock_diag.h, linux/inet_diag.h, linux/tcp.h, net/tcp_states.h.
-const HEADER_LENGTH: usize = 16;
-const DONE: u16 = 3;
-const ERROR: u16 = 2;
+// linux/sock_diag.h, linux/inet_diag.h, linux/tcp.h, net/tcp_states.h.
 const BY_FAMILY: u16 = 20;
-const REQUEST_DUMP: u16 = 0x301;
 const REQUEST_LENGTH: usize = 56;
 const ENTRY_LENGTH: usize = 72;
 const INFO: u16 = 2;
@@ -121,9 +118,9 @@ fn passive_opens(counters: &str) -> Option<u64> {
 
 /// Lists the TCP sockets of the calling thread's network namespace.
 fn sockets() -> io::Result<Vec<Entry>> {
-    let mut entries = dump(INET)?;
+    let mut entries = query(&request(INET), parse)?;
     // Fails on a kernel without IPv6, which has no such sockets.
-    entries.extend(dump(INET6).unwrap_or_default());
+    entries.extend(query(&request(INET6), parse).unwrap_or_default());
     Ok(entries)
 }
 
@@ -162,10 +159,6 @@ fn inbound(entries: &[Entry]) -> Connections {
     connections
 }
 
-fn dump(family: u8) -> io::Result<Vec<Entry>> {
-    query(&request(family), parse)
-}
-
 /// A listening socket in the host's network namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostSocket {
@@ -185,7 +178,7 @@ pub(crate) fn host_sockets(protocol: Protocol, is_ipv6: bool) -> io::Result<Vec<
     };
     let family = if is_ipv6 { INET6 } else { INET };
     query(&request_for(family, number, &[state]), |body| {
-        let address = SocketAddress::from(parse(body)?.local);
+        let address = SocketAddr::from(parse(body)?.local);
         let is_ipv6_only = attribute(body.get(ENTRY_LENGTH..)?, V6_ONLY).is_some_and(|value| value == [1]);
         Some(HostSocket {
             listener: HostListener { protocol, address },
@@ -196,24 +189,17 @@ pub(crate) fn host_sockets(protocol: Protocol, is_ipv6: bool) -> io::Result<Vec<
 }
 
 fn query<T>(request: &[u8], parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let socket = netlink::open(NETLINK_SOCK_DIAG)?;
     socket.send(request, 0)?;
     let mut entries = Vec::new();
     loop {
         let (bytes, _) = socket.recv_from_full()?;
-        let mut rest = &bytes[..];
-        while let Some((kind, body, next)) = split_message(rest) {
-            match kind {
-                DONE => return Ok(entries),
-                ERROR => {
-                    let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-                    return Err(io::Error::from_raw_os_error(-code));
-                }
-                _ => entries.extend(parse(body)),
+        for (kind, body) in netlink::messages(&bytes) {
+            netlink::outcome((kind, body)).transpose()?;
+            if kind == NLMSG_DONE {
+                return Ok(entries);
             }
-            rest = next;
+            entries.extend(parse(body));
         }
     }
 }
@@ -226,24 +212,9 @@ fn request(family: u8) -> Vec<u8> {
 
 fn request_for(family: u8, protocol: u8, states: &[u8]) -> Vec<u8> {
     let states: u32 = states.iter().map(|state| 1 << state).sum();
-    let length = HEADER_LENGTH + REQUEST_LENGTH;
-    let mut bytes = Vec::with_capacity(length);
-    bytes.extend_from_slice(&(length as u32).to_ne_bytes());
-    bytes.extend_from_slice(&BY_FAMILY.to_ne_bytes());
-    bytes.extend_from_slice(&REQUEST_DUMP.to_ne_bytes());
-    bytes.extend_from_slice(&[0; 8]);
-    bytes.extend_from_slice(&[family, protocol, 1 << (INFO - 1), 0]);
-    bytes.extend_from_slice(&states.to_ne_bytes());
-    bytes.resize(length, 0);
-    bytes
-}
-
-/// Returns the type and body of the first message, and the remaining bytes.
-fn split_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = u32_at(bytes, 0)? as usize;
-    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
-    let body = bytes.get(HEADER_LENGTH..length)?;
-    Some((kind, body, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
+    let mut body = [[family, protocol, 1 << (INFO - 1), 0], states.to_ne_bytes()].concat();
+    body.resize(REQUEST_LENGTH, 0);
+    netlink::encode(BY_FAMILY, NLM_F_REQUEST | NLM_F_DUMP, &body)
 }
 
 /// Parses an `inet_diag_msg` and its attributes.
@@ -260,7 +231,7 @@ fn parse(body: &[u8]) -> Option<Entry> {
     let unread = u32_at(body, 56)?;
     let unacknowledged = u32_at(body, 60)?;
     // A half-open socket has no `tcp_info`.
-    let transfers = tcp_info(body.get(ENTRY_LENGTH..)?).and_then(|info| transfers(info, unacknowledged));
+    let transfers = attribute(body.get(ENTRY_LENGTH..)?, INFO).and_then(|info| transfers(info, unacknowledged));
     let (received, sent) = transfers.unwrap_or_default();
     Some(Entry {
         state: *body.get(1)?,
@@ -274,21 +245,6 @@ fn parse(body: &[u8]) -> Option<Entry> {
             sent,
         },
     })
-}
-
-fn tcp_info(attributes: &[u8]) -> Option<&[u8]> {
-    attribute(attributes, INFO)
-}
-
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
-        let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
-        if kind == wanted {
-            return attributes.get(4..length);
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
 }
 
 /// Returns what was received and what was written, from `tcpi_bytes_received`, `tcpi_last_data_recv`, `tcpi_bytes_acked` and
@@ -359,10 +315,10 @@ mod tests {
         let mut bytes = request(INET);
         for length in 0..bytes.len() {
             let truncated = &bytes[..length];
-            assert!(split_message(truncated).is_none() || length >= HEADER_LENGTH);
+            assert!(netlink::messages(truncated).next().is_none() || length >= netlink::HEADER_LENGTH);
             assert_eq!(parse(&bytes[..length.min(ENTRY_LENGTH)]), None);
         }
         bytes.truncate(3);
-        assert_eq!(tcp_info(&bytes), None);
+        assert_eq!(attribute(&bytes, INFO), None);
     }
 }

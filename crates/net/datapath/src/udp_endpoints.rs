@@ -7,7 +7,6 @@
 //! **Invariant:** a replica that is not recorded here has no UDP flow that started before its removal.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -60,20 +59,16 @@ impl UdpEndpoints {
         if self.state().older.as_ref().is_none_or(overlaps) {
             return Ok(true);
         }
-        let netfilter = Arc::clone(netfilter);
         let addresses = addresses.clone();
-        let found = tokio::task::spawn_blocking(move || {
-            netfilter.exchange(|socket| {
-                for address in addresses {
-                    if nft_netlink::has_address(socket, (&table, UDP_ENDPOINTS_SET), address)? {
-                        return Ok(true);
-                    }
+        let found = netfilter.run(move |socket| {
+            for address in addresses {
+                if nft_netlink::has_address(socket, (&table, UDP_ENDPOINTS_SET), address)? {
+                    return Ok(true);
                 }
-                Ok(false)
-            })
+            }
+            Ok(false)
         });
-        let found = found.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-        found.map_err(|source| NetworkError::Conntrack { source })
+        found.await.map_err(|source| NetworkError::Conntrack { source })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

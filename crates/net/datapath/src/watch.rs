@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use gantry_env::{Env, System};
 use gantry_model::DurationMs;
+use rtnetlink::packet_core::NLM_F_REQUEST;
 use rtnetlink::sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, TokioSocket};
 use tokio::sync::Notify;
@@ -20,6 +21,7 @@ use tokio::task::JoinHandle;
 
 use crate::NetworkError;
 use crate::netfilter::Netfilter;
+use crate::netlink::{attribute, encode, messages};
 use crate::node::is_foreign;
 use crate::repair_backoff::RepairBackoff;
 
@@ -33,7 +35,6 @@ const GROUP_IPV6_ROUTE: u32 = 11;
 const GROUP_IPV6_RULE: u32 = 19;
 const GROUP_IPV4_SYSCTL: u32 = 24;
 const GROUP_NFTABLES: u32 = 7;
-const HEADER_LENGTH: usize = 16;
 /// `nfgenmsg`
 const NETFILTER_HEADER_LENGTH: usize = 4;
 const ADDRESS_NEW: u16 = 20;
@@ -48,7 +49,6 @@ const SUBSYSTEM_NFTABLES: u16 = 10;
 const RULE_MESSAGES: std::ops::RangeInclusive<u16> = SUBSYSTEM_NFTABLES << 8..=SUBSYSTEM_NFTABLES << 8 | 8;
 const GENERATION_NEW: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
 const GENERATION_GET: u16 = SUBSYSTEM_NFTABLES << 8 | 16;
-const REQUEST: u16 = 1;
 /// The attribute that holds the table name in every table, chain, rule, set and element message.
 const TABLE_NAME: u16 = 1;
 const GENERATION_ID: u16 = 1;
@@ -458,12 +458,7 @@ fn change_of(bytes: &[u8], tables: &[String]) -> Option<u16> {
 
 /// Returns the current ruleset generation.
 fn generation(socket: &mut Socket) -> io::Result<u32> {
-    let length = (HEADER_LENGTH + NETFILTER_HEADER_LENGTH) as u32;
-    let mut request = Vec::from(length.to_ne_bytes());
-    request.extend_from_slice(&GENERATION_GET.to_ne_bytes());
-    request.extend_from_slice(&REQUEST.to_ne_bytes());
-    request.resize(length as usize, 0);
-    socket.send(&request, 0)?;
+    socket.send(&encode(GENERATION_GET, NLM_F_REQUEST, &[0; NETFILTER_HEADER_LENGTH]), 0)?;
     let (bytes, _) = socket.recv_from_full()?;
     let found = messages(&bytes).find_map(|(kind, body)| {
         let id = attribute(body.get(NETFILTER_HEADER_LENGTH..)?, GENERATION_ID)?;
@@ -472,32 +467,10 @@ fn generation(socket: &mut Socket) -> io::Result<u32> {
     found.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "missing generation in netlink response"))
 }
 
-/// Iterates over the type and body of each message in a datagram.
-fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(*rest.first_chunk()?) as usize;
-        let kind = u16::from_ne_bytes(*rest.get(4..)?.first_chunk()?);
-        let body = rest.get(HEADER_LENGTH..length)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, body))
-    })
-}
-
-fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
-    loop {
-        let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
-        let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
-        if kind == wanted {
-            return attributes.get(4..length);
-        }
-        attributes = attributes.get(length.max(4).next_multiple_of(4)..)?;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::netlink::HEADER_LENGTH;
 
     fn message(kind: u16, body: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::from(((HEADER_LENGTH + body.len()) as u32).to_ne_bytes());

@@ -22,8 +22,8 @@ use tokio::net::unix::pipe;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::nft::PROGRAM_TIMEOUT;
 use crate::node::Names;
+use crate::program::PROGRAM_TIMEOUT;
 use crate::watch::DriftWatcher;
 
 const COMMANDS_PIPE: &str = "commands";

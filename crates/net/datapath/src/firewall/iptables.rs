@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::accepts::{Accept, Edit};
+use super::ipset;
 use super::rule::{Family, Field, Rule, Verdict, parse_addresses, parse_ports};
 use super::table::{Backend, Chain, Hook, Table, Tool};
-use super::{ipset, program};
-use crate::NetworkError;
+use crate::{NetworkError, program};
 
 /// How often the legacy backend is read if it is in use. The kernel sends no events for it.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(2);

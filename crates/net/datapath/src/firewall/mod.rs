@@ -15,7 +15,6 @@ mod listing;
 mod mirror;
 mod nftables;
 mod packet;
-mod program;
 mod rule;
 mod table;
 #[cfg(test)]

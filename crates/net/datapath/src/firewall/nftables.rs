@@ -3,9 +3,9 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::accepts::Edit;
+use super::listing;
 use super::table::{Hook, Table};
-use super::{listing, program};
-use crate::{NetworkError, nft};
+use crate::{NetworkError, nft, program};
 
 /// Returns the tables that filter in one of the `wanted` hooks, each as its family and name.
 pub(super) async fn filter_tables(wanted: &[Hook]) -> Result<Vec<String>, NetworkError> {

@@ -4,26 +4,22 @@
 //! gets a new key.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 use std::io;
 use std::net::IpAddr;
 
 use gantry_model::TunnelKey;
+use netlink_packet_generic::GenlMessage;
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
-use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
 use netlink_packet_wireguard::{
     WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr, WireguardAttribute, WireguardCmd,
     WireguardDeviceFlags, WireguardMessage, WireguardPeer, WireguardPeerAttribute, WireguardPeerFlags,
 };
-use rtnetlink::packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload,
-    ParseableParametrized,
-};
+use rtnetlink::packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST};
 use rtnetlink::sys::protocols::NETLINK_GENERIC;
-use rtnetlink::sys::{Socket, SocketAddr as NetlinkAddress};
 
 use super::{KEEPALIVE_SECONDS, Peer};
+use crate::netlink;
 
 const FAMILY: &str = "wireguard";
 /// Peers per message. The kernel accepts 64 KiB and a peer takes about 120 bytes.
@@ -34,32 +30,23 @@ pub(super) fn ensure_key(link: &str, secret: [u8; 32], port: u16) -> io::Result<
     if let Some(key) = key_of(link)? {
         return Ok(key);
     }
-    let attributes = vec![
-        WireguardAttribute::PrivateKey(secret),
-        WireguardAttribute::ListenPort(port),
-    ];
-    set(link, attributes)?;
-    key_of(link)?.ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the link has no public key after setting a private key",
-        )
-    })
+    set_key(link, secret, WireguardAttribute::ListenPort(port))
 }
 
 /// Sets a new private key and removes all peers. Returns the public key.
 pub(super) fn rotate_key(link: &str, secret: [u8; 32]) -> io::Result<TunnelKey> {
-    let attributes = vec![
-        WireguardAttribute::PrivateKey(secret),
+    set_key(
+        link,
+        secret,
         WireguardAttribute::Flags(WireguardDeviceFlags::ReplacePeers),
-    ];
-    set(link, attributes)?;
-    key_of(link)?.ok_or_else(|| {
-        io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the link has no public key after setting a private key",
-        )
-    })
+    )
+}
+
+/// Sets the private key together with another attribute. Returns the public key.
+fn set_key(link: &str, secret: [u8; 32], other: WireguardAttribute) -> io::Result<TunnelKey> {
+    set(link, vec![WireguardAttribute::PrivateKey(secret), other])?;
+    let reason = "the link has no public key after setting a private key";
+    key_of(link)?.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, reason))
 }
 
 /// Returns the keys of the peers that have completed a handshake since they were added.
@@ -132,8 +119,7 @@ fn key_of(link: &str) -> io::Result<Option<TunnelKey>> {
 }
 
 fn get(link: &str) -> io::Result<Vec<WireguardAttribute>> {
-    let responses = request(WireguardCmd::GetDevice, link, Vec::new(), NLM_F_REQUEST | NLM_F_DUMP)?;
-    Ok(responses.into_iter().flat_map(|response| response.attributes).collect())
+    request(WireguardCmd::GetDevice, link, Vec::new(), NLM_F_REQUEST | NLM_F_DUMP)
 }
 
 fn set(link: &str, attributes: Vec<WireguardAttribute>) -> io::Result<()> {
@@ -145,58 +131,28 @@ fn request(
     link: &str,
     mut attributes: Vec<WireguardAttribute>,
     flags: u16,
-) -> io::Result<Vec<WireguardMessage>> {
+) -> io::Result<Vec<WireguardAttribute>> {
     attributes.insert(0, WireguardAttribute::IfName(link.to_string()));
-    let mut socket = Socket::new(NETLINK_GENERIC)?;
-    socket.bind_auto()?;
-    socket.connect(&NetlinkAddress::new(0, 0))?;
+    let socket = netlink::open(NETLINK_GENERIC)?;
     let family = GenlCtrl {
         cmd: GenlCtrlCmd::GetFamily,
         nlas: vec![GenlCtrlAttrs::FamilyName(FAMILY.to_string())],
     };
-    let known = exchange(&socket, GenlMessage::from_payload(family), NLM_F_REQUEST | NLM_F_ACK)?;
-    let id = known
-        .iter()
-        .flat_map(|response| &response.nlas)
-        .find_map(|attribute| match attribute {
-            GenlCtrlAttrs::FamilyId(id) => Some(*id),
-            _ => None,
-        });
+    let mut known = Vec::new();
+    let lookup = GenlMessage::from_payload(family);
+    netlink::exchange(&socket, lookup, NLM_F_REQUEST | NLM_F_ACK, |response| {
+        known.extend(response.payload.nlas);
+    })?;
+    let id = known.into_iter().find_map(|attribute| match attribute {
+        GenlCtrlAttrs::FamilyId(id) => Some(id),
+        _ => None,
+    });
     let id = id.ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the kernel does not support WireGuard"))?;
     let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
     message.set_resolved_family_id(id);
-    exchange(&socket, message, flags)
-}
-
-/// Sends one message and reads the response up to the end of the dump or the acknowledgement.
-fn exchange<M>(socket: &Socket, message: GenlMessage<M>, flags: u16) -> io::Result<Vec<M>>
-where
-    M: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + Clone + Debug + PartialEq + Eq,
-{
-    let mut header = NetlinkHeader::default();
-    header.flags = flags;
-    let mut packet = NetlinkMessage::new(header, NetlinkPayload::from(message));
-    packet.finalize();
-    let mut bytes = vec![0; packet.buffer_len()];
-    packet.serialize(&mut bytes);
-    socket.send(&bytes, 0)?;
-    let mut responses = Vec::new();
-    loop {
-        let (bytes, _) = socket.recv_from_full()?;
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            let invalid =
-                |error| io::Error::new(io::ErrorKind::InvalidData, format!("invalid netlink message: {error}"));
-            let length = NetlinkBuffer::new_checked(rest).map_err(invalid)?.length() as usize;
-            let packet = NetlinkMessage::<GenlMessage<M>>::deserialize(rest).map_err(invalid)?;
-            match packet.payload {
-                NetlinkPayload::Done(_) => return Ok(responses),
-                NetlinkPayload::Error(error) if error.raw_code() == 0 => return Ok(responses),
-                NetlinkPayload::Error(error) => return Err(error.to_io()),
-                NetlinkPayload::InnerMessage(message) => responses.push(message.into_parts().1),
-                _ => {}
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        }
-    }
+    let mut received = Vec::new();
+    netlink::exchange(&socket, message, flags, |response| {
+        received.extend(response.payload.attributes);
+    })?;
+    Ok(received)
 }

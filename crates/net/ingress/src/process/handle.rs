@@ -5,7 +5,7 @@ use std::path::Path;
 use gantry_daemon::{Launcher, ProcessError};
 
 use super::NAME;
-use super::wire::{Request, Response};
+use super::wire::Request;
 use crate::ingress::Config;
 use crate::snapshot::IngressSnapshot;
 use crate::stats::{Report, ResponseCounts};
@@ -61,10 +61,7 @@ impl Handle {
             Some(before) => before.delta_to(next),
             None => next.full_delta(),
         };
-        match self.call(&Request::Change(Box::new(delta))).await? {
-            Response::Changed(problems) => Ok(problems),
-            _ => Err(unexpected_response()),
-        }
+        self.0.call(Request::Change(Box::new(delta))).await
     }
 
     /// Returns the metrics of the process since it started.
@@ -72,10 +69,7 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn report(&self) -> Result<Report, ProcessError> {
-        match self.call(&Request::Report).await? {
-            Response::Report(report) => Ok(*report),
-            _ => Err(unexpected_response()),
-        }
+        self.0.call(Request::Report).await
     }
 
     /// Returns the responses since the previous call, also if another agent made it.
@@ -83,10 +77,7 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn take_responses(&self) -> Result<ResponseCounts, ProcessError> {
-        match self.call(&Request::TakeResponses).await? {
-            Response::Counts(counts) => Ok(counts),
-            _ => Err(unexpected_response()),
-        }
+        self.0.call(Request::TakeResponses).await
     }
 
     /// Requests that the process drain its connections and exit.
@@ -94,11 +85,7 @@ impl Handle {
     /// # Errors
     /// Fails if the process is unreachable.
     pub async fn shutdown(&self) -> Result<(), ProcessError> {
-        self.call(&Request::Shutdown).await.map(drop)
-    }
-
-    async fn call(&self, request: &Request) -> Result<Response, ProcessError> {
-        self.0.call(request).await
+        self.0.call(Request::Shutdown).await
     }
 }
 
@@ -107,12 +94,5 @@ fn launcher(socket: &Path) -> Launcher {
         name: NAME,
         arguments: &["ingress", "serve"],
         socket: socket.to_path_buf(),
-    }
-}
-
-fn unexpected_response() -> ProcessError {
-    ProcessError::Rejected {
-        name: NAME,
-        reason: "unexpected response".to_string(),
     }
 }

@@ -14,7 +14,9 @@ pub(super) enum Request {
     Shutdown,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// Only the content is sent, because the agent knows what it has requested.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
 pub(super) enum Response {
     /// Carries the errors that affect serving.
     Changed(Vec<String>),

@@ -1,17 +1,21 @@
-//! Runs the tools of the host firewall.
+//! Runs `nft` and the tools of the host firewall.
 
 use std::io::ErrorKind;
 use std::process::{Output, Stdio};
+use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::NetworkError;
-use crate::nft::PROGRAM_TIMEOUT;
+
+/// Timeout for external programs. A transaction of 20,000 elements takes 160 ms, so reaching it means that the host is
+/// stuck.
+pub(crate) const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a program's standard output, or `None` if it is not installed or the object to list does not exist.
-pub(super) async fn read(program: &'static str, arguments: &[&str]) -> Result<Option<String>, NetworkError> {
+pub(crate) async fn read(program: &'static str, arguments: &[&str]) -> Result<Option<String>, NetworkError> {
     match run(program, arguments, "").await? {
         Some(output) => listing(program, &output),
         None => Ok(None),
@@ -19,7 +23,7 @@ pub(super) async fn read(program: &'static str, arguments: &[&str]) -> Result<Op
 }
 
 /// Returns what a program has listed, or `None` if the object does not exist. Any other failure must not count as an empty firewall.
-pub(super) fn listing(program: &'static str, output: &Output) -> Result<Option<String>, NetworkError> {
+pub(crate) fn listing(program: &'static str, output: &Output) -> Result<Option<String>, NetworkError> {
     if output.status.success() {
         return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
     }
@@ -31,7 +35,7 @@ pub(super) fn listing(program: &'static str, output: &Output) -> Result<Option<S
 }
 
 /// Runs a program with `input`. Returns `None` if it is not installed.
-pub(super) async fn run(
+pub(crate) async fn run(
     program: &'static str,
     arguments: &[&str],
     input: &str,

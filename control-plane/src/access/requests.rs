@@ -17,6 +17,7 @@ use gantry_model::object::Role;
 use gantry_model::resource::{Kind, ResourceKey, RouteSpec, image_namespace};
 use gantry_model::spec::{DataKind, IngressRule, ReplicaTemplate, ServiceSpec};
 use gantry_model::{ApiError, ImageReference, Name, ReplicaId, ServiceId};
+use gantry_proto::api::resource::Spec;
 use gantry_proto::{Convert, api};
 
 use super::identity::Identity;
@@ -464,50 +465,33 @@ pub fn update_resource(request: api::WriteRequest) -> Derived {
 fn write_resource(verb: &str, request: api::WriteRequest) -> Derived {
     let resource = request.resource.unwrap_or_default();
     let metadata = resource.metadata.unwrap_or_default();
-    let kind = match resource.spec {
-        Some(api::resource::Spec::Namespace(_)) => Kind::Namespace,
-        Some(api::resource::Spec::User(_)) => Kind::User,
-        Some(api::resource::Spec::AccessToken(_)) => Kind::AccessToken,
-        Some(api::resource::Spec::Role(_)) => Kind::Role,
-        Some(api::resource::Spec::RoleBinding(_)) => Kind::RoleBinding,
-        Some(api::resource::Spec::Service(service)) => {
-            return Ok(Requirement {
-                is_dry_run: request.dry_run,
-                ..write_service(verb, &metadata, service)?
-            });
+    let namespace = &metadata.namespace;
+    let name = &metadata.name;
+    let on_kind = |kind| on_resource(verb, kind, namespace, name);
+    let mut requirement = match resource.spec {
+        Some(Spec::Namespace(_)) => on_kind(Kind::Namespace),
+        Some(Spec::User(_)) => on_kind(Kind::User),
+        Some(Spec::AccessToken(_)) => on_kind(Kind::AccessToken),
+        Some(Spec::Role(_)) => on_kind(Kind::Role),
+        Some(Spec::RoleBinding(_)) => on_kind(Kind::RoleBinding),
+        Some(Spec::Config(_)) => on_kind(Kind::Config),
+        Some(Spec::Secret(_)) => on_kind(Kind::Secret),
+        Some(Spec::Network(_)) => on_kind(Kind::Network),
+        Some(Spec::Volume(_)) => on_kind(Kind::Volume),
+        Some(Spec::Frontend(_)) => on_kind(Kind::Frontend),
+        Some(Spec::Service(service)) => write_service(verb, &metadata, service)?,
+        Some(Spec::Route(route)) => write_route(verb, &metadata, route)?,
+        Some(Spec::Generic(generic)) => on_generic(verb, generic.generic_type.as_ref(), namespace, name)?,
+        Some(Spec::Replica(_)) if verb == UPDATE => {
+            Requirement::new(verb, REPLICAS, Scope::of(namespace)).targeting(name)
         }
-        Some(api::resource::Spec::Replica(_)) if verb == UPDATE => {
-            return Ok(Requirement {
-                is_dry_run: request.dry_run,
-                ..Requirement::new(verb, REPLICAS, Scope::of(&metadata.namespace)).targeting(&metadata.name)
-            });
-        }
-        Some(api::resource::Spec::Replica(_) | api::resource::Spec::Revision(_) | api::resource::Spec::Node(_)) => {
+        Some(Spec::Replica(_) | Spec::Revision(_) | Spec::Node(_)) => {
             return Err(ApiError::invalid("resource", "is read-only"));
-        }
-        Some(api::resource::Spec::Config(_)) => Kind::Config,
-        Some(api::resource::Spec::Secret(_)) => Kind::Secret,
-        Some(api::resource::Spec::Network(_)) => Kind::Network,
-        Some(api::resource::Spec::Volume(_)) => Kind::Volume,
-        Some(api::resource::Spec::Frontend(_)) => Kind::Frontend,
-        Some(api::resource::Spec::Route(route)) => {
-            return Ok(Requirement {
-                is_dry_run: request.dry_run,
-                ..write_route(verb, &metadata, route)?
-            });
-        }
-        Some(api::resource::Spec::Generic(generic)) => {
-            return Ok(Requirement {
-                is_dry_run: request.dry_run,
-                ..on_generic(verb, generic.generic_type.as_ref(), &metadata.namespace, &metadata.name)?
-            });
         }
         None => return Err(ApiError::invalid("resource", "has no spec")),
     };
-    Ok(Requirement {
-        is_dry_run: request.dry_run,
-        ..on_resource(verb, kind, &metadata.namespace, &metadata.name)
-    })
+    requirement.is_dry_run = request.dry_run;
+    Ok(requirement)
 }
 
 /// A user who writes a service can read what it mounts.

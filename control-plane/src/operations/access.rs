@@ -72,7 +72,7 @@ pub async fn issue_token(
                 (secret.to_string(), secret.id(), expires_at, transaction)
             }
             api::TokenType::Join => {
-                let ca = CertificateAuthority::load(context.cluster(state)?.root)?;
+                let ca = CertificateAuthority::load(&context.cluster(state)?.root)?;
                 let (token, record) = Token::create(Role::User, ca.digest(), ttl, env);
                 let expires_at = record.expires_at;
                 let transaction = resources::create_join_token(state, user, record)?;

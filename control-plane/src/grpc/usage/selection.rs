@@ -37,7 +37,7 @@ impl Selection {
                 .iter()
                 .any(|field| !field.is_empty())
             {
-                return Err(invalid(
+                return Err(ApiError::invalid(
                     "node",
                     "cannot be combined with a namespace, service or replica",
                 ));
@@ -65,8 +65,8 @@ impl Selection {
             let id: ReplicaId = request
                 .replica
                 .parse()
-                .map_err(|_| invalid("replica", "is not a replica id"))?;
-            service.ok_or_else(|| invalid("replica", "requires a service"))?;
+                .map_err(|_| ApiError::invalid("replica", "is not a replica id"))?;
+            service.ok_or_else(|| ApiError::invalid("replica", "requires a service"))?;
             let replica = state
                 .replica(id)
                 .filter(|replica| replica.namespace.as_str() == request.namespace);
@@ -164,10 +164,6 @@ fn node_count(state: &State) -> usize {
     usize::try_from(counts.nodes_ready + counts.nodes_down).unwrap_or(usize::MAX)
 }
 
-fn invalid(field: &str, reason: &str) -> ApiError {
-    ApiError::invalid(field, reason)
-}
-
 /// Returns the namespace and the service of a request, each unless its field is empty.
 fn resolve<'a>(
     state: &'a State,
@@ -176,7 +172,7 @@ fn resolve<'a>(
 ) -> Result<(Option<Name>, Option<&'a Service>), ApiError> {
     match (namespace, service) {
         ("", "") => Ok((None, None)),
-        ("", _) => Err(invalid("service", "requires a namespace")),
+        ("", _) => Err(ApiError::invalid("service", "requires a namespace")),
         (_, "") => Ok((Some(lookup::name(namespace, "namespace")?), None)),
         (_, _) => {
             let namespace = lookup::name(namespace, "namespace")?;

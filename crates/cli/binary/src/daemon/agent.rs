@@ -127,7 +127,7 @@ fn label(text: &str) -> Result<(String, String), String> {
 }
 
 fn userns(text: &str) -> Result<UserNamespace, String> {
-    userns(text).map_err(|ApiError { reason, hint, .. }| format!("{reason}: {hint}"))
+    gantry_cli_library::userns(text).map_err(|ApiError { reason, hint, .. }| format!("{reason}: {hint}"))
 }
 
 fn pids_limit(text: &str) -> Result<u32, String> {

@@ -75,7 +75,7 @@ async fn open(
         stream: true,
         all: args.all,
     };
-    Ok(engine.stats_containers(request).await?)
+    engine.stats_containers(request).await
 }
 
 /// Returns the next sample of every stream, or `None` once one has ended.

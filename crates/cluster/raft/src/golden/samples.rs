@@ -521,6 +521,10 @@ fn preconditions(objects: &[Object]) -> Vec<Precondition> {
             key: Key::Cluster,
             modified: 1,
         },
+        Precondition::MetadataUnchanged {
+            replica: ReplicaId(1),
+            version: 1,
+        },
         Precondition::Term(3),
         Precondition::ServiceNameFree(qualified()),
         Precondition::Unclaimed {

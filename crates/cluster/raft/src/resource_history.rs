@@ -196,19 +196,26 @@ impl Log {
 /// later change does.
 fn replaced_bytes(change: &Change) -> usize {
     match (change.before.as_deref(), change.after.as_deref()) {
-        (None | Some(Object::Replica(_)), _) => 0,
+        (None, _) => 0,
+        (Some(Object::Replica(before)), _) if before.extra.is_default() => 0,
+        (Some(Object::Replica(before)), _) => encoded_bytes(&before.extra),
         (Some(Object::Status(_)), _) => CHANGE_BYTES,
         (Some(Object::Service(before)), Some(Object::Service(after))) if Arc::ptr_eq(&before.spec, &after.spec) => {
-            CHANGE_BYTES
+            CHANGE_BYTES + encoded_bytes(&before.metadata)
         }
-        (Some(before), _) => rmp_serde::to_vec(before).map_or(0, |encoded| encoded.len()),
+        (Some(before), _) => encoded_bytes(before),
     }
+}
+
+fn encoded_bytes(value: &impl serde::Serialize) -> usize {
+    rmp_serde::to_vec(value).map_or(0, |encoded| encoded.len())
 }
 
 #[cfg(test)]
 mod tests {
+    use gantry_model::object::ReplicaMetadata;
     use gantry_model::resource::{Resource, RoleSpec, Spec, UserSpec};
-    use gantry_model::{Name, Timestamp};
+    use gantry_model::{Name, ReplicaId, ServiceId, Timestamp};
     use gantry_state::{Op, State, Transaction};
 
     use super::*;
@@ -258,6 +265,34 @@ mod tests {
         let history = history(&[&["role"], &churn]);
         assert!(history.after(&USERS, 0, 1).is_none());
         assert_eq!(history.after(&ROLES, 0, 1).expect("retained").0.len(), 1);
+    }
+
+    #[test]
+    fn the_metadata_of_a_replica_counts_against_the_limit() {
+        let replica = serde_json::json!({
+            "id": ReplicaId(7), "service": ServiceId(5), "namespace": "shop", "service_name": "web", "slot": { "index": 1 },
+            "revision": 1, "created_at": 1,
+        });
+        let mut ops = vec![Op::put(Object::Replica(
+            serde_json::from_value(replica).expect("a replica"),
+        ))];
+        let mut metadata = Box::<ReplicaMetadata>::default();
+        metadata
+            .annotations
+            .set
+            .insert("note".to_string(), "x".repeat(RESOURCE_HISTORY_BYTES / 32));
+        ops.extend((0..34).map(|_| Op::SetMetadata {
+            replica: ReplicaId(7),
+            metadata: metadata.clone(),
+        }));
+        let mut state = State::default();
+        let history = ResourceHistory::starting_at(0);
+        for (index, op) in (1_u64..).zip(ops) {
+            let (_, changes) = state.apply(index, 1, &Transaction::new(Timestamp(1), vec![op]));
+            history.record(&changes, index);
+        }
+        let replicas = [Topic::Table(Table::Replica)];
+        assert!(history.after(&replicas, 0, 1).is_none() && history.after(&replicas, 30, 1).is_some());
     }
 
     #[test]

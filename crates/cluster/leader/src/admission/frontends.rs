@@ -81,7 +81,7 @@ fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [Listed
             return Err(ApiError::invalid(frontend.object(), reason).hint("list the addresses behind it"));
         }
         let node = state.nodes().find(|node| node.subnet.contains(address));
-        endpoint.replica = node.map(|node| {
+        let bound = node.map(|node| {
             let mut replicas = state.replicas_on(node.id);
             let holder = replicas.find(|replica| replica.address == Some(address) && replica.holds_resources());
             match (holder, earlier.flatten()) {
@@ -90,6 +90,8 @@ fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [Listed
                 (holder, None) => holder.map_or(ReplicaId(0), |holder| holder.id),
             }
         });
+        // After the removal of its node, the address must not count as one outside the cluster: the next node may get the subnet.
+        endpoint.replica = bound.or(earlier.flatten());
     }
     Ok(())
 }

@@ -204,6 +204,20 @@ fn a_listed_replica_is_an_endpoint_until_it_drains_and_its_address_is_not_passed
 }
 
 #[test]
+fn a_listed_address_of_a_removed_node_does_not_become_external() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(NodeFacts::default());
+    let listed = listing("shop/leader", &["10.128.1.11"], 5432);
+    cluster.store(&listed, false).expect("the address is in the cluster");
+    let removal = Op::Delete(gantry_state::Key::Node(NodeId(1)));
+    cluster.commit(&Transaction::new(Timestamp(1), vec![removal]));
+    for is_admin in [false, true] {
+        let id = cluster.store(&listed, is_admin).expect("nothing is added");
+        assert!(cluster.backends(id).is_empty());
+    }
+}
+
+#[test]
 fn listed_endpoints_do_not_bypass_isolation() {
     let mut cluster = Cluster::with_db();
     let id = cluster

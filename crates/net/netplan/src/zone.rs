@@ -137,8 +137,8 @@ pub struct ZoneService {
     pub unready: Vec<ZoneReplica>,
     /// Its ready replicas on that network.
     pub replicas: Vec<ZoneReplica>,
-    /// The hostnames of its replicas on that network.
-    pub hostnames: BTreeMap<Ipv4Addr, String>,
+    /// The hostnames of its replicas on that network. Replicas on the host network of one node share an address.
+    pub hostnames: BTreeSet<(Ipv4Addr, String)>,
     /// The ports of its virtual IP, followed by its published ports.
     pub ports: Vec<PortMapping>,
     /// The replicas whose number for a named port is not the `target` of its mapping.
@@ -357,7 +357,7 @@ impl Zone {
             is_standalone: true,
             unready: Vec::new(),
             replicas: Vec::new(),
-            hostnames: BTreeMap::new(),
+            hostnames: BTreeSet::new(),
             ports: Vec::new(),
             target_overrides: Vec::new(),
             vip: None,

@@ -396,7 +396,7 @@ mod tests {
         for (name, target) in [("pay", "example.org"), ("loop", "loop.shop.svc.cluster.local")] {
             let service = serde_json::json!({
                 "namespace": "shop", "name": name, "network": "cluster.local", "external_name": target, "is_standalone": false,
-                "unready": [], "replicas": [], "hostnames": {}, "ports": [], "target_overrides": [], "ipv6": false,
+                "unready": [], "replicas": [], "hostnames": [], "ports": [], "target_overrides": [], "ipv6": false,
             });
             let entry = gantry_netplan::ZoneEntry {
                 service: std::sync::Arc::new(serde_json::from_value(service).expect("valid service")),

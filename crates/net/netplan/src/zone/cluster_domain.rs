@@ -54,8 +54,7 @@ impl Zone {
         }
         let namespace = &service.namespace;
         let mut frontends = self.entries_from(POD_NETWORK, "").map(|entry| &entry.service);
-        let named =
-            frontends.find(|frontend| frontend.namespace == *namespace && frontend.hostnames.contains_key(&address));
+        let named = frontends.find(|frontend| frontend.namespace == *namespace && frontend.hostname(address).is_some());
         let anonymous = || format!("{}.{namespace}.pod.{CLUSTER_DOMAIN}", dashed(address));
         Some(named.map_or_else(anonymous, |frontend| frontend.endpoint_name(address)))
     }
@@ -94,8 +93,13 @@ impl ZoneService {
         format!("{}.{}.svc.{CLUSTER_DOMAIN}", self.name, self.namespace)
     }
 
+    fn hostname(&self, address: Ipv4Addr) -> Option<&str> {
+        let (first, hostname) = self.hostnames.range((address, String::new())..).next()?;
+        (*first == address).then_some(hostname.as_str())
+    }
+
     fn endpoint_name(&self, address: Ipv4Addr) -> String {
-        let host = self.hostnames.get(&address).cloned().unwrap_or_else(|| dashed(address));
+        let host = self.hostname(address).map_or_else(|| dashed(address), str::to_string);
         format!("{host}.{}", self.cluster_name())
     }
 

@@ -84,6 +84,27 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
 }
 
 #[test]
+fn pods_that_share_the_address_of_their_node_keep_their_hostnames() {
+    let (mut network, client) = with_client(network(), "bank", &[POD_NETWORK]);
+    let local = endpoint(LOCAL, 2);
+    let names = ["db-0", "witness-0"];
+    let host = |name: &str| ReplicaHost {
+        replica: local.replica,
+        address: local.address,
+        slot: local.slot,
+        hostname: Some(name.to_string()),
+    };
+    let mut db = frontend(8, "shop", "db");
+    db.hosts = names.map(host).to_vec();
+    network.add_service(db);
+    let zone = network.plan().zone;
+    for name in names {
+        let record = zone.resolve(client, &format!("{name}.db.shop.svc.cluster.local"));
+        assert_eq!(record, Some(ZoneRecord::Addresses(vec![local.address])), "{name}");
+    }
+}
+
+#[test]
 fn a_namespace_takes_no_name_outside_its_own_domain() {
     let (mut pods, client) = with_client(network(), "bank", &[POD_NETWORK]);
     for (id, namespace, text) in [

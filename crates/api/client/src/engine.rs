@@ -49,13 +49,7 @@ impl Engine {
             && let Some(socket) = socket()
         {
             match connect(&socket).await {
-                Ok(channel) => {
-                    return Ok(Self {
-                        channel,
-                        node: None,
-                        is_local: true,
-                    });
-                }
+                Ok(engine) => return Ok(engine),
                 // The socket requires root, which a user who logs in to a node does not need.
                 Err(_) if config.is_user() => {}
                 Err(error) => return Err(error),
@@ -69,10 +63,10 @@ impl Engine {
             Some(_) => error,
             None => no_agent(&error),
         })?;
+        let relayed = Self::relayed(&client).await?;
         Ok(Self {
-            channel: client.channel().await?,
-            is_local: false,
             node: header.transpose()?,
+            ..relayed
         })
     }
 
@@ -81,11 +75,8 @@ impl Engine {
     /// # Errors
     /// Fails if no server is reachable.
     pub async fn of_replica(client: &Client, replica: &Replica) -> Result<(Self, String), ApiError> {
-        let engine = Self {
-            channel: client.channel().await?,
-            is_local: false,
-            node: replica.node.and_then(|node| node.to_string().parse().ok()),
-        };
+        let mut engine = Self::relayed(client).await?;
+        engine.node = replica.node.and_then(|node| node.to_string().parse().ok());
         Ok((engine, format!("{}/{}", replica.namespace, replica.id)))
     }
 
@@ -114,12 +105,7 @@ impl Engine {
 
     /// Connects to the local agent, if one is running and accessible.
     pub async fn local() -> Option<Self> {
-        let channel = connect(&socket()?).await.ok()?;
-        Some(Self {
-            channel,
-            node: None,
-            is_local: true,
-        })
+        connect(&socket()?).await.ok()
     }
 
     /// Returns the named node's engine, or else the local engine if it has a standalone container with this name.
@@ -180,7 +166,7 @@ fn socket() -> Option<PathBuf> {
     given.or_else(default_path)
 }
 
-async fn connect(socket: &Path) -> Result<BearerChannel, ApiError> {
+async fn connect(socket: &Path) -> Result<Engine, ApiError> {
     let path = socket.to_path_buf();
     let connector = tower::service_fn(move |_: tonic::transport::Uri| {
         let path = path.clone();
@@ -190,7 +176,12 @@ async fn connect(socket: &Path) -> Result<BearerChannel, ApiError> {
     let channel = Endpoint::from_static("http://agent")
         .connect_with_connector(connector)
         .await;
-    channel.map(|channel| Bearer::default().attach(channel)).map_err(|error| {
+    let engine = |channel| Engine {
+        channel: Bearer::default().attach(channel),
+        node: None,
+        is_local: true,
+    };
+    channel.map(engine).map_err(|error| {
         let object = format!("agent at {}", socket.display());
         let mut source: &dyn std::error::Error = &error;
         while let Some(inner) = source.source() {

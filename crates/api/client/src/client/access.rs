@@ -18,7 +18,7 @@ impl Client {
         namespace: &str,
         name: &str,
     ) -> Result<Option<(Resource, u64)>, ApiError> {
-        let Some(found) = self.get_message(kind, namespace, name).await? else {
+        let Some(found) = self.find_message(kind, namespace, name).await? else {
             return Ok(None);
         };
         let version = found.resource_version();
@@ -32,21 +32,15 @@ impl Client {
         namespace: &str,
         name: &str,
     ) -> Result<Option<(Resource, Vec<api::EndpointStatus>)>, ApiError> {
-        let Some(mut found) = self.get_message(kind, namespace, name).await? else {
+        let Some(mut found) = self.find_message(kind, namespace, name).await? else {
             return Ok(None);
         };
         let endpoints = std::mem::take(&mut found.endpoints);
         Ok(Some((Resource::try_from(found)?, endpoints)))
     }
 
-    async fn get_message(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<api::Resource>, ApiError> {
-        let request = api::GetRequest {
-            kind: api::Kind::from(kind).into(),
-            namespace: namespace.to_string(),
-            name: name.to_string(),
-            generic_type: None,
-        };
-        match self.resources().get(&request).await {
+    async fn find_message(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<api::Resource>, ApiError> {
+        match self.get_message(kind.into(), namespace, name).await {
             Ok(found) => Ok(Some(found)),
             Err(error) if error.code == ErrorCode::NotFound => Ok(None),
             Err(error) => Err(error),

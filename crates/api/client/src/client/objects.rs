@@ -17,13 +17,22 @@ const PAGE_SIZE: u32 = 5_000;
 impl Client {
     /// Returns one object. Services and nodes may also be named by id.
     pub async fn get<T: Listed>(&self, namespace: &str, name: &str) -> Result<T, ApiError> {
+        T::decode(self.get_message(T::KIND, namespace, name).await?)
+    }
+
+    pub(super) async fn get_message(
+        &self,
+        kind: api::Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Result<api::Resource, ApiError> {
         let request = api::GetRequest {
-            kind: T::KIND.into(),
+            kind: kind.into(),
             namespace: namespace.to_string(),
             name: name.to_string(),
             generic_type: None,
         };
-        T::decode(self.resources().get(&request).await?)
+        self.resources().get(&request).await
     }
 
     /// Returns the selected objects, all at the same version.

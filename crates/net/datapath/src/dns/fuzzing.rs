@@ -18,13 +18,13 @@ pub fn respond(zone: &Zone, source: Ipv4Addr, packet: &[u8], upstream: &[u8]) ->
     match Responder::default().respond(zone, source, Query::decode(packet, Transport::Udp)?) {
         Decision::Drop => None,
         Decision::Reply(response) => Some(response),
-        Decision::Follow(alias) => Some(alias.reply(&alias.query.servfail())),
         Decision::Forward(query) => {
             let mut cache = Cache::default();
             if let Ok(response) = Message::from_vec(upstream) {
                 cache.put(&query, response, DurationMs(0));
             }
-            Some(cache.get(&query, DurationMs(1500)).unwrap_or_else(|| query.servfail()))
+            let cached = cache.get(&query, DurationMs(1500));
+            Some(query.client_reply(cached.unwrap_or_else(|| query.servfail())))
         }
     }
 }

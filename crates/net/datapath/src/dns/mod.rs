@@ -188,25 +188,13 @@ async fn serve_udp(socket: Arc<UdpSocket>, service: &Arc<Service>, forwards: &mu
                 Decision::Reply(reply) => responses.push((reply, from)),
                 Decision::Forward(query) => {
                     let Some(slot) = service.try_forward(&query, from.ip()) else {
-                        responses.push((query.servfail(), from));
+                        responses.push((query.client_reply(query.servfail()), from));
                         continue;
                     };
                     let socket = Arc::clone(&socket);
                     let service = Arc::clone(service);
                     forwards.spawn(async move {
-                        let reply = service.forwarder.resolve(&query).await;
-                        drop((socket.send_to(&reply, from).await, slot));
-                    });
-                }
-                Decision::Follow(alias) => {
-                    let Some(slot) = service.try_forward(&alias.query, from.ip()) else {
-                        responses.push((alias.reply(&alias.query.servfail()), from));
-                        continue;
-                    };
-                    let socket = Arc::clone(&socket);
-                    let service = Arc::clone(service);
-                    forwards.spawn(async move {
-                        let reply = alias.reply(&service.forwarder.resolve(&alias.query).await);
+                        let reply = query.client_reply(service.forwarder.resolve(&query).await);
                         drop((socket.send_to(&reply, from).await, slot));
                     });
                 }
@@ -250,13 +238,9 @@ impl Service {
             let reply = match self.decide(&query, from, Transport::Tcp) {
                 Decision::Drop => return Ok(()),
                 Decision::Reply(reply) => reply,
-                Decision::Forward(query) => match self.try_forward(&query, from) {
+                Decision::Forward(query) => query.client_reply(match self.try_forward(&query, from) {
                     Some(_slot) => self.forwarder.resolve(&query).await,
                     None => query.servfail(),
-                },
-                Decision::Follow(alias) => alias.reply(&match self.try_forward(&alias.query, from) {
-                    Some(_slot) => self.forwarder.resolve(&alias.query).await,
-                    None => alias.query.servfail(),
                 }),
             };
             timeout(IDLE_TIMEOUT, write_framed(&mut stream, &reply)).await??;
@@ -273,12 +257,8 @@ impl Service {
         };
         match self.responder.respond(&self.zone.load(), source, query) {
             Decision::Forward(query) => match self.forwarder.cached(&query) {
-                Some(reply) => Decision::Reply(reply),
+                Some(reply) => Decision::Reply(query.client_reply(reply)),
                 None => Decision::Forward(query),
-            },
-            Decision::Follow(alias) => match self.forwarder.cached(&alias.query) {
-                Some(reply) => Decision::Reply(alias.reply(&reply)),
-                None => Decision::Follow(alias),
             },
             decision => decision,
         }

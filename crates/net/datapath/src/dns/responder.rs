@@ -33,6 +33,8 @@ pub(super) struct Query {
     pub(super) transport: Transport,
     /// The servers to forward it to instead of the node's resolvers.
     pub(super) own_servers: Option<OwnServers>,
+    /// The alias whose target this asks for, in place of the client's query.
+    alias: Option<Box<Alias>>,
 }
 
 /// How to handle a packet.
@@ -44,32 +46,14 @@ pub(super) enum Decision {
     Reply(Vec<u8>),
     /// Forward the query.
     Forward(Query),
-    /// Forward a query for the target of an alias, and respond to the original one with the result.
-    Follow(Box<Alias>),
 }
 
-/// A query for an alias of a name outside the cluster.
-#[derive(Debug)]
-pub(super) struct Alias {
+/// A client's query for an alias.
+#[derive(Debug, Clone)]
+struct Alias {
     original: Query,
     /// The CNAME records from the queried name to the target.
     records: Vec<Record>,
-    /// The query for the target.
-    pub(super) query: Query,
-}
-
-impl Alias {
-    /// Returns the response to the original query, given that for the target. Stub resolvers do not follow a CNAME themselves.
-    pub(super) fn reply(&self, target_reply: &[u8]) -> Vec<u8> {
-        let Ok(target) = Message::from_vec(target_reply) else {
-            return self.original.servfail();
-        };
-        let mut reply = self.original.empty_reply();
-        reply.metadata.response_code = target.metadata.response_code;
-        reply.metadata.truncation = target.metadata.truncation;
-        reply.add_answers(self.records.iter().cloned().chain(target.answers));
-        encode_truncated(reply, self.original.reply_bytes_max())
-    }
 }
 
 impl Query {
@@ -87,7 +71,23 @@ impl Query {
             bytes: packet.to_vec(),
             transport,
             own_servers: None,
+            alias: None,
         })
+    }
+
+    /// Returns what the client is sent, given the response to this query. Stub resolvers do not follow a CNAME themselves.
+    pub(super) fn client_reply(&self, response: Vec<u8>) -> Vec<u8> {
+        let Some(Alias { original, records }) = self.alias.as_deref() else {
+            return response;
+        };
+        let Ok(target) = Message::from_vec(&response) else {
+            return original.servfail();
+        };
+        let mut reply = original.empty_reply();
+        reply.metadata.response_code = target.metadata.response_code;
+        reply.metadata.truncation = target.metadata.truncation;
+        reply.add_answers(records.iter().cloned().chain(target.answers));
+        encode_truncated(reply, original.reply_bytes_max())
     }
 
     /// Returns the replica whose own servers resolve the query, if any.
@@ -221,14 +221,10 @@ impl Responder {
         };
         query.bytes = encode(&query.message);
         query.own_servers = zone.own_servers(source).cloned();
-        let alias = Alias {
-            original,
-            records,
-            query,
-        };
+        query.alias = Some(Box::new(Alias { original, records }));
         match record {
-            Some(record) => Decision::Reply(alias.reply(&self.reply(zone, source, &alias.query, record))),
-            None => Decision::Follow(Box::new(alias)),
+            Some(record) => Decision::Reply(query.client_reply(self.reply(zone, source, &query, record))),
+            None => Decision::Forward(query),
         }
     }
 
@@ -348,7 +344,7 @@ mod tests {
     fn code(decision: Decision) -> Option<ResponseCode> {
         match decision {
             Decision::Reply(bytes) => Some(Message::from_vec(&bytes).expect("valid message").metadata.response_code),
-            Decision::Drop | Decision::Forward(_) | Decision::Follow(_) => None,
+            Decision::Drop | Decision::Forward(_) => None,
         }
     }
 
@@ -415,11 +411,11 @@ mod tests {
         };
         assert_eq!(code(decide("loop")), Some(ResponseCode::ServFail));
         assert_eq!(code(decide("missing")), Some(ResponseCode::NXDomain));
-        let Decision::Follow(alias) = decide("pay") else {
+        let Decision::Forward(query) = decide("pay") else {
             panic!("the target is not queried");
         };
-        let upstream = responder.address_reply(&alias.query, vec![Ipv4Addr::new(192, 0, 2, 1)], |_| Vec::new());
-        let reply = Message::from_vec(&alias.reply(&upstream)).expect("valid message");
+        let upstream = responder.address_reply(&query, vec![Ipv4Addr::new(192, 0, 2, 1)], |_| Vec::new());
+        let reply = Message::from_vec(&query.client_reply(upstream)).expect("valid message");
         let types: Vec<RecordType> = reply.answers.iter().map(Record::record_type).collect();
         assert_eq!(types, [RecordType::CNAME, RecordType::A]);
         assert_eq!(reply.queries[0].name().to_string(), "pay.shop.svc.cluster.local.");

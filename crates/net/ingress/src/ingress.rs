@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use gantry_env::Env;
 use gantry_model::net::Ipv4Net;
-use gantry_model::spec::{HostPattern, PathPattern};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,7 +21,7 @@ use crate::limits::{Limits, WORKERS_MAX};
 use crate::listener;
 use crate::routing::TableWithStats;
 use crate::stats::{Report, ResponseCounts, RouteStats};
-use crate::table::Table;
+use crate::table::{Route, Table};
 
 /// Capacity of a worker's command queue.
 const COMMAND_QUEUE_LEN: usize = 16;
@@ -66,8 +65,6 @@ pub enum IngressError {
     WorkerExited,
 }
 
-type RouteKey = (String, HostPattern, PathPattern);
-
 /// A node's HTTP ingress.
 pub struct Ingress {
     config: Config,
@@ -80,8 +77,7 @@ struct State {
     workers: Vec<mpsc::Sender<Command>>,
     http: Option<(SocketAddr, Arc<TcpListener>)>,
     https: Option<(SocketAddr, Arc<TcpListener>)>,
-    stats: HashMap<RouteKey, Arc<RouteStats>>,
-    table: Arc<Table>,
+    current: TableWithStats,
     problems: Vec<String>,
     is_draining: bool,
     /// Sockets inherited from a predecessor that are not in use yet.
@@ -164,12 +160,11 @@ impl Ingress {
             if state.workers.is_empty() {
                 state.workers = self.start()?;
             }
-            let table = state.table_with_stats();
             for worker in &state.workers {
                 let (done, applied) = oneshot::channel();
                 waiting.push(applied);
                 worker
-                    .try_send(Command::Table(table.clone(), done))
+                    .try_send(Command::Table(state.current.clone(), done))
                     .map_err(|_| IngressError::WorkerExited)?;
             }
             self.listen(&mut state)
@@ -185,33 +180,31 @@ impl Ingress {
 
     /// Opens and closes sockets as the table requires, and returns the commands to send to the workers.
     fn listen(&self, state: &mut State) -> Vec<(mpsc::Sender<Command>, Command)> {
-        let has_routes = !state.table.routes().is_empty() && !state.is_draining;
-        let has_tls = has_routes && state.table.has_tls();
+        let has_routes = !state.current.table.routes().is_empty() && !state.is_draining;
+        let has_tls = has_routes && state.current.table.has_tls();
         state.problems.clear();
         let before = (state.http.is_some(), state.https.is_some());
-        let wanted = [(self.config.http, has_routes), (self.config.https, has_tls)];
-        for (index, (address, is_wanted)) in wanted.into_iter().enumerate() {
-            let listening = if index == 0 { &mut state.http } else { &mut state.https };
+        let wanted = [
+            (self.config.http.filter(|_| has_routes), &mut state.http),
+            (self.config.https.filter(|_| has_tls), &mut state.https),
+        ];
+        for (address, listening) in wanted {
             match address {
-                Some(address) if is_wanted => {
-                    if listening.is_none() {
-                        let bind = || match state.avoided.contains(&address.port()) {
-                            true => Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by a host program")),
-                            false => listener::bind(address),
-                        };
-                        match listener::adopt(&mut state.adopted, address).map_or_else(bind, Ok) {
-                            Ok(socket) => {
-                                let address = socket.local_addr().unwrap_or(address);
-                                *listening = Some((address, Arc::new(socket)));
-                            }
-                            Err(error) => {
-                                tracing::warn!(%error, %address, "failed to bind ingress listener");
-                                state.problems.push(format!("failed to listen on {address}: {error}"));
-                            }
+                None => *listening = None,
+                Some(_) if listening.is_some() => {}
+                Some(address) => {
+                    let bind = || match state.avoided.contains(&address.port()) {
+                        true => Err(io::Error::new(io::ErrorKind::AddrInUse, "in use by a host program")),
+                        false => listener::bind(address),
+                    };
+                    match listener::adopt(&mut state.adopted, address).map_or_else(bind, Ok) {
+                        Ok(socket) => *listening = Some((socket.local_addr().unwrap_or(address), Arc::new(socket))),
+                        Err(error) => {
+                            tracing::warn!(%error, %address, "failed to bind ingress listener");
+                            state.problems.push(format!("failed to listen on {address}: {error}"));
                         }
                     }
                 }
-                Some(_) | None => *listening = None,
             }
         }
         if has_routes {
@@ -260,10 +253,8 @@ impl Ingress {
         let address = |listening: &Option<(SocketAddr, Arc<TcpListener>)>| {
             listening.as_ref().map(|(address, _)| address.to_string())
         };
-        let routes = state.table.routes().iter().filter_map(|route| {
-            let key = (route.service.clone(), route.rule.host.clone(), route.rule.path.clone());
-            let stats = state.stats.get(&key)?;
-            Some(stats.report(&route.service, &route.rule.host, &route.rule.path, route.backends.len()))
+        let routes = state.routes().map(|(route, stats)| {
+            stats.report(&route.service, &route.rule.host, &route.rule.path, route.backends.len())
         });
         Report {
             node: String::new(),
@@ -282,8 +273,8 @@ impl Ingress {
     #[must_use]
     pub fn take_responses(&self) -> ResponseCounts {
         let mut counts = ResponseCounts::new();
-        for ((service, _, _), stats) in &self.state().stats {
-            stats.take_responses(service, &mut counts);
+        for (route, stats) in self.state().routes() {
+            stats.take_responses(&route.service, &mut counts);
         }
         counts
     }
@@ -322,25 +313,18 @@ impl Ingress {
 }
 
 impl State {
-    /// Installs a table, keeping the counters of routes that remain.
-    fn set_table(&mut self, table: Table) {
-        let mut before = std::mem::take(&mut self.stats);
-        for route in table.routes() {
-            let key = (route.service.clone(), route.rule.host.clone(), route.rule.path.clone());
-            let kept = before.remove(&key).unwrap_or_default();
-            self.stats.entry(key).or_insert(kept);
-        }
-        self.table = Arc::new(table);
+    fn routes(&self) -> impl Iterator<Item = (&Route, &Arc<RouteStats>)> {
+        self.current.table.routes().iter().zip(self.current.stats.iter())
     }
 
-    fn table_with_stats(&self) -> TableWithStats {
-        let stats = self.table.routes().iter().map(|route| {
-            let key = (route.service.clone(), route.rule.host.clone(), route.rule.path.clone());
-            self.stats.get(&key).cloned().unwrap_or_default()
-        });
-        TableWithStats {
-            table: Arc::clone(&self.table),
-            stats: Arc::new(stats.collect()),
-        }
+    /// Installs a table, keeping the counters of routes that remain.
+    fn set_table(&mut self, table: Table) {
+        let key = |route: &Route| (route.service.clone(), route.rule.host.clone(), route.rule.path.clone());
+        let known = self.routes().map(|(route, stats)| (key(route), Arc::clone(stats)));
+        let mut known: HashMap<_, _> = known.collect();
+        let routes = table.routes().iter();
+        let stats = routes.map(|route| Arc::clone(known.entry(key(route)).or_default()));
+        self.current.stats = Arc::new(stats.collect());
+        self.current.table = Arc::new(table);
     }
 }

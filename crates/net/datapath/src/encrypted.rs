@@ -15,7 +15,6 @@ use tokio::sync::Mutex;
 use crate::NetworkError;
 use crate::links::Links;
 use crate::node::Names;
-use crate::tunnel_link::{add, ensure_link};
 use crate::wireguard::{Device, KeyFile, Peer, UserspaceLink};
 
 /// UDP ports of the two links on every node, next to the VXLAN port (7602).
@@ -90,7 +89,7 @@ impl EncryptedLinks {
     async fn init_link(&self, links: &Links, index: usize) -> Result<(), NetworkError> {
         let name = &self.names[index];
         if links.find(name).await?.is_none() {
-            let added = add(links, LinkWireguard::new(name).build(), name).await;
+            let added = links.add(LinkWireguard::new(name).build(), name).await;
             match (added, self.userspace[index].clone()) {
                 (Err(_), Some(userspace)) => on_thread(name, move || userspace.add()).await?,
                 (added, _) => added?,
@@ -164,13 +163,9 @@ impl EncryptedLinks {
                 // The link was removed externally. A kernel link loses its key when removed.
                 self.init_link(links, index).await?;
             }
-            let link = ensure_link(
-                links,
-                name,
-                mtu.saturating_sub(WIREGUARD_OVERHEAD),
-                plan.gateway.address,
-            )
-            .await?;
+            let link = links
+                .ensure_tunnel(name, mtu.saturating_sub(WIREGUARD_OVERHEAD), plan.gateway.address)
+                .await?;
             let desired = (link.index, peers(plan, index));
             if applied.links[index] != desired || !link.has_carrier || (force && index == epoch.active()) {
                 let known = desired.1.clone();

@@ -45,7 +45,6 @@ mod routes;
 mod sockets;
 mod sysctl;
 mod tunnel;
-mod tunnel_link;
 mod udp_endpoints;
 mod watch;
 mod wireguard;

@@ -16,8 +16,8 @@ use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::{Handle, LinkBridge, LinkUnspec, LinkVeth};
 use tokio::task::JoinHandle;
 
-use crate::NetworkError;
 use crate::error::{NetlinkContext, errno};
+use crate::{NetworkError, sysctl};
 
 /// Route protocol of the service network (`ip route` shows `proto 103`). Unassigned in iproute2's rt_protos.
 pub(crate) const SERVICE_PROTOCOL: RouteProtocol = RouteProtocol::Other(103);
@@ -111,17 +111,44 @@ impl Links {
         Ok(found.map(|message| Link::from(&message)))
     }
 
+    /// Creates a link.
+    pub(crate) async fn add(&self, message: LinkMessage, name: &str) -> Result<(), NetworkError> {
+        let added = self.handle.link().add(message).execute().await;
+        added.context(|| format!("create link {name}"))
+    }
+
     /// Ensures that the gateway link exists, is up and has only this address. It is a bridge without ports, which every
     /// kernel supports, and only anchors the address and the route for VIPs.
     pub(crate) async fn ensure_gateway(&self, name: &str, address: Ipv4Addr) -> Result<Link, NetworkError> {
         if self.find(name).await?.is_none() {
             let message = LinkBridge::new(name).address(mac_of(address).to_vec()).up().build();
-            let added = self.handle.link().add(message).execute().await;
-            added.context(|| format!("create link {name}"))?;
+            self.add(message, name).await?;
         }
         let link = self.existing(name).await?;
         self.set_up(&link).await?;
         self.ensure_address(&link, address, 32, AddressFlags::empty()).await?;
+        Ok(link)
+    }
+
+    /// Brings a VXLAN or WireGuard link up and assigns it the gateway address.
+    pub(crate) async fn ensure_tunnel(&self, name: &str, mtu: u32, gateway: Ipv4Addr) -> Result<Link, NetworkError> {
+        let link = self.existing(name).await?;
+        if link.mtu != mtu {
+            let message = LinkUnspec::new_with_index(link.index).mtu(mtu).build();
+            let changed = self.handle.link().change(message).execute().await;
+            changed.context(|| format!("set the MTU of {name}"))?;
+        }
+        // Client packets arrive here although their route points elsewhere. If the host uses reverse path filtering, it
+        // must take the mark into account.
+        sysctl::set(&format!("ipv4/conf/{name}/src_valid_mark"), "1")?;
+        let is_filtering = !sysctl::has_value("ipv4/conf/all/rp_filter", "0")?;
+        sysctl::set(
+            &format!("ipv4/conf/{name}/rp_filter"),
+            if is_filtering { "2" } else { "0" },
+        )?;
+        self.set_up(&link).await?;
+        // Makes replies to traffic that the node sends or masquerades return through the same link.
+        self.ensure_address(&link, gateway, 32, AddressFlags::empty()).await?;
         Ok(link)
     }
 
@@ -180,8 +207,7 @@ impl Links {
             .mtu(veth.mtu)
             .up()
             .build();
-        let added = self.handle.link().add(message).execute().await;
-        added.context(|| format!("create link {}", veth.name))
+        self.add(message, veth.name).await
     }
 
     /// Adds a static neighbor entry for the link's only neighbor, so that no packet waits for ARP.

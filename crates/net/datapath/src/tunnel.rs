@@ -25,7 +25,6 @@ use crate::mtu;
 use crate::node::Names;
 use crate::reachability::{self, PeerReachability, ProbeTargets};
 use crate::routes::{PathMtus, Target};
-use crate::tunnel_link::{add, ensure_link};
 use crate::watch::{DriftWatcher, LinkNotifier};
 use crate::{NetworkError, ipv6, nft, nft_comparison, sysctl};
 
@@ -291,10 +290,12 @@ impl Tunnels {
         if links.find(name).await?.is_none() {
             let message = LinkVxlan::new(name, VXLAN_VNI).port(VXLAN_PORT).learning(false);
             let message = message.address(mac_of(plan.gateway.address).to_vec()).build();
-            add(links, message, name).await?;
+            links.add(message, name).await?;
             sysctl::set_if_present(&format!("ipv6/conf/{name}/disable_ipv6"), "1")?;
         }
-        let link = ensure_link(links, name, desired.mtu_of(PeerTransport::Vxlan), plan.gateway.address).await?;
+        let link = links
+            .ensure_tunnel(name, desired.mtu_of(PeerTransport::Vxlan), plan.gateway.address)
+            .await?;
         let ipv6 = plan.has_ipv6();
         if ipv6 {
             ipv6::enable(name)?;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use gantry_client::{Engine, stream_error};
+use gantry_client::{Engine, next_message, stream_error};
 use gantry_env::{Env, System};
 use gantry_model::build::{BuildEvent, BuildRequest, BuildResult};
 use gantry_model::spec::BuildSecret;
@@ -125,15 +125,6 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// An event selected by [`Session::drive`].
-enum Event {
-    Output(Option<Output>),
-    Closed,
-    Broken(ApiError),
-    Redraw,
-    Interrupted,
-}
-
 struct Session {
     inputs: mpsc::Sender<BuildInput>,
     file_requests: mpsc::Sender<Vec<String>>,
@@ -151,35 +142,30 @@ impl Session {
     async fn drive(&mut self, mut outputs: Streaming<BuildOutput>) -> Result<BuildOutcome, Failure> {
         let mut redraw = tokio::time::interval(std::time::Duration::from_millis(REDRAW_INTERVAL.0));
         loop {
-            let event = tokio::select! {
-                message = outputs.message() => match message {
-                    Ok(Some(message)) => Event::Output(message.output),
-                    Ok(None) => Event::Closed,
-                    Err(status) => Event::Broken(stream_error(&status)),
-                },
-                Some(error) = self.failures.recv() => Event::Broken(error),
-                _ = redraw.tick(), if self.progress.is_live() => Event::Redraw,
-                _ = tokio::signal::ctrl_c() => Event::Interrupted,
-            };
-            match event {
-                Event::Output(Some(output)) => {
-                    self.apply(output).await?;
-                    // The result is the last message, but the node may keep the stream open until the client closes it.
-                    if self.result.is_some() {
-                        return Ok(self.end(None));
-                    }
+            let message = tokio::select! {
+                message = next_message(&mut outputs) => message,
+                Some(error) = self.failures.recv() => Err(error),
+                _ = redraw.tick(), if self.progress.is_live() => {
+                    self.progress.redraw(System.monotonic());
+                    continue;
                 }
-                Event::Output(None) => {}
-                Event::Redraw => self.progress.redraw(System.monotonic()),
-                Event::Closed => {
+                // The node cancels the build when the connection closes.
+                _ = tokio::signal::ctrl_c() => {
+                    return Ok(BuildOutcome::Aborted(ApiError::unavailable("build", "interrupted")));
+                }
+            };
+            match message {
+                Ok(Some(BuildOutput { output: Some(output) })) => self.apply(output).await?,
+                Ok(Some(_)) => {}
+                Ok(None) => {
                     let error = ApiError::internal("build", "the node closed the stream without a result");
                     return Ok(self.end(Some(error.hint("check the agent's log and retry the build"))));
                 }
-                Event::Broken(error) => return Ok(self.end(Some(error))),
-                // The node cancels the build when the connection closes.
-                Event::Interrupted => {
-                    return Ok(BuildOutcome::Aborted(ApiError::unavailable("build", "interrupted")));
-                }
+                Err(error) => return Ok(self.end(Some(error))),
+            }
+            // The result is the last message, but the node may keep the stream open until the client closes it.
+            if self.result.is_some() {
+                return Ok(self.end(None));
             }
         }
     }
@@ -335,30 +321,22 @@ fn send_file(digest: &str, path: &Path, files: &FileIndex, send: &dyn Fn(Input) 
         }
         hasher.update(&data);
         let last = data.len() < CHUNK_BYTES;
-        if last {
-            let content = gantry_model::Digest::from_bytes(hasher.finalize().into());
-            if content.to_string() != digest {
-                files.invalidate_caches();
-                let error = format!(
-                    "{} changed while being read, or is corrupt: retry the build",
-                    path.display()
-                );
-                return send(Input::File(error_chunk(digest, error)));
-            }
-            return send(Input::File(FileChunk {
-                digest: digest.to_string(),
-                data: data.into(),
-                last: true,
-                error: String::new(),
-            }));
+        if last && gantry_model::Digest::from_bytes(hasher.finalize_reset().into()).to_string() != digest {
+            files.invalidate_caches();
+            let error = format!(
+                "{} changed while being read, or is corrupt: retry the build",
+                path.display()
+            );
+            return send(Input::File(error_chunk(digest, error)));
         }
-        let part = FileChunk {
+        let is_sent = send(Input::File(FileChunk {
             digest: digest.to_string(),
             data: data.into(),
-            ..FileChunk::default()
-        };
-        if !send(Input::File(part)) {
-            return false;
+            last,
+            error: String::new(),
+        }));
+        if last || !is_sent {
+            return is_sent;
         }
     }
 }

@@ -47,36 +47,30 @@ impl PortOptions {
 }
 
 fn parse(option: &str, text: &str) -> Result<Vec<PortSpec>, ApiError> {
+    specs(text).map_err(|reason| invalid(option, text, reason, HINT))
+}
+
+fn specs(text: &str) -> Result<Vec<PortSpec>, String> {
     let (rest, protocol) = match text.rsplit_once('/') {
         None => (text, Protocol::Tcp),
         Some((rest, name)) if name.eq_ignore_ascii_case("tcp") => (rest, Protocol::Tcp),
         Some((rest, name)) if name.eq_ignore_ascii_case("udp") => (rest, Protocol::Udp),
         Some((_, other)) => {
-            return Err(invalid(
-                option,
-                text,
-                format!("invalid protocol '{other}': expected tcp or udp"),
-                HINT,
-            ));
+            return Err(format!("invalid protocol '{other}': expected tcp or udp"));
         }
     };
-    let (address, published, target) = split(option, text, rest)?;
-    let targets = range(option, text, target)?;
+    let (address, published, target) = split(rest)?;
+    let targets = range(target)?;
     let published = match published {
         // As with sockets, 0 means any port.
         "" | "0" => None,
-        ports => Some(range(option, text, ports)?),
+        ports => Some(range(ports)?),
     };
     let count = targets.1 - targets.0;
     // A host range for a single container port lets the node choose from the range.
     let choice = published.filter(|(first, last)| count == 0 && last > first);
     if choice.is_none() && published.is_some_and(|(first, last)| last - first != count) {
-        return Err(invalid(
-            option,
-            text,
-            "the host and container port ranges differ in length",
-            HINT,
-        ));
+        return Err("the host and container port ranges differ in length".to_string());
     }
     let spec = |offset: u16| PortSpec {
         target: targets.0 + offset,
@@ -92,7 +86,7 @@ fn parse(option: &str, text: &str) -> Result<Vec<PortSpec>, ApiError> {
 }
 
 /// Splits into the address, the published ports and the target ports.
-fn split<'a>(option: &str, text: &str, rest: &'a str) -> Result<(Option<IpAddr>, &'a str, &'a str), ApiError> {
+fn split(rest: &str) -> Result<(Option<IpAddr>, &str, &str), String> {
     let (before, target) = rest.rsplit_once(':').unwrap_or(("", rest));
     let (address, published) = if before.contains(':') || before.starts_with('[') {
         before.rsplit_once(':').unwrap_or((before, ""))
@@ -104,25 +98,20 @@ fn split<'a>(option: &str, text: &str, rest: &'a str) -> Result<(Option<IpAddr>,
     }
     let plain = address.trim_start_matches('[').trim_end_matches(']');
     let parsed = plain.parse();
-    let address = parsed.map_err(|_| invalid(option, text, format!("invalid IP address '{address}'"), HINT))?;
+    let address = parsed.map_err(|_| format!("invalid IP address '{address}'"))?;
     Ok((Some(address), published, target))
 }
 
-fn range(option: &str, text: &str, ports: &str) -> Result<(u16, u16), ApiError> {
+fn range(ports: &str) -> Result<(u16, u16), String> {
     let number = |part: &str| {
         let parsed = part.parse().ok().filter(|port: &u16| *port > 0);
-        parsed.ok_or_else(|| invalid(option, text, format!("invalid port '{part}'"), HINT))
+        parsed.ok_or_else(|| format!("invalid port '{part}'"))
     };
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let first = number(first)?;
     let last = number(last)?;
     if last < first {
-        return Err(invalid(
-            option,
-            text,
-            format!("invalid port range '{ports}': start exceeds end"),
-            HINT,
-        ));
+        return Err(format!("invalid port range '{ports}': start exceeds end"));
     }
     Ok((first, last))
 }

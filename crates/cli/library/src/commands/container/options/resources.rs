@@ -220,45 +220,28 @@ impl ResourceOptions {
                 "use a weight such as 500",
             ));
         }
-        let rates = |option: &str, texts: &[String]| -> Result<BTreeMap<String, u64>, ApiError> {
-            texts
-                .iter()
-                .map(|text| {
-                    device(option, text)
-                        .and_then(|(path, rest)| Ok((path, bytes(option, Some(rest))?.unwrap_or_default().0)))
-                })
-                .collect()
+        let rates = |option: &str, texts: &[String]| {
+            per_device(option, texts, |_, rate| {
+                Ok(bytes(option, Some(rate))?.unwrap_or_default().0)
+            })
         };
-        let counts = |option: &str, texts: &[String]| -> Result<BTreeMap<String, u64>, ApiError> {
-            let count = |text: &String| {
-                let (path, rest) = device(option, text)?;
-                let parsed = rest
-                    .parse()
-                    .map_err(|_| invalid(option, text, format!("invalid count '{rest}'"), "use DEVICE:COUNT"));
-                Ok((path, parsed?))
-            };
-            texts.iter().map(count).collect()
+        let counts = |option: &str, texts: &[String]| {
+            per_device(option, texts, |text, count| {
+                let reason = format!("invalid count '{count}'");
+                count
+                    .parse::<u64>()
+                    .map_err(|_| invalid(option, text, reason, "use DEVICE:COUNT"))
+            })
         };
-        let weight = |text: &String| {
-            let (path, rest) = device("--blkio-weight-device", text)?;
-            let parsed = rest.parse().ok().filter(|weight| (10..=1000).contains(weight));
-            let weight = parsed.ok_or_else(|| {
-                invalid(
-                    "--blkio-weight-device",
-                    text,
-                    format!("invalid weight '{rest}': must be between 10 and 1000"),
-                    "use DEVICE:WEIGHT",
-                )
-            })?;
-            Ok((path, weight))
-        };
+        let option = "--blkio-weight-device";
+        let weights = per_device(option, &self.blkio_weight_device, |text, weight| {
+            let reason = format!("invalid weight '{weight}': must be between 10 and 1000");
+            let parsed = weight.parse::<u16>().ok().filter(|weight| (10..=1000).contains(weight));
+            parsed.ok_or_else(|| invalid(option, text, reason, "use DEVICE:WEIGHT"))
+        })?;
         Ok(BlockIo {
             weight: self.blkio_weight,
-            device_weight: self
-                .blkio_weight_device
-                .iter()
-                .map(weight)
-                .collect::<Result<_, ApiError>>()?,
+            device_weight: weights,
             device_read_bps: rates("--device-read-bps", &self.device_read_bps)?,
             device_write_bps: rates("--device-write-bps", &self.device_write_bps)?,
             device_read_iops: counts("--device-read-iops", &self.device_read_iops)?,
@@ -282,17 +265,19 @@ fn bytes(option: &str, text: Option<&str>) -> Result<Option<ByteSize>, ApiError>
     text.map(read).transpose()
 }
 
-fn device<'a>(option: &str, text: &'a str) -> Result<(String, &'a str), ApiError> {
-    let split = text.split_once(':').filter(|(path, _)| path.starts_with("/dev/"));
-    let (path, rest) = split.ok_or_else(|| {
-        invalid(
-            option,
-            text,
-            "must start with a device path",
-            "use /dev/NAME:VALUE, such as /dev/vda:1m",
-        )
-    })?;
-    Ok((path.to_string(), rest))
+/// Parses the `DEVICE:VALUE` texts of an option. `parse` gets a whole text and its value.
+fn per_device<T>(
+    option: &str,
+    texts: &[String],
+    parse: impl Fn(&str, &str) -> Result<T, ApiError>,
+) -> Result<BTreeMap<String, T>, ApiError> {
+    let hint = "use /dev/NAME:VALUE, such as /dev/vda:1m";
+    let entry = |text: &String| {
+        let split = text.split_once(':').filter(|(path, _)| path.starts_with("/dev/"));
+        let (path, value) = split.ok_or_else(|| invalid(option, text, "must start with a device path", hint))?;
+        Ok((path.to_string(), parse(text, value)?))
+    };
+    texts.iter().map(entry).collect()
 }
 
 fn oom_score(score: i32) -> Result<i32, ApiError> {

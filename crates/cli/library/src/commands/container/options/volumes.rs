@@ -82,6 +82,16 @@ fn volume_kind(name: Option<&str>, no_copy: bool, subpath: Option<String>) -> Mo
     }
 }
 
+fn bind_kind(source: String, create_host_path: bool, propagation: Propagation) -> MountKind {
+    MountKind::Bind {
+        source,
+        create_host_path,
+        propagation,
+        subpath: None,
+        path_type: None,
+    }
+}
+
 fn volume(text: &str) -> Result<Mount, ApiError> {
     let to_error = |reason: String| invalid("--volume", text, reason, VOLUME_HINT);
     let parts: Vec<&str> = text.split(':').collect();
@@ -114,20 +124,8 @@ fn volume(text: &str) -> Result<Mount, ApiError> {
     }
     let kind = match source {
         None => volume_kind(None, no_copy, None),
-        Some(path) if path.starts_with('/') => MountKind::Bind {
-            source: path.to_string(),
-            create_host_path: true,
-            propagation,
-            subpath: None,
-            path_type: None,
-        },
-        Some(path) if is_explicitly_relative(path) => MountKind::Bind {
-            source: absolute(path).map_err(to_error)?,
-            create_host_path: true,
-            propagation,
-            subpath: None,
-            path_type: None,
-        },
+        Some(path) if path.starts_with('/') => bind_kind(path.to_string(), true, propagation),
+        Some(path) if is_explicitly_relative(path) => bind_kind(absolute(path).map_err(to_error)?, true, propagation),
         Some(name) if is_volume_name(name) => volume_kind(Some(name), no_copy, None),
         Some(name) => {
             return Err(to_error(format!(
@@ -199,13 +197,9 @@ fn mount(text: &str) -> Result<Mount, ApiError> {
         return Err(to_error("the target must be an absolute path other than /".to_string()));
     }
     let kind = match (fields.kind.as_str(), fields.source.as_deref()) {
-        ("bind", Some(source)) if source.starts_with('/') || is_explicitly_relative(source) => MountKind::Bind {
-            source: absolute(source).map_err(to_error)?,
-            create_host_path: false,
-            propagation: fields.propagation,
-            subpath: None,
-            path_type: None,
-        },
+        ("bind", Some(source)) if source.starts_with('/') || is_explicitly_relative(source) => {
+            bind_kind(absolute(source).map_err(to_error)?, false, fields.propagation)
+        }
         ("bind", _) => return Err(to_error("the source must start with / or ./".to_string())),
         ("volume", Some(name)) if !is_volume_name(name) => {
             return Err(to_error(format!("invalid volume name '{name}'")));

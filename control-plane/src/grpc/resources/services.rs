@@ -12,7 +12,7 @@ use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ErrorCode, Name, Uid};
 use gantry_proto::{Convert, api};
 use gantry_raft::Topic;
-use gantry_state::{Key, Object, State, Table, Transaction};
+use gantry_state::{Key, State, Table, Transaction};
 
 use super::views::{View, versioned};
 use crate::context::Context;
@@ -139,9 +139,7 @@ fn check_version(view: &View, namespace: &Name, name: &Name, expected: u64) -> R
     let was_same = || {
         view.history.after(&[Topic::Table(Table::Service)], expected, 1)?;
         let before = view.history.next_change(&key, expected)?.before?;
-        let Object::Service(earlier) = before.as_ref() else {
-            return None;
-        };
+        let earlier = before.as_service()?;
         (earlier.spec == service.spec && earlier.object_meta() == service.object_meta()).then_some(())
     };
     let is_current = expected >= view.state.modified(&key) || was_same().is_some();

@@ -204,9 +204,7 @@ impl View {
 
     fn revision(&self, revision: &RevisionRecord) -> Option<api::Resource> {
         let parent = self.parent(&Key::Service(revision.service))?;
-        let Object::Service(service) = parent.as_ref() else {
-            return None;
-        };
+        let service = parent.as_service()?;
         let metadata = api::ObjectMeta::new(&revision.object_meta(service), 0);
         Some(view(metadata, Spec::Revision(revision.to_proto())))
     }

@@ -320,22 +320,7 @@ pub fn records_of(state: &State, replica: &Replica) -> Vec<VolumeRecord> {
             pinned: true,
             ..record.clone()
         },
-        None => VolumeRecord {
-            key: claim.key,
-            kind: claim.kind,
-            name: claim.name,
-            node: NodeId(0),
-            user: state.data_user(service),
-            pinned: true,
-            used: true,
-            lost: None,
-            directory: None,
-            deleted_at: None,
-            backup: None,
-            lineages: BTreeMap::new(),
-            is_missing: false,
-            renamed_from: None,
-        },
+        None => claim.into_record(NodeId(0), state.data_user(service)),
     });
     records.collect()
 }

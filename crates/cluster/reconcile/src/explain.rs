@@ -367,7 +367,7 @@ fn summary(state: &State, replica: &Replica) -> String {
     let phase = replica.observed.phase;
     let place = replica
         .node
-        .map(|node| format!(" on node {}", name(state, node)))
+        .map(|node| format!(" on node {}", state.node_name(node)))
         .unwrap_or_default();
     let node = replica.node.and_then(|node| state.node(node));
     if !phase.is_terminal() && node.is_some_and(|node| node.status == NodeStatus::Down) {
@@ -466,13 +466,7 @@ fn logs_hint(state: &State, replica: &Replica) -> String {
     )
 }
 
-fn name(state: &State, node: NodeId) -> String {
-    state
-        .node(node)
-        .map_or_else(|| node.to_string(), |node| node.name.clone())
-}
-
 fn names(state: &State, nodes: &[NodeId]) -> String {
-    let names: Vec<String> = nodes.iter().map(|node| name(state, *node)).collect();
+    let names: Vec<String> = nodes.iter().map(|node| state.node_name(*node)).collect();
     names.join(", ")
 }

@@ -84,10 +84,7 @@ pub fn describe(state: &State, record: &VolumeMove) -> String {
                 })
         }
     };
-    let target = record.transfer.target;
-    let target = state
-        .node(target)
-        .map_or_else(|| target.to_string(), |node| node.name.clone());
+    let target = state.node_name(record.transfer.target);
     let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
     let transfer = &record.transfer;
     let phase = record.phase;

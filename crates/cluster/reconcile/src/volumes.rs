@@ -3,7 +3,7 @@
 //! **Invariant:** a pinned replica is placed only on the node that has its data. If one user of a volume is pinned, all are.
 //! Out of scope: recording where data is (`state`), choosing a node for new data (`scheduler`).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use gantry_model::claim_volumes::claim_of;
 use gantry_model::explain::Explanation;
@@ -374,22 +374,7 @@ pub fn unconfirmed_volumes(state: &State, service: &Service, spec: &ServiceSpec,
         }
         let holder = group.locate(&claim)?;
         let has_choice = state.nodes().any(|node| node.id != holder && is_eligible(node));
-        has_choice.then(|| VolumeRecord {
-            key: claim.key,
-            kind: claim.kind,
-            name: claim.name,
-            node: holder,
-            user: state.data_user(service),
-            pinned: claim.pinned,
-            used: true,
-            lost: None,
-            directory: None,
-            deleted_at: None,
-            backup: None,
-            lineages: BTreeMap::new(),
-            is_missing: false,
-            renamed_from: None,
-        })
+        has_choice.then(|| claim.into_record(holder, state.data_user(service)))
     };
     group.claims(slot).into_iter().filter_map(unconfirmed).collect()
 }

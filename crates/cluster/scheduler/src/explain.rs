@@ -33,6 +33,16 @@ struct FailureGroup<'a> {
     count: u32,
 }
 
+impl<'a> FailureGroup<'a> {
+    fn new(failure: FilterFailure, used: &'a NodeUsage) -> Self {
+        Self {
+            closest: (failure, used),
+            named: vec![used.id],
+            count: 1,
+        }
+    }
+}
+
 impl SchedulerCache {
     /// Explains why no node is feasible.
     pub(crate) fn explain_unschedulable(&mut self, ctx: &SchedulingContext<'_>) -> Explanation {
@@ -46,7 +56,7 @@ impl SchedulerCache {
         let mut groups: Vec<FailureGroup<'_>> = Vec::new();
         for (number, filter_failure) in filter_failures {
             if let (Some(used), Some(filter_failure)) = (self.nodes.get(number), filter_failure) {
-                gather(&mut groups, filter_failure, used, used.id);
+                gather(&mut groups, filter_failure, used);
             }
         }
         if let (Some(_), [group]) = (pinned, &groups[..]) {
@@ -101,34 +111,22 @@ impl SchedulerCache {
                 .nodes
                 .get(number)
                 .filter(|used| like.node.is_none_or(|node| node == used.id))?;
+            let verdict = |rejection| NodeVerdict {
+                node: used.id,
+                rejection,
+            };
             let Some(filter_failure) = filter_failure else {
-                return Some((
-                    0,
-                    NodeVerdict {
-                        node: used.id,
-                        rejection: None,
-                    },
-                ));
+                return Some((0, verdict(None)));
             };
             let shortage = shortage(&filter_failure, &ctx);
             let missing = format_shortfall(&filter_failure, &ctx);
-            let group = FailureGroup {
-                closest: (filter_failure, used),
-                named: vec![used.id],
-                count: 1,
-            };
+            let group = FailureGroup::new(filter_failure, used);
             let reason = reason(&group, &ctx);
             let rejection = Some(match missing {
                 Some(missing) => format!("{reason}: lacks {missing}"),
                 None => reason,
             });
-            Some((
-                shortage,
-                NodeVerdict {
-                    node: used.id,
-                    rejection,
-                },
-            ))
+            Some((shortage, verdict(rejection)))
         };
         let mut verdicts: Vec<(u64, NodeVerdict)> = filter_failures.into_iter().filter_map(verdict).collect();
         verdicts.sort_by_key(|(shortage, verdict)| (*shortage, verdict.node));
@@ -141,11 +139,7 @@ impl SchedulerCache {
         let used = self.nodes.by_id(id).unwrap_or(&gone);
         let number = self.nodes.number(id).unwrap_or_default();
         let filter_failure = ctx.filter(number, used).unwrap_or(FilterFailure::Removed);
-        let group = FailureGroup {
-            closest: (filter_failure, used),
-            named: vec![id],
-            count: 1,
-        };
+        let group = FailureGroup::new(filter_failure, used);
         Explanation {
             summary: format!("cannot run on node {}: {}", used.name(), reason(&group, ctx)),
             hint: group_hint(&group, ctx),
@@ -214,7 +208,7 @@ fn most_helpful<'g, 'a>(groups: &'g [FailureGroup<'a>]) -> Option<&'g FailureGro
     groups.iter().find(is_meant).or(groups.first())
 }
 
-fn gather<'a>(groups: &mut Vec<FailureGroup<'a>>, filter_failure: FilterFailure, used: &'a NodeUsage, id: NodeId) {
+fn gather<'a>(groups: &mut Vec<FailureGroup<'a>>, filter_failure: FilterFailure, used: &'a NodeUsage) {
     let known = groups
         .iter_mut()
         .find(|group| is_same_kind(&group.closest.0, &filter_failure));
@@ -222,17 +216,13 @@ fn gather<'a>(groups: &mut Vec<FailureGroup<'a>>, filter_failure: FilterFailure,
         Some(group) => {
             group.count += 1;
             if group.named.len() < NODES_NAMED_MAX {
-                group.named.push(id);
+                group.named.push(used.id);
             }
             if filter_failure.closeness() > group.closest.0.closeness() {
                 group.closest = (filter_failure, used);
             }
         }
-        None => groups.push(FailureGroup {
-            closest: (filter_failure, used),
-            named: vec![id],
-            count: 1,
-        }),
+        None => groups.push(FailureGroup::new(filter_failure, used)),
     }
 }
 

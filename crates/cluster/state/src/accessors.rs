@@ -302,10 +302,7 @@ impl State {
     pub fn revisions_of(&self, service: ServiceId) -> impl Iterator<Item = &RevisionRecord> {
         self.objects
             .revisions_of(service)
-            .filter_map(|stored| match stored.object.as_ref() {
-                Object::Revision(revision) => Some(revision),
-                _ => None,
-            })
+            .filter_map(|stored| stored.object.as_revision())
     }
 
     /// The newest version of a config or secret.
@@ -326,6 +323,12 @@ impl State {
     #[must_use]
     pub fn is_ready(&self, node: NodeId) -> bool {
         self.indexes.nodes_ready.get(node.0).is_some()
+    }
+
+    /// The name of a node for messages, or its id if it was removed.
+    #[must_use]
+    pub fn node_name(&self, id: NodeId) -> String {
+        self.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
 
     /// A node by name.

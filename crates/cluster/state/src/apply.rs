@@ -324,9 +324,7 @@ impl State {
     fn add_image_location(&mut self, image: &ImageRecord, node: NodeId, at: Timestamp, changes: &mut Vec<Change>) {
         if let Err(error) = self.image_quota(node).hold(image) {
             let message = format!("image {} is not recorded: {}", image.digest, error.reason);
-            let name = self
-                .node(node)
-                .map_or_else(|| node.to_string(), |node| node.name.clone());
+            let name = self.node_name(node);
             return self.record(NewEvent::new(ObjectRef::node(name), EventKind::Warning, message), at);
         }
         let known = self.image(&image.digest);

@@ -56,7 +56,7 @@ impl Templates {
     fn remember(&mut self, full: &Op) {
         if let Op::Observe { observed, .. } = full {
             self.report = Some(observed.clone());
-        } else if let Some(replica) = created_replica(full) {
+        } else if let Some(replica) = full.object().and_then(Object::as_replica) {
             self.replica = Some(replica.clone());
         }
     }
@@ -95,7 +95,7 @@ impl Templates {
             );
             return (self.report(fields)? == observation).then_some(Step::Observe(*replica, fields));
         }
-        let replica = created_replica(op)?;
+        let replica = op.object()?.as_replica()?;
         let Slot::Index(slot) = replica.slot else { return None };
         (self.replica(replica.id, slot)? == replica).then_some(Step::Put(replica.id, slot))
     }
@@ -120,14 +120,6 @@ impl Templates {
             },
         })
     }
-}
-
-fn created_replica(op: &Op) -> Option<&Replica> {
-    let Op::Put(object) = op else { return None };
-    let Object::Replica(replica) = object.as_ref() else {
-        return None;
-    };
-    Some(replica)
 }
 
 fn explanation_of(op: &Op) -> Option<&Arc<Explanation>> {

@@ -83,10 +83,7 @@ impl History {
             .entries
             .get(usize::try_from(sequence.checked_sub(self.first())?).ok()?)?;
         let replica = match entry {
-            Entry::Transition { replica, .. } => match replica.as_ref() {
-                Object::Replica(replica) => Some(replica),
-                _ => None,
-            },
+            Entry::Transition { replica, .. } => replica.as_replica(),
             Entry::Event(_) => None,
         };
         Some((entry.numbered(sequence, *at)?, replica))
@@ -116,9 +113,7 @@ impl Entry {
         match self {
             Self::Event(event) => Some(NewEvent::clone(event)),
             Self::Transition { replica, node } => {
-                let Object::Replica(replica) = replica.as_ref() else {
-                    return None;
-                };
+                let replica = replica.as_replica()?;
                 Some(NewEvent::new(
                     replica.reference(),
                     replica.observed.phase.into(),

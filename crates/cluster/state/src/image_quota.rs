@@ -115,8 +115,7 @@ impl ImageQuota<'_> {
                 "the limit of {NODE_IMAGES_MAX} images or {} MiB of image metadata per node is reached",
                 NODE_IMAGES_BYTES_MAX >> 20
             );
-            let node = self.state.node(self.node);
-            let name = node.map_or_else(|| self.node.to_string(), |node| node.name.clone());
+            let name = self.state.node_name(self.node);
             return Err(
                 ApiError::exhausted(format!("node {name}"), reason).hint("run `gantry image prune` on the node")
             );

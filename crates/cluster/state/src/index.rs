@@ -9,7 +9,7 @@ use gantry_model::{DataId, Digest, Name, NodeId, QualifiedName, ReplicaId, Servi
 use imbl::{OrdMap, OrdSet};
 
 use crate::allocation_index::AllocationIndex;
-use crate::frontends::{Claimant, FrontendIndex};
+use crate::frontends::{Claimant, FrontendIndex, set};
 use crate::image_quota::ImageUsage;
 use crate::owner_index::OwnerIndex;
 use crate::replica_labels::ReplicaLabelIndex;
@@ -82,45 +82,58 @@ impl Indexes {
     /// Adds an object to the indexes.
     pub(crate) fn insert(&mut self, object: &Object) {
         self.replace_relations(None, Some(object));
-        self.insert_entries(object);
+        self.set_entries(object, true);
     }
 
-    fn insert_entries(&mut self, object: &Object) {
-        self.counts.insert(object);
-        self.set_claims(object, true);
+    /// Adds or removes the entries that do not depend on an object's previous version.
+    fn set_entries(&mut self, object: &Object, is_present: bool) {
+        match is_present {
+            true => self.counts.insert(object),
+            false => self.counts.remove(object),
+        }
+        self.frontends.set(object, is_present);
+        if let Some(claimant) = Claimant::of(object) {
+            self.allocations.set(claimant, is_present);
+        }
         match object {
             Object::Service(service) => {
-                self.service_by_name.insert((name_of(service), service.id));
+                set(&mut self.service_by_name, (name_of(service), service.id), is_present);
                 for awaited in dependencies(service) {
-                    self.dependents.insert((awaited, service.id));
+                    set(&mut self.dependents, (awaited, service.id), is_present);
                 }
                 for volume in service.spec.local_volumes(&service.namespace) {
-                    self.volume_users.insert((volume, service.id));
+                    set(&mut self.volume_users, (volume, service.id), is_present);
                 }
-                count_images(&mut self.service_images, &service.spec, 1);
+                count_images(&mut self.service_images, &service.spec, is_present);
                 if let Some(index) = self.adoption_index(service) {
-                    index.insert((service.namespace.clone(), service.id));
+                    set(index, (service.namespace.clone(), service.id), is_present);
                 }
             }
-            Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, 1),
+            Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, is_present),
             Object::Node(node) => {
-                self.node_by_name.insert((node.name.clone(), node.id));
-                if node.status == NodeStatus::Ready {
+                set(&mut self.node_by_name, (node.name.clone(), node.id), is_present);
+                if is_present && node.status == NodeStatus::Ready {
                     self.nodes_ready.insert(node.id.0, ());
+                } else if !is_present {
+                    self.nodes_ready.remove(node.id.0);
                 }
                 if !node.facts.unverified_copies.is_empty() {
-                    self.nodes_unverified.insert(node.id);
+                    set(&mut self.nodes_unverified, node.id, is_present);
                 }
             }
-            Object::Replica(replica) => self.replace_replica(None, Some(replica)),
+            Object::Replica(replica) if is_present => self.replace_replica(None, Some(replica)),
+            Object::Replica(replica) => self.replace_replica(Some(replica), None),
             Object::Data(data) => {
                 let name = (data.kind, data.namespace.clone(), data.name.clone());
-                self.data_by_name.insert((name, data.version, data.id));
+                set(&mut self.data_by_name, (name, data.version, data.id), is_present);
             }
             Object::Image(image) => {
-                self.image_usage.insert(image);
+                match is_present {
+                    true => self.image_usage.insert(image),
+                    false => self.image_usage.remove(image),
+                }
                 for entry in references(image) {
-                    self.referenced_by.insert(entry);
+                    set(&mut self.referenced_by, entry, is_present);
                 }
             }
             Object::Cluster(_)
@@ -140,55 +153,7 @@ impl Indexes {
     /// Removes an object, which must be exactly as it was inserted.
     pub(crate) fn remove(&mut self, object: &Object) {
         self.replace_relations(Some(object), None);
-        self.remove_entries(object);
-    }
-
-    fn remove_entries(&mut self, object: &Object) {
-        self.counts.remove(object);
-        self.set_claims(object, false);
-        match object {
-            Object::Service(service) => {
-                self.service_by_name.remove(&(name_of(service), service.id));
-                for awaited in dependencies(service) {
-                    self.dependents.remove(&(awaited, service.id));
-                }
-                for volume in service.spec.local_volumes(&service.namespace) {
-                    self.volume_users.remove(&(volume, service.id));
-                }
-                count_images(&mut self.service_images, &service.spec, -1);
-                if let Some(index) = self.adoption_index(service) {
-                    index.remove(&(service.namespace.clone(), service.id));
-                }
-            }
-            Object::Revision(revision) => count_images(&mut self.revision_images, &revision.spec, -1),
-            Object::Node(node) => {
-                self.node_by_name.remove(&(node.name.clone(), node.id));
-                self.nodes_ready.remove(node.id.0);
-                self.nodes_unverified.remove(&node.id);
-            }
-            Object::Replica(replica) => self.replace_replica(Some(replica), None),
-            Object::Data(data) => {
-                let name = (data.kind, data.namespace.clone(), data.name.clone());
-                self.data_by_name.remove(&(name, data.version, data.id));
-            }
-            Object::Image(image) => {
-                self.image_usage.remove(image);
-                for entry in references(image) {
-                    self.referenced_by.remove(&entry);
-                }
-            }
-            Object::Cluster(_)
-            | Object::Volume(_)
-            | Object::VolumeMove(_)
-            | Object::BackupSeries(_)
-            | Object::RecoverableVolume(_)
-            | Object::Tag(_)
-            | Object::Status(_)
-            | Object::Identity(_)
-            | Object::Resource(_)
-            | Object::Token(_)
-            | Object::Registry(_) => {}
-        }
+        self.set_entries(object, false);
     }
 
     /// Returns the index that lists a service as one that can adopt replicas, or lose its replica that way.
@@ -198,13 +163,6 @@ impl Indexes {
             (Some(_), _) => Some(&mut self.selecting),
             (None, Some(single)) if single.is_adoptable => Some(&mut self.adoptable),
             (None, _) => None,
-        }
-    }
-
-    fn set_claims(&mut self, object: &Object, is_present: bool) {
-        self.frontends.set(object, is_present);
-        if let Some(claimant) = Claimant::of(object) {
-            self.allocations.set(claimant, is_present);
         }
     }
 
@@ -221,8 +179,8 @@ impl Indexes {
             self.image_usage.replace(old, new);
         } else {
             self.replace_relations(Some(before), Some(after));
-            self.remove_entries(before);
-            self.insert_entries(after);
+            self.set_entries(before, false);
+            self.set_entries(after, true);
         }
     }
 
@@ -384,16 +342,14 @@ fn update_entry<T: Ord + Clone>(
 
 /// Returns the networks of an object that is a service.
 fn networks(object: Option<&Object>) -> impl Iterator<Item = (&String, ServiceId)> {
-    let service = match object {
-        Some(Object::Service(service)) => Some(service),
-        _ => None,
-    };
+    let service = object.and_then(Object::as_service);
     service
         .into_iter()
         .flat_map(|service| service.networks.keys().map(move |network| (network, service.id)))
 }
 
-fn count_images(counts: &mut Counts, spec: &ServiceSpec, by: i64) {
+fn count_images(counts: &mut Counts, spec: &ServiceSpec, is_present: bool) {
+    let by = if is_present { 1 } else { -1 };
     for digest in spec.containers().flat_map(|container| container.image_digests()) {
         match counts.get(digest).unwrap_or(&0).saturating_add_signed(by) {
             0 => counts.remove(digest),

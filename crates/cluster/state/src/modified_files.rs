@@ -191,9 +191,7 @@ impl State {
             .key
             .split_once(SEPARATOR)
             .map_or("a shipped file", |(_, source)| source);
-        let node = self
-            .node(record.node)
-            .map_or_else(|| record.node.to_string(), |node| node.name.clone());
+        let node = self.node_name(record.node);
         let kept = || format!("the modified file is kept in volume {} on node {node}", record.name);
         let detail = record.lost.clone().unwrap_or_else(kept);
         format!("starts without the changes that its predecessor made to {source}: {detail}")

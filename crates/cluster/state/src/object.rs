@@ -226,7 +226,31 @@ impl Table {
     }
 }
 
+macro_rules! downcasts {
+    ($($name:ident: $variant:ident => $type:ty,)*) => {$(
+        #[doc = concat!("Returns the content of a [`Self::", stringify!($variant), "`].")]
+        #[must_use]
+        pub fn $name(&self) -> Option<&$type> {
+            match self {
+                Self::$variant(object) => Some(object),
+                _ => None,
+            }
+        }
+    )*};
+}
+
 impl Object {
+    downcasts! {
+        as_node: Node => Node,
+        as_service: Service => Service,
+        as_revision: Revision => RevisionRecord,
+        as_replica: Replica => Replica,
+        as_volume: Volume => VolumeRecord,
+        as_volume_move: VolumeMove => VolumeMove,
+        as_registry: Registry => RegistryObject,
+        as_resource: Resource => Resource,
+    }
+
     /// Returns the object's key.
     #[must_use]
     pub fn key(&self) -> Key {

@@ -51,19 +51,13 @@ impl State {
     }
 
     fn registry(&self, key: RegistryKey) -> Option<&RegistryObject> {
-        match self.get(&Key::Registry(key))?.object.as_ref() {
-            Object::Registry(object) => Some(object),
-            _ => None,
-        }
+        self.get(&Key::Registry(key))?.object.as_registry()
     }
 
     /// All registry objects.
     pub fn registry_objects(&self) -> impl Iterator<Item = &RegistryObject> {
         self.table(Table::Registry)
-            .filter_map(|stored| match stored.object.as_ref() {
-                Object::Registry(object) => Some(object),
-                _ => None,
-            })
+            .filter_map(|stored| stored.object.as_registry())
     }
 
     /// The manifests that were pushed by digest, in order of repository.

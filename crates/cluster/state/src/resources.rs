@@ -6,19 +6,19 @@ use gantry_model::resource::{
 };
 use gantry_model::{DataId, Name, ServiceId, TokenId};
 
-use crate::{Key, Object, State, Stored};
+use crate::{Key, State, Stored};
 
 impl State {
     /// A resource. Its resource version is [`State::modified`] of [`Key::Resource`].
     #[must_use]
     pub fn resource(&self, key: &ResourceKey) -> Option<&Resource> {
-        resource(self.get(&Key::Resource(key.clone()))?)
+        self.get(&Key::Resource(key.clone()))?.object.as_resource()
     }
 
     /// The resources of one kind in order of namespace and name, cluster-scoped ones first.
     pub fn resources(&self, kind: Kind) -> impl Iterator<Item = &Resource> {
         let from = self.objects.range(Key::Resource(ResourceKey::new(kind, "", ""))..);
-        from.map_while(move |(_, stored)| resource(stored).filter(|found| found.kind() == kind))
+        from.map_while(move |(_, stored)| stored.object.as_resource().filter(|found| found.kind() == kind))
     }
 
     /// The resources of the key's kind in order, starting at the key.
@@ -36,7 +36,7 @@ impl State {
         let first = ResourceKey::new(kind, namespace, "");
         let from = self.objects.range(Key::Resource(first.clone())..);
         from.map_while(move |(key, stored)| match key {
-            Key::Resource(key) if key.kind == kind && key.namespace == first.namespace => resource(stored),
+            Key::Resource(key) if key.kind == kind && key.namespace == first.namespace => stored.object.as_resource(),
             _ => None,
         })
     }
@@ -131,13 +131,6 @@ impl State {
             return None;
         };
         Some(spec)
-    }
-}
-
-fn resource(stored: &Stored) -> Option<&Resource> {
-    match stored.object.as_ref() {
-        Object::Resource(resource) => Some(resource),
-        _ => None,
     }
 }
 

@@ -173,8 +173,5 @@ impl Tables {
 }
 
 fn replica(stored: &Stored) -> Option<&Replica> {
-    match stored.object.as_ref() {
-        Object::Replica(replica) => Some(replica),
-        _ => None,
-    }
+    stored.object.as_replica()
 }

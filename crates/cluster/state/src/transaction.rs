@@ -224,10 +224,7 @@ impl Op {
     /// Returns the service that the operation creates or replaces.
     #[must_use]
     pub fn service(&self) -> Option<&Service> {
-        match self.object()? {
-            Object::Service(service) => Some(service),
-            _ => None,
-        }
+        self.object()?.as_service()
     }
 
     /// Like [`Self::service`], for a change of that service.

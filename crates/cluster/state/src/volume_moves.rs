@@ -9,25 +9,19 @@ use gantry_model::spec::{LocalKind, StandbyPolicy, VolumePolicy};
 use gantry_model::volume_move::{CopyState, MoveAssignment, MovePhase, MoveReport, Origin, Transfer, VolumeMove};
 use gantry_model::{ByteSize, MoveId, NodeId, Timestamp};
 
-use crate::{Key, Object, State, Table};
+use crate::{Key, State, Table};
 
 impl State {
     /// All moves, including those that ended recently, in order of id.
     pub fn volume_moves(&self) -> impl Iterator<Item = &VolumeMove> {
         let stored = self.objects.range(Table::VolumeMove.keys());
-        stored.filter_map(|(_, stored)| match stored.object.as_ref() {
-            Object::VolumeMove(record) => Some(record.as_ref()),
-            _ => None,
-        })
+        stored.filter_map(|(_, stored)| stored.object.as_volume_move())
     }
 
     /// The move with this id.
     #[must_use]
     pub fn volume_move(&self, id: MoveId) -> Option<&VolumeMove> {
-        match self.get(&Key::VolumeMove(id))?.object.as_ref() {
-            Object::VolumeMove(record) => Some(record),
-            _ => None,
-        }
+        self.get(&Key::VolumeMove(id))?.object.as_volume_move()
     }
 
     /// The move of the record with this key that has no outcome yet, or else its latest one. A standby copy counts only

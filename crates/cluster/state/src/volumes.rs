@@ -38,16 +38,34 @@ impl VolumeClaim {
     pub fn is_shared(&self) -> bool {
         self.key == self.name
     }
+
+    /// Returns the record of data that is in use on a node, and of which nothing else is known.
+    #[must_use]
+    pub fn into_record(self, node: NodeId, user: QualifiedName) -> VolumeRecord {
+        VolumeRecord {
+            key: self.key,
+            kind: self.kind,
+            name: self.name,
+            node,
+            user,
+            pinned: self.pinned,
+            used: true,
+            lost: None,
+            directory: None,
+            deleted_at: None,
+            backup: None,
+            lineages: BTreeMap::new(),
+            is_missing: false,
+            renamed_from: None,
+        }
+    }
 }
 
 impl State {
     /// The record with this [key](VolumeRecord::key).
     #[must_use]
     pub fn volume(&self, key: &str) -> Option<&VolumeRecord> {
-        match self.get(&Key::Volume(key.to_string()))?.object.as_ref() {
-            Object::Volume(record) => Some(record),
-            _ => None,
-        }
+        self.get(&Key::Volume(key.to_string()))?.object.as_volume()
     }
 
     /// The records whose keys start with `prefix`, in order of key.
@@ -197,19 +215,8 @@ impl State {
             };
             let mut record = VolumeRecord {
                 directory: self.project_directory(replica, &claim),
-                key: claim.key,
-                kind: claim.kind,
-                name: claim.name,
-                node,
-                user: self.data_user(service),
-                pinned: claim.pinned,
                 used: replica.observed.started_at.is_some(),
-                lost: None,
-                deleted_at: None,
-                backup: None,
-                lineages: BTreeMap::new(),
-                is_missing: false,
-                renamed_from: None,
+                ..claim.into_record(node, self.data_user(service))
             };
             record.lineages = self.current_lineages(&record);
             // `delete --volumes` has released the project directory; a late report must not pin it again.

@@ -190,10 +190,7 @@ impl Subscriptions {
     /// Records that a node's set could not be computed. Its pending changes are lost, so it needs a full set.
     pub(crate) fn quarantine(&mut self, node: NodeId, reason: &str) {
         self.sessions.entry(node).or_default().pending.everything = true;
-        let name = self
-            .state
-            .node(node)
-            .map_or_else(|| node.to_string(), |known| known.name.clone());
+        let name = self.state.node_name(node);
         let message = format!("assignments not sent: {reason}");
         let message = truncate(&message, MESSAGE_BYTES_MAX);
         self.shared
@@ -524,24 +521,15 @@ fn note_secret(state: &State, data: &DataRecord, fanout: &mut ChangeFanout) {
 }
 
 fn node_in(object: &Option<Arc<Object>>) -> Option<&Node> {
-    match object.as_deref() {
-        Some(Object::Node(node)) => Some(node),
-        _ => None,
-    }
+    object.as_ref()?.as_node()
 }
 
 fn service_in(object: &Option<Arc<Object>>) -> Option<&Service> {
-    match object.as_deref() {
-        Some(Object::Service(service)) => Some(service),
-        _ => None,
-    }
+    object.as_ref()?.as_service()
 }
 
 fn replica_in(object: &Option<Arc<Object>>) -> Option<&Replica> {
-    match object.as_deref() {
-        Some(Object::Replica(replica)) => Some(replica),
-        _ => None,
-    }
+    object.as_ref()?.as_replica()
 }
 
 /// The nodes and keys affected by a batch of changes.

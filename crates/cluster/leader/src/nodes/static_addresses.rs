@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use gantry_model::container::AttachedContainer;
 use gantry_model::object::Node;
 use gantry_model::resource::{Kind, ResourceKey};
-use gantry_state::{Key, Object, Op, Precondition, State, Transaction};
+use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 /// Moves the addresses that `node` cannot have to its refused ones. The caller then adds the node to `transaction`.
 pub(crate) fn grant(state: &State, node: &mut Node, transaction: &mut Transaction) {
@@ -63,9 +63,7 @@ fn refusal(state: &State, transaction: &Transaction, network: &str, address: Ipv
         ))
     };
     let pending = |op: &Op| {
-        let Object::Node(node) = op.object()? else {
-            return None;
-        };
+        let node = op.object()?.as_node()?;
         holder(node)
     };
     state

@@ -32,9 +32,7 @@ fn created_in<'a>(state: &State, object: &'a Object) -> Option<&'a Name> {
     if let Object::Service(service) = object {
         return state.service(service.id).is_none().then_some(&service.namespace);
     }
-    let Object::Resource(resource) = object else {
-        return None;
-    };
+    let resource = object.as_resource()?;
     // Any update of a Service or an Ingress stores its frontend or route again, even one that removes a finalizer.
     let is_derived = matches!(resource.kind(), Kind::Frontend | Kind::Route) && !resource.metadata.owners.is_empty();
     if is_derived || state.resource(&resource.key()).is_some() {

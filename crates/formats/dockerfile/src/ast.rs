@@ -3,7 +3,7 @@
 //! **Invariant:** every instruction is complete and has only known flags. Anything that depends on variables or other
 //! stages is validated in [`plan`](crate::plan()).
 
-use std::time::Duration;
+use gantry_image_spec::HealthcheckConfig;
 
 use crate::diagnostic::{Diagnostic, Span};
 
@@ -103,7 +103,7 @@ pub enum Kind {
     /// `FROM`.
     From(From),
     /// `HEALTHCHECK`.
-    HealthCheck(HealthCheckArgs),
+    HealthCheck(HealthcheckConfig),
     /// `LABEL`.
     Label(Vec<Pair>),
     /// `MAINTAINER`.
@@ -204,28 +204,6 @@ pub struct Pair {
     pub value: Word,
     /// Uses the legacy space-separated form.
     pub legacy: bool,
-}
-
-/// `HEALTHCHECK`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HealthCheckArgs {
-    /// `NONE`: disables the base image's health check.
-    None,
-    /// `CMD`.
-    Command {
-        /// The command to run.
-        command: CommandLine,
-        /// `--interval`.
-        interval: Duration,
-        /// `--timeout`.
-        timeout: Duration,
-        /// `--start-period`.
-        start_period: Duration,
-        /// `--start-interval`.
-        start_interval: Duration,
-        /// `--retries`; zero is the default.
-        retries: u32,
-    },
 }
 
 /// `ONBUILD INSTRUCTION`.

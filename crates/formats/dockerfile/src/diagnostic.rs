@@ -155,6 +155,12 @@ impl Diagnostic {
         self
     }
 
+    /// Places an error that was found without knowing its position.
+    pub(crate) fn at(mut self, span: Span) -> Self {
+        self.span = Some(span);
+        self
+    }
+
     /// Converts to the form that [`gantry_diagnostics::render`] takes, for the Dockerfile called `name`.
     #[must_use]
     pub fn in_source(&self, name: &str) -> gantry_diagnostics::Diagnostic {

@@ -7,37 +7,37 @@ use crate::limits::DIAGNOSTICS_MAX;
 /// Collects warnings from enabled rules.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Lints {
-    options: CheckOptions,
+    of_file: CheckOptions,
+    /// The options of the instruction that is being checked.
+    current: CheckOptions,
     found: Vec<Diagnostic>,
 }
 
 impl Lints {
     pub fn new(options: CheckOptions) -> Self {
         Self {
-            options,
+            of_file: options.clone(),
+            current: options,
             found: Vec::new(),
         }
     }
 
-    /// Returns the file's check options merged with those in an instruction's `check=` comments.
-    pub fn for_instruction(&self, comments: &[Word]) -> CheckOptions {
+    /// Begins to check an instruction, whose `check=` comments add to the file's options.
+    pub fn enter(&mut self, comments: &[Word]) {
         let own = comments
             .iter()
-            .filter_map(|comment| comment.text.strip_prefix("check="));
-        own.fold(self.options.clone(), |options, text| match CheckOptions::parse(text) {
-            Ok(own) => options.merged(own),
-            Err(_) => options,
-        })
+            .filter_map(|comment| CheckOptions::parse(comment.text.strip_prefix("check=")?).ok());
+        self.current = own.fold(self.of_file.clone(), CheckOptions::merged);
     }
 
     /// Records a warning if its rule is enabled.
-    pub fn add(&mut self, options: &CheckOptions, rule: Rule, span: Span, message: impl Into<String>) {
-        self.add_with_help(options, Diagnostic::warning(rule, span, message));
+    pub fn add(&mut self, rule: Rule, span: Span, message: impl Into<String>) {
+        self.add_with_help(Diagnostic::warning(rule, span, message));
     }
 
     /// Records a prebuilt warning, which may carry a hint, if its rule is enabled.
-    pub fn add_with_help(&mut self, options: &CheckOptions, warning: Diagnostic) {
-        let runs = warning.rule.is_none_or(|rule| options.is_enabled(rule));
+    pub fn add_with_help(&mut self, warning: Diagnostic) {
+        let runs = warning.rule.is_none_or(|rule| self.current.is_enabled(rule));
         if runs && self.found.len() < DIAGNOSTICS_MAX && !self.found.contains(&warning) {
             self.found.push(warning);
         }

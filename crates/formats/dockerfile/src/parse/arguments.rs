@@ -5,14 +5,13 @@ mod copy;
 use std::ops::Range;
 use std::time::Duration;
 
+use gantry_image_spec::HealthcheckConfig;
 use gantry_model::go_duration;
 
 use super::flags::Flags;
 use super::lines::LogicalLine;
 use super::words::{split_unquoted, split_whitespace, trimmed};
-use crate::ast::{
-    Argument, CommandLine, From, HealthCheckArgs, Heredoc, Instruction, Kind, Pair, RunArgs, Trigger, Word,
-};
+use crate::ast::{Argument, CommandLine, From, Heredoc, Instruction, Kind, Pair, RunArgs, Trigger, Word};
 use crate::diagnostic::{Diagnostic, Span};
 
 /// Shortest interval and timeout of a health check, as in Docker.
@@ -297,31 +296,32 @@ fn shell(body: &Body<'_>) -> Result<Vec<String>, Diagnostic> {
     }
 }
 
-fn health(body: &Body<'_>) -> Result<HealthCheckArgs, Diagnostic> {
+fn health(body: &Body<'_>) -> Result<HealthcheckConfig, Diagnostic> {
     let parts = split_whitespace(&body.line.text, body.range.clone());
     let usage = "use HEALTHCHECK CMD command, or HEALTHCHECK NONE";
     let Some(first) = parts.first() else {
         return Err(body.error("HEALTHCHECK requires a command", usage));
     };
     match body.line.text[first.clone()].to_ascii_uppercase().as_str() {
-        "NONE" if parts.len() == 1 => Ok(HealthCheckArgs::None),
+        "NONE" if parts.len() == 1 => Ok(HealthcheckConfig {
+            test: vec!["NONE".to_string()],
+            ..HealthcheckConfig::default()
+        }),
         "NONE" => Err(body.error("HEALTHCHECK NONE takes no arguments", "")),
         "CMD" => {
             let range = trimmed(&body.line.text, first.end..body.range.end);
-            if range.is_empty() {
-                return Err(body.error("HEALTHCHECK CMD requires a command", usage));
-            }
-            let command = command_line(body.line, range)?;
-            if command == CommandLine::Exec(Vec::new()) {
-                return Err(body.error("HEALTHCHECK CMD requires a command", usage));
-            }
-            Ok(HealthCheckArgs::Command {
-                command,
+            let test = match command_line(body.line, range)? {
+                CommandLine::Exec(args) if !args.is_empty() => [vec!["CMD".to_string()], args].concat(),
+                CommandLine::Shell(line) if !line.text.is_empty() => vec!["CMD-SHELL".to_string(), line.text],
+                _ => return Err(body.error("HEALTHCHECK CMD requires a command", usage)),
+            };
+            Ok(HealthcheckConfig {
+                test,
                 interval: interval(body, "interval")?,
                 timeout: interval(body, "timeout")?,
                 start_period: interval(body, "start-period")?,
                 start_interval: interval(body, "start-interval")?,
-                retries: retries(body)?,
+                retries: retries(body)?.into(),
             })
         }
         _ => Err(
@@ -331,12 +331,15 @@ fn health(body: &Body<'_>) -> Result<HealthCheckArgs, Diagnostic> {
     }
 }
 
-fn interval(body: &Body<'_>, flag: &str) -> Result<Duration, Diagnostic> {
+/// Returns a flag's duration in nanoseconds; 0 is the default.
+fn interval(body: &Body<'_>, flag: &str) -> Result<i64, Diagnostic> {
     let Some(word) = body.flags.value(flag).filter(|word| !word.text.is_empty()) else {
-        return Ok(Duration::ZERO);
+        return Ok(0);
     };
     match go_duration::parse(&word.text) {
-        Some(duration) if duration.is_zero() || duration >= HEALTH_INTERVAL_MIN => Ok(duration),
+        Some(duration) if duration.is_zero() || duration >= HEALTH_INTERVAL_MIN => {
+            Ok(i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX))
+        }
         Some(_) => Err(Diagnostic::error(
             word.span,
             format!("--{flag} cannot be less than 1ms"),

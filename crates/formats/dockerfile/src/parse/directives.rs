@@ -1,6 +1,6 @@
 //! Parser directives: `# syntax=`, `# escape=`, `# check=`, before anything else.
 
-use super::lines::{Lines, trim_line_ending};
+use super::lines::{Lines, span_at, trim_line_ending};
 use crate::ast::{CheckOptions, Directives, Word};
 use crate::diagnostic::{Diagnostic, Span};
 
@@ -35,7 +35,7 @@ impl DirectiveReader {
                 break;
             };
             lines.take();
-            let span = span_of(trim_line_ending(line), value, number);
+            let span = span_at(line, line.rfind(value).unwrap_or(0), value, number);
             if let Err(error) = reader.apply(&name, value, span) {
                 errors.push(error);
             }
@@ -80,16 +80,4 @@ fn directive(line: &str) -> Option<(String, &str)> {
     let value = value.trim();
     let known = ["syntax", "escape", "check"].contains(&name.as_str());
     (known && !value.is_empty()).then_some((name, value))
-}
-
-fn span_of(line: &str, value: &str, number: u32) -> Span {
-    let width = |text: &str| u32::try_from(text.chars().count()).unwrap_or(u32::MAX);
-    let start = line.rfind(value).unwrap_or(0);
-    let column = width(&line[..start]).saturating_add(1);
-    Span {
-        line: number,
-        column,
-        end_line: number,
-        end_column: column.saturating_add(width(value)),
-    }
 }

@@ -58,6 +58,17 @@ pub(crate) fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with('#')
 }
 
+/// Returns the span of `text`, which begins at byte `start` of a physical line.
+pub(crate) fn span_at(physical: &str, start: usize, text: &str, line: u32) -> Span {
+    let column = number(physical[..start].chars().count() + 1);
+    Span {
+        line,
+        column,
+        end_line: line,
+        end_column: column.saturating_add(number(text.chars().count())),
+    }
+}
+
 /// A part of a logical line that comes from one physical line.
 #[derive(Debug, Clone, Copy)]
 struct Piece {

@@ -103,20 +103,11 @@ impl Reader {
         let Some(joined) = lines::join(lines, self.escape) else {
             return;
         };
-        let options = self.lints.for_instruction(&comments);
+        self.lints.enter(&comments);
         if let Some(line) = joined.empty_inside {
-            let span = Span {
-                line,
-                column: 1,
-                end_line: line,
-                end_column: 1,
-            };
-            self.lints.add(
-                &options,
-                crate::Rule::NoEmptyContinuation,
-                span,
-                "empty continuation line",
-            );
+            let span = lines::span_at("", 0, "", line);
+            self.lints
+                .add(crate::Rule::NoEmptyContinuation, span, "empty continuation line");
         }
         match instruction::read(&joined.line, lines, self.escape) {
             Ok(mut instruction) => {
@@ -135,17 +126,9 @@ fn comment(comments: &mut Vec<Word>, line: &str, number: u32) {
         comments.clear();
         return;
     }
-    let width = |text: &str| u32::try_from(text.chars().count()).unwrap_or(u32::MAX);
-    let start = line.find(text).unwrap_or(0);
-    let column = width(&line[..start]).saturating_add(1);
     comments.push(Word {
         text: text.to_string(),
-        span: Span {
-            line: number,
-            column,
-            end_line: number,
-            end_column: column.saturating_add(width(text)),
-        },
+        span: lines::span_at(line, line.find(text).unwrap_or(0), text, number),
     });
 }
 

@@ -43,13 +43,8 @@ fn casing(dockerfile: &Dockerfile, lints: &mut Lints) {
         };
         if !consistent {
             let message = format!("command '{keyword}' should match the case of the command majority ({casing})");
-            let options = lints.for_instruction(&instruction.comments);
-            lints.add(
-                &options,
-                Rule::ConsistentInstructionCasing,
-                instruction.keyword.span,
-                message,
-            );
+            lints.enter(&instruction.comments);
+            lints.add(Rule::ConsistentInstructionCasing, instruction.keyword.span, message);
         }
     }
 }
@@ -58,19 +53,19 @@ fn stage_names(dockerfile: &Dockerfile, lints: &mut Lints) {
     let mut seen: Vec<String> = Vec::new();
     for stage in &dockerfile.stages {
         let Some(name) = &stage.base.name else { continue };
-        let options = lints.for_instruction(&stage.from.comments);
+        lints.enter(&stage.from.comments);
         let lower = name.text.to_lowercase();
         if lower != name.text {
             let message = format!("stage name '{}' should be lowercase", name.text);
-            lints.add(&options, Rule::StageNameCasing, name.span, message);
+            lints.add(Rule::StageNameCasing, name.span, message);
         }
         if RESERVED.contains(&lower.as_str()) {
             let message = format!("stage name should not use the same name as reserved stage \"{lower}\"");
-            lints.add(&options, Rule::ReservedStageName, name.span, message);
+            lints.add(Rule::ReservedStageName, name.span, message);
         }
         if seen.contains(&lower) {
             let message = format!("duplicate stage name \"{lower}\", stage names should be unique");
-            lints.add(&options, Rule::DuplicateStageName, name.span, message);
+            lints.add(Rule::DuplicateStageName, name.span, message);
         }
         seen.push(lower);
         let from = &stage.from.keyword.text;
@@ -83,17 +78,17 @@ fn stage_names(dockerfile: &Dockerfile, lints: &mut Lints) {
         };
         if !matches {
             let message = format!("'{}' and '{from}' keywords' casing do not match", word.text);
-            lints.add(&options, Rule::FromAsCasing, word.span, message);
+            lints.add(Rule::FromAsCasing, word.span, message);
         }
     }
 }
 
 fn check_instruction(instruction: &Instruction, lints: &mut Lints) {
-    let options = lints.for_instruction(&instruction.comments);
+    lints.enter(&instruction.comments);
     let (word, names): (&str, Vec<&str>) = match &instruction.kind {
         Kind::Maintainer(_) => {
             let message = "maintainer instruction is deprecated in favor of using label";
-            lints.add(&options, Rule::MaintainerDeprecated, instruction.span, message);
+            lints.add(Rule::MaintainerDeprecated, instruction.span, message);
             return;
         }
         Kind::From(from) => ("FROM", from.name.iter().map(|name| name.text.as_str()).collect()),
@@ -110,6 +105,6 @@ fn check_instruction(instruction: &Instruction, lints: &mut Lints) {
     if !names.contains(&begins) && !comment.text.starts_with("check=") {
         let name = if names.len() > 1 { "<arg_key>" } else { first };
         let message = format!("comment for {word} should follow the format: `# {name} <description>`");
-        lints.add(&options, Rule::InvalidDefinitionDescription, instruction.span, message);
+        lints.add(Rule::InvalidDefinitionDescription, instruction.span, message);
     }
 }

@@ -7,7 +7,7 @@ use gantry_model::ImageReference;
 
 use super::arguments::Globals;
 use super::{Base, PlanContext, Stage, stage_id};
-use crate::ast::{CheckOptions, Dockerfile, StageNode};
+use crate::ast::{Dockerfile, StageNode};
 use crate::diagnostic::{Diagnostic, Rule};
 use crate::expand::{Expansion, Lexer, expand};
 use crate::lint::Lints;
@@ -33,8 +33,8 @@ pub(crate) fn check_defaults(dockerfile: &Dockerfile, options: &PlanOptions, lin
                 "default value for ARG {} results in empty or invalid base image name",
                 base.text
             );
-            let check = lints.for_instruction(&stage.from.comments);
-            lints.add(&check, Rule::InvalidDefaultArgInFrom, base.span, message);
+            lints.enter(&stage.from.comments);
+            lints.add(Rule::InvalidDefaultArgInFrom, base.span, message);
         }
     }
 }
@@ -43,11 +43,11 @@ impl PlanContext {
     /// Plans the stage at `index`, given the preceding stages.
     pub(crate) fn stage(&self, index: usize, before: &[Stage], lints: &mut Lints) -> Result<Stage, Vec<Diagnostic>> {
         let text = &self.dockerfile.stages[index];
-        let check = lints.for_instruction(&text.from.comments);
+        lints.enter(&text.from.comments);
         let mut stage = self.placeholder_stage(index);
         let single = |error| vec![error];
-        stage.platform = self.platform_of(text, lints, &check).map_err(single)?;
-        stage.base = self.base(text, before, lints, &check).map_err(single)?;
+        stage.platform = self.platform_of(text, lints).map_err(single)?;
+        stage.base = self.base(text, before, lints).map_err(single)?;
         if let Base::Stage(base) = stage.base {
             stage.needs.insert(base);
             if let Some(base) = before.get(base.0 as usize) {
@@ -75,15 +75,9 @@ impl PlanContext {
         }
     }
 
-    fn base(
-        &self,
-        text: &StageNode,
-        before: &[Stage],
-        lints: &mut Lints,
-        check: &CheckOptions,
-    ) -> Result<Base, Diagnostic> {
+    fn base(&self, text: &StageNode, before: &[Stage], lints: &mut Lints) -> Result<Base, Diagnostic> {
         let word = &text.base.base;
-        let expansion = self.expand_global(word, lints, check)?;
+        let expansion = self.expand_global(word, lints)?;
         if let Some(name) = text.base.name.as_ref().map(|name| name.text.to_lowercase())
             && let Some(name) = self.named_context(&name)
         {
@@ -136,11 +130,11 @@ impl PlanContext {
         contexts.iter().find(same).cloned()
     }
 
-    fn platform_of(&self, text: &StageNode, lints: &mut Lints, check: &CheckOptions) -> Result<Platform, Diagnostic> {
+    fn platform_of(&self, text: &StageNode, lints: &mut Lints) -> Result<Platform, Diagnostic> {
         let Some(word) = &text.base.platform else {
             return Ok(self.platform().clone());
         };
-        let expansion = self.expand_global(word, lints, check)?;
+        let expansion = self.expand_global(word, lints)?;
         let target = "TARGETPLATFORM";
         if expansion.matched.len() == 1
             && expansion.unmatched.is_empty()
@@ -151,7 +145,7 @@ impl PlanContext {
                 "setting platform to predefined {} in FROM is redundant as this is the default behavior",
                 word.text
             );
-            lints.add(check, Rule::RedundantTargetPlatform, word.span, message);
+            lints.add(Rule::RedundantTargetPlatform, word.span, message);
         }
         if expansion.text.is_empty() {
             let help = did_you_mean_any(&expansion, &self.globals);
@@ -172,18 +166,13 @@ impl PlanContext {
                 "FROM --platform flag should not use constant value \"{}\"",
                 expansion.text
             );
-            lints.add(check, Rule::FromPlatformFlagConstDisallowed, word.span, message);
+            lints.add(Rule::FromPlatformFlagConstDisallowed, word.span, message);
         }
         Ok(platform)
     }
 
     /// Expands a word using only global arguments.
-    fn expand_global(
-        &self,
-        word: &crate::ast::Word,
-        lints: &mut Lints,
-        check: &CheckOptions,
-    ) -> Result<Expansion, Diagnostic> {
+    fn expand_global(&self, word: &crate::ast::Word, lints: &mut Lints) -> Result<Expansion, Diagnostic> {
         let lexer = Lexer::new(self.dockerfile.directives.escape);
         let expansion = expand(lexer, &word.text, &self.globals.values);
         let expansion = expansion.map_err(|error| Diagnostic::error(word.span, error.to_string()))?;
@@ -192,7 +181,7 @@ impl PlanContext {
             let near = nearest(unknown, names.iter().copied());
             let near = near.map(|near| format!(" (did you mean {near}?)")).unwrap_or_default();
             let message = format!("FROM argument '{unknown}' is not declared{near}");
-            lints.add(check, Rule::UndefinedArgInFrom, word.span, message);
+            lints.add(Rule::UndefinedArgInFrom, word.span, message);
         }
         Ok(expansion)
     }

@@ -40,7 +40,7 @@ impl Resolver<'_> {
     pub(super) fn copy(&mut self, instruction: &Instruction, text: &CopyArgs) -> Outcome {
         let expanded = self.expanded(instruction, text, "COPY")?;
         let from = match &text.from {
-            Some(from) => self.source(from)?,
+            Some(from) => self.source(&from.text).map_err(|error| error.at(from.span))?,
             None => Source::Context,
         };
         let mut sources = Vec::new();
@@ -251,8 +251,7 @@ impl Resolver<'_> {
             return;
         }
         let message = format!("attempting to {act} file \"{source}\" that is excluded by .dockerignore");
-        let check = self.check.clone();
-        self.lints.add(&check, Rule::CopyIgnoredFile, word.span, message);
+        self.lints.add(Rule::CopyIgnoredFile, word.span, message);
     }
 }
 

@@ -2,6 +2,9 @@
 
 use gantry_model::ByteSize;
 
+use super::resolve::Resolver;
+use crate::ast::Word;
+use crate::diagnostic::Diagnostic;
 use crate::operation::{Mount, Sharing, Source};
 use crate::paths::{absolute, file_name};
 use crate::suggest::did_you_mean;
@@ -29,9 +32,6 @@ const KEYS: &[&str] = &[
 ];
 const TYPES: &[&str] = &["bind", "cache", "tmpfs", "secret", "ssh"];
 
-/// An error message and an optional hint.
-pub(crate) type ErrorWithHint = (String, Option<String>);
-
 /// The unvalidated fields of a `--mount` flag.
 #[derive(Debug, Default)]
 struct Fields {
@@ -50,19 +50,6 @@ struct Fields {
     variable: Option<String>,
 }
 
-/// Stage state needed to resolve a mount.
-pub(crate) struct MountContext<'s> {
-    pub working_dir: &'s str,
-    /// Namespace that isolates cache mounts from those of other builds.
-    pub cache_namespace: Option<&'s str>,
-    /// Number of preceding SSH mounts in the same instruction.
-    pub ssh_count: usize,
-    /// Resolves a `from=` name to a source tree.
-    pub source: &'s dyn Fn(&str) -> Result<Source, ErrorWithHint>,
-    /// Expands variables.
-    pub expand: &'s mut dyn FnMut(&str) -> Result<String, ErrorWithHint>,
-}
-
 /// Returns a mount's `from=` value without validating the other fields.
 pub(crate) fn from_of(text: &str) -> Option<String> {
     let fields = split(text).ok()?;
@@ -72,31 +59,42 @@ pub(crate) fn from_of(text: &str) -> Option<String> {
         .next_back()
 }
 
-/// Parses a `--mount` value.
-pub(crate) fn parse(text: &str, context: &mut MountContext<'_>) -> Result<Mount, ErrorWithHint> {
-    let mut fields = Fields {
-        kind: "bind".to_string(),
-        ..Fields::default()
-    };
-    for field in split(text)? {
-        let (key, value) = match field.split_once('=') {
-            Some((key, value)) => (key, Some(value)),
-            None => (field.as_str(), None),
-        };
-        let key = key.to_ascii_lowercase();
-        let value = match value {
-            Some(value) if key == "from" => Some(value.to_string()),
-            Some(value) => Some((context.expand)(value)?),
-            None => None,
-        };
-        fields.set(&key, value)?;
+impl Resolver<'_> {
+    /// Resolves the `--mount` flags of a `RUN`.
+    pub(super) fn mounts(&mut self, words: &[Word]) -> Result<Vec<Mount>, Diagnostic> {
+        let mut found = Vec::new();
+        for word in words {
+            let ssh_count = found.iter().filter(|mount| matches!(mount, Mount::Ssh { .. })).count();
+            let mount = self.mount_fields(word).and_then(|fields| fields.build(self, ssh_count));
+            found.push(mount.map_err(|error| error.at(word.span))?);
+        }
+        Ok(found)
     }
-    fields.check()?;
-    fields.build(context)
+
+    fn mount_fields(&mut self, word: &Word) -> Result<Fields, Diagnostic> {
+        let mut fields = Fields {
+            kind: "bind".to_string(),
+            ..Fields::default()
+        };
+        for field in split(&word.text)? {
+            let (key, value) = match field.split_once('=') {
+                Some((key, value)) => (key, Some(value.to_string())),
+                None => (field.as_str(), None),
+            };
+            let key = key.to_ascii_lowercase();
+            let value = match value {
+                Some(text) if key != "from" => Some(self.expand(&Word { text, span: word.span })?),
+                written => written,
+            };
+            fields.set(&key, value)?;
+        }
+        fields.check()?;
+        Ok(fields)
+    }
 }
 
 /// Splits at commas outside double quotes.
-fn split(text: &str) -> Result<Vec<String>, ErrorWithHint> {
+fn split(text: &str) -> Result<Vec<String>, Diagnostic> {
     let mut fields = vec![String::new()];
     let mut quoted = false;
     let mut characters = text.chars().peekable();
@@ -113,17 +111,18 @@ fn split(text: &str) -> Result<Vec<String>, ErrorWithHint> {
         }
     }
     if quoted {
-        return Err(("unterminated quote in --mount".to_string(), None));
+        return Err(invalid("unterminated quote in --mount"));
     }
     Ok(fields)
 }
 
-fn invalid(message: impl Into<String>) -> ErrorWithHint {
-    (message.into(), None)
+/// Returns an error whose position the caller adds.
+pub(super) fn invalid(message: impl Into<String>) -> Diagnostic {
+    Diagnostic::error(None, message)
 }
 
 impl Fields {
-    fn set(&mut self, key: &str, value: Option<String>) -> Result<(), ErrorWithHint> {
+    fn set(&mut self, key: &str, value: Option<String>) -> Result<(), Diagnostic> {
         match (key, value) {
             ("readonly" | "ro", value) => self.read_only = Some(boolean(key, value)?),
             ("readwrite" | "rw", value) => self.read_only = Some(!boolean(key, value)?),
@@ -133,7 +132,7 @@ impl Fields {
                 if !TYPES.contains(&self.kind.as_str()) {
                     let help = did_you_mean(&value, TYPES.iter().copied());
                     let help = help.or_else(|| Some(format!("supported types: {}", TYPES.join(", "))));
-                    return Err((format!("unknown mount type '{value}'"), help));
+                    return Err(invalid(format!("unknown mount type '{value}'")).help(help));
                 }
             }
             ("from", Some(value)) => self.from = Some(value),
@@ -156,14 +155,14 @@ impl Fields {
             (key, None) if KEYS.contains(&key) => return Err(invalid(format!("'{key}' in --mount requires a value"))),
             (key, _) => {
                 let help = did_you_mean(key, KEYS.iter().copied());
-                return Err((format!("unknown mount option '{key}'"), help));
+                return Err(invalid(format!("unknown mount option '{key}'")).help(help));
             }
         }
         Ok(())
     }
 
     /// Rejects fields that do not apply to the mount type.
-    fn check(&self) -> Result<(), ErrorWithHint> {
+    fn check(&self) -> Result<(), Diagnostic> {
         let kind = self.kind.as_str();
         let owned = ["secret", "ssh", "cache"];
         let secret = ["secret", "ssh"];
@@ -190,19 +189,19 @@ impl Fields {
         }
     }
 
-    fn build(self, context: &mut MountContext<'_>) -> Result<Mount, ErrorWithHint> {
+    fn build(self, stage: &Resolver<'_>, ssh_count: usize) -> Result<Mount, Diagnostic> {
         match self.kind.as_str() {
-            "secret" => self.secret(context),
-            "ssh" => self.ssh(context),
+            "secret" => self.secret(stage),
+            "ssh" => self.ssh(stage, ssh_count),
             "tmpfs" => Ok(Mount::Tmpfs {
-                target: self.target(context)?,
+                target: self.target(stage)?,
                 size: self.size,
             }),
-            "cache" => self.cache(context),
+            "cache" => self.cache(stage),
             _ => Ok(Mount::Bind {
-                target: self.target(context)?,
+                target: self.target(stage)?,
                 from: match &self.from {
-                    Some(from) => (context.source)(from)?,
+                    Some(from) => stage.source(from)?,
                     None => Source::Context,
                 },
                 source: absolute("/", self.source.as_deref().unwrap_or_default()),
@@ -211,27 +210,27 @@ impl Fields {
         }
     }
 
-    fn target(&self, context: &MountContext<'_>) -> Result<String, ErrorWithHint> {
+    fn target(&self, stage: &Resolver<'_>) -> Result<String, Diagnostic> {
         let Some(target) = self.target.as_deref().filter(|target| !target.is_empty()) else {
             let help = "add target=/path".to_string();
-            return Err((format!("{} mount requires a target", self.kind), Some(help)));
+            return Err(invalid(format!("{} mount requires a target", self.kind)).help(help));
         };
-        match absolute(context.working_dir, target) {
+        match absolute(stage.working_dir(), target) {
             root if root == "/" => Err(invalid("mount target cannot be the root directory")),
             target => Ok(target),
         }
     }
 
-    fn cache(self, context: &mut MountContext<'_>) -> Result<Mount, ErrorWithHint> {
-        let target = self.target(context)?;
+    fn cache(self, stage: &Resolver<'_>) -> Result<Mount, Diagnostic> {
+        let target = self.target(stage)?;
         let id = self.id.filter(|id| !id.is_empty()).unwrap_or_else(|| target.clone());
         Ok(Mount::Cache {
-            id: match context.cache_namespace {
+            id: match stage.builder_argument("BUILDKIT_CACHE_MOUNT_NS") {
                 Some(space) => format!("{space}/{id}"),
                 None => id,
             },
             sharing: self.sharing.unwrap_or_default(),
-            from: self.from.as_deref().map(context.source).transpose()?,
+            from: self.from.as_deref().map(|from| stage.source(from)).transpose()?,
             source: absolute("/", self.source.as_deref().unwrap_or_default()),
             read_only: self.read_only.unwrap_or(false),
             mode: self.mode,
@@ -241,7 +240,7 @@ impl Fields {
         })
     }
 
-    fn secret(self, context: &MountContext<'_>) -> Result<Mount, ErrorWithHint> {
+    fn secret(self, stage: &Resolver<'_>) -> Result<Mount, Diagnostic> {
         if self.source.is_some() && self.id.is_some() {
             return Err(invalid("secret mount cannot have both id and source"));
         }
@@ -249,10 +248,10 @@ impl Fields {
         let id = self.source.or(self.id).filter(|id| !id.is_empty());
         let Some(id) = id.or_else(|| target.map(|target| file_name(target).to_string())) else {
             let help = "add id=NAME".to_string();
-            return Err(("secret mount requires an id or a target".to_string(), Some(help)));
+            return Err(invalid("secret mount requires an id or a target").help(help));
         };
         let path = match target {
-            Some(target) => Some(absolute(context.working_dir, target)),
+            Some(target) => Some(absolute(stage.working_dir(), target)),
             None if self.variable.is_some() => None,
             None => Some(format!("/run/secrets/{}", file_name(&id))),
         };
@@ -267,10 +266,10 @@ impl Fields {
         })
     }
 
-    fn ssh(self, context: &MountContext<'_>) -> Result<Mount, ErrorWithHint> {
+    fn ssh(self, stage: &Resolver<'_>, ssh_count: usize) -> Result<Mount, Diagnostic> {
         let target = match self.target.as_deref().filter(|target| !target.is_empty()) {
-            Some(target) => absolute(context.working_dir, target),
-            None => format!("/run/buildkit/ssh_agent.{}", context.ssh_count),
+            Some(target) => absolute(stage.working_dir(), target),
+            None => format!("/run/buildkit/ssh_agent.{ssh_count}"),
         };
         let id = self.id.or(self.source).filter(|id| !id.is_empty());
         Ok(Mount::Ssh {
@@ -284,7 +283,7 @@ impl Fields {
     }
 }
 
-fn boolean(key: &str, value: Option<String>) -> Result<bool, ErrorWithHint> {
+fn boolean(key: &str, value: Option<String>) -> Result<bool, Diagnostic> {
     match value.as_deref() {
         None | Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
         Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
@@ -292,13 +291,13 @@ fn boolean(key: &str, value: Option<String>) -> Result<bool, ErrorWithHint> {
     }
 }
 
-fn number(key: &str, value: &str) -> Result<u32, ErrorWithHint> {
+fn number(key: &str, value: &str) -> Result<u32, Diagnostic> {
     value
         .parse()
         .map_err(|_| invalid(format!("invalid value {key}={value}: expected a number")))
 }
 
-fn sharing(value: &str) -> Result<Sharing, ErrorWithHint> {
+fn sharing(value: &str) -> Result<Sharing, Diagnostic> {
     match value.to_ascii_lowercase().as_str() {
         "shared" => Ok(Sharing::Shared),
         "private" => Ok(Sharing::Private),
@@ -306,17 +305,19 @@ fn sharing(value: &str) -> Result<Sharing, ErrorWithHint> {
         _ => {
             let help = did_you_mean(value, ["shared", "private", "locked"]);
             let help = help.or_else(|| Some("use shared, private or locked".to_string()));
-            Err((format!("invalid sharing mode '{value}'"), help))
+            Err(invalid(format!("invalid sharing mode '{value}'")).help(help))
         }
     }
 }
 
-/// Parses a size such as `64m`, `1g` or `512k`. Units are powers of 1024; a bare number is in bytes.
-fn size(value: &str) -> Result<ByteSize, ErrorWithHint> {
+fn size(value: &str) -> Result<ByteSize, Diagnostic> {
+    let invalid_size = || {
+        invalid(format!(
+            "invalid value size={value}: expected a number with unit k, m or g"
+        ))
+    };
     let lower = value.to_ascii_lowercase();
-    let digits = lower
-        .find(|next: char| !next.is_ascii_digit() && next != '.')
-        .unwrap_or(lower.len());
+    let digits = lower.find(|next: char| !next.is_ascii_digit()).unwrap_or(lower.len());
     let (number, unit) = lower.split_at(digits);
     let shift = match unit.trim().trim_end_matches("ib").trim_end_matches('b') {
         "" => 0,
@@ -324,19 +325,11 @@ fn size(value: &str) -> Result<ByteSize, ErrorWithHint> {
         "m" => 20,
         "g" => 30,
         "t" => 40,
-        _ => {
-            return Err(invalid(format!(
-                "invalid value size={value}: expected a number with unit k, m or g"
-            )));
-        }
+        _ => return Err(invalid_size()),
     };
-    let bytes = match number.parse::<u64>() {
-        Ok(whole) => whole.checked_mul(1 << shift),
-        Err(_) => None,
-    };
-    bytes.map(ByteSize).ok_or_else(|| {
-        invalid(format!(
-            "invalid value size={value}: expected a number with unit k, m or g"
-        ))
-    })
+    let bytes = number
+        .parse::<u64>()
+        .ok()
+        .and_then(|whole| whole.checked_mul(1 << shift));
+    bytes.map(ByteSize).ok_or_else(invalid_size)
 }

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use super::arguments::{Values, proxies};
-use super::mounts::{self, MountContext};
 use super::title::{Titles, describe, is_numbered};
 use super::{Base, Graph, Inherited, ResolvedStage, Stage, StageId};
-use crate::ast::{CheckOptions, CommandLine, Instruction, Kind, RunArgs, Word};
+use crate::ast::{CommandLine, Instruction, Kind, RunArgs, Word};
 use crate::config::{Config, PATH_DEFAULT};
 use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::expand::{Lexer, expand};
@@ -35,8 +34,6 @@ pub(super) struct Resolver<'g> {
     /// Declared arguments in order, with their values.
     pub arguments: Vec<(String, Option<String>)>,
     pub lints: Lints,
-    /// Check options for the current instruction.
-    pub check: CheckOptions,
     pub has_workdir: bool,
     /// Locations of this stage's last `CMD`, `ENTRYPOINT` and `HEALTHCHECK`.
     pub cmd_at: Option<Span>,
@@ -126,15 +123,13 @@ impl<'g> Resolver<'g> {
                 variables.set(name, value);
             }
         }
-        let options = graph.shared.dockerfile.directives.check.clone();
         Self {
             graph,
             stage,
             config,
             variables,
             arguments: inherited.arguments.clone(),
-            lints: Lints::new(options.clone()),
-            check: options,
+            lints: Lints::new(graph.shared.dockerfile.directives.check.clone()),
             has_workdir: inherited.has_workdir,
             cmd_at: None,
             entrypoint_at: None,
@@ -156,7 +151,7 @@ impl<'g> Resolver<'g> {
     }
 
     fn apply(&mut self, instruction: &Instruction, on_build: bool) -> Result<(), Diagnostic> {
-        self.check = self.lints.for_instruction(&instruction.comments);
+        self.lints.enter(&instruction.comments);
         let shown = describe(instruction, self.escape(), &self.variables);
         let (operation, history) = self.operation(instruction)?;
         self.needs.extend(operation.stages());
@@ -228,7 +223,7 @@ impl<'g> Resolver<'g> {
     }
 
     /// Returns a builder-specific build argument, if set and not empty.
-    fn builder_argument(&self, name: &str) -> Option<&str> {
+    pub fn builder_argument(&self, name: &str) -> Option<&str> {
         let value = self.graph.shared.options.build_args.get(name)?;
         Some(value.as_str()).filter(|value| !value.is_empty())
     }
@@ -248,44 +243,11 @@ impl<'g> Resolver<'g> {
         format!("|{} {} ", pairs.len(), texts.join(" "))
     }
 
-    fn mounts(&mut self, words: &[Word]) -> Result<Vec<crate::Mount>, Diagnostic> {
-        let mut found = Vec::new();
-        for word in words {
-            let ssh_count = found
-                .iter()
-                .filter(|mount| matches!(mount, crate::Mount::Ssh { .. }))
-                .count();
-            let working_dir = self.working_dir().to_string();
-            let graph = self.graph;
-            let index = self.stage.id.0 as usize;
-            let source = |name: &str| graph.shared.source(name, index, &graph.stages);
-            let cache_namespace = self.builder_argument("BUILDKIT_CACHE_MOUNT_NS").map(str::to_string);
-            let mut expand = |text: &str| {
-                let word = Word {
-                    text: text.to_string(),
-                    span: word.span,
-                };
-                self.expand(&word).map_err(|error| (error.message, error.help))
-            };
-            let mut context = MountContext {
-                working_dir: &working_dir,
-                cache_namespace: cache_namespace.as_deref(),
-                ssh_count,
-                source: &source,
-                expand: &mut expand,
-            };
-            let mount = mounts::parse(&word.text, &mut context);
-            found.push(mount.map_err(|(message, help)| Diagnostic::error(word.span, message).help(help))?);
-        }
-        Ok(found)
-    }
-
     fn workdir(&mut self, word: &Word) -> Outcome {
         let path = self.expand(word)?;
         if !self.has_workdir && !path.starts_with('/') {
             let message = format!("relative workdir \"{path}\" can have unexpected results if the base image changes");
-            let check = self.check.clone();
-            self.lints.add(&check, Rule::WorkdirRelativePath, word.span, message);
+            self.lints.add(Rule::WorkdirRelativePath, word.span, message);
         }
         self.has_workdir = true;
         let path = absolute(&self.config.working_dir, &path);
@@ -325,18 +287,15 @@ impl<'g> Resolver<'g> {
             return;
         }
         let near = near.map(|near| format!(" (did you mean ${near}?)")).unwrap_or_default();
-        let check = self.check.clone();
         let message = format!("usage of undefined variable '${name}'{near}");
-        self.lints.add(&check, Rule::UndefinedVar, span, message);
+        self.lints.add(Rule::UndefinedVar, span, message);
     }
 
     /// Resolves a `--from` name relative to this stage.
-    pub fn source(&self, word: &Word) -> Result<Source, Diagnostic> {
-        let source = self
-            .graph
+    pub fn source(&self, name: &str) -> Result<Source, Diagnostic> {
+        self.graph
             .shared
-            .source(&word.text, self.stage.id.0 as usize, &self.graph.stages);
-        source.map_err(|(message, help)| Diagnostic::error(word.span, message).help(help))
+            .source(name, self.stage.id.0 as usize, &self.graph.stages)
     }
 
     pub fn escape(&self) -> char {

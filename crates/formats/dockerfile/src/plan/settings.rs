@@ -1,13 +1,11 @@
 //! Instructions that only change the configuration.
 
-use std::time::Duration;
-
 use gantry_image_spec::HealthcheckConfig;
 use gantry_model::signal;
 
 use super::ports;
 use super::resolve::{Outcome, Resolver};
-use crate::ast::{Argument, CommandLine, HealthCheckArgs, Instruction, Kind, Pair, Word};
+use crate::ast::{Argument, CommandLine, Instruction, Kind, Pair, Word};
 use crate::diagnostic::{Diagnostic, Rule, Span};
 use crate::expand::Lexer;
 use crate::history;
@@ -118,9 +116,7 @@ impl Resolver<'_> {
                 let name = &instruction.keyword.text;
                 let message =
                     format!("\"{name} key=value\" should be used instead of legacy \"{name} key value\" format");
-                let check = self.check.clone();
-                self.lints
-                    .add(&check, Rule::LegacyKeyValueFormat, instruction.span, message);
+                self.lints.add(Rule::LegacyKeyValueFormat, instruction.span, message);
             }
             let key = self.expand(&pair.key)?;
             let value = self.expand(&pair.value)?;
@@ -171,8 +167,7 @@ impl Resolver<'_> {
                 "this is not a valid JSON array, so it is passed to a shell: use double quotes and commas".to_string()
             });
             let warning = Diagnostic::warning(Rule::JSONArgsRecommended, instruction.span, message).help(help);
-            let check = self.check.clone();
-            self.lints.add_with_help(&check, warning);
+            self.lints.add_with_help(warning);
         }
         self.with_shell(line.text.clone())
     }
@@ -185,16 +180,15 @@ impl Resolver<'_> {
                     let help = "use EXPOSE 8080, EXPOSE 53/udp or EXPOSE 8000-8010".to_string();
                     Diagnostic::error(word.span, reason).help(help)
                 })?;
-                let check = self.check.clone();
                 if found.odd_casing {
                     let message = format!("defined protocol '{text}' in EXPOSE instruction should be lowercase");
-                    self.lints.add(&check, Rule::ExposeProtoCasing, word.span, message);
+                    self.lints.add(Rule::ExposeProtoCasing, word.span, message);
                 }
                 if found.has_host {
                     let message = format!(
                         "EXPOSE instruction should not define an IP address or host-port mapping, found '{text}'"
                     );
-                    self.lints.add(&check, Rule::ExposeInvalidFormat, word.span, message);
+                    self.lints.add(Rule::ExposeInvalidFormat, word.span, message);
                 }
                 all.extend(found.ports);
             }
@@ -203,37 +197,11 @@ impl Resolver<'_> {
         Ok(format!("EXPOSE {}", history::plain_list(&all)))
     }
 
-    fn healthcheck(&mut self, instruction: &Instruction, text: &HealthCheckArgs) -> String {
+    fn healthcheck(&mut self, instruction: &Instruction, check: &HealthcheckConfig) -> String {
         let previous = self.healthcheck_at.replace(instruction.span);
         self.report_repeated(instruction, previous);
-        let nanos = |duration: &Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
-        let check = match text {
-            HealthCheckArgs::None => HealthcheckConfig {
-                test: vec!["NONE".to_string()],
-                ..HealthcheckConfig::default()
-            },
-            HealthCheckArgs::Command {
-                command,
-                interval,
-                timeout,
-                start_period,
-                start_interval,
-                retries,
-            } => HealthcheckConfig {
-                test: match command {
-                    CommandLine::Exec(args) => [&["CMD".to_string()], args.as_slice()].concat(),
-                    CommandLine::Shell(line) => vec!["CMD-SHELL".to_string(), line.text.clone()],
-                },
-                interval: nanos(interval),
-                timeout: nanos(timeout),
-                start_period: nanos(start_period),
-                start_interval: nanos(start_interval),
-                retries: i64::from(*retries),
-            },
-        };
-        let history = format!("HEALTHCHECK {}", history::health(&check));
-        self.config.healthcheck = Some(check);
-        history
+        self.config.healthcheck = Some(check.clone());
+        format!("HEALTHCHECK {}", history::health(check))
     }
 
     fn stop_signal(&mut self, word: &Word) -> Result<String, Diagnostic> {
@@ -268,9 +236,7 @@ impl Resolver<'_> {
             "multiple {} instructions should not be used in the same stage because only the last one will be used",
             instruction.keyword.text
         );
-        let check = self.check.clone();
-        self.lints
-            .add(&check, Rule::MultipleInstructionsDisallowed, span, message);
+        self.lints.add(Rule::MultipleInstructionsDisallowed, span, message);
     }
 
     fn check_secret(&mut self, keyword: &str, name: &str, span: Span) {
@@ -278,8 +244,7 @@ impl Resolver<'_> {
         let has = |words: &[&str]| lower.split('_').any(|word| words.contains(&word));
         if has(SECRET_WORDS) && !has(HARMLESS_WORDS) {
             let message = format!("do not use ARG or ENV instructions for sensitive data ({keyword} \"{name}\")");
-            let check = self.check.clone();
-            self.lints.add(&check, Rule::SecretsUsedInArgOrEnv, span, message);
+            self.lints.add(Rule::SecretsUsedInArgOrEnv, span, message);
         }
     }
 }

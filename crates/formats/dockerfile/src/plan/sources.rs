@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_model::ImageReference;
 
 use super::base::{SCRATCH, is_named};
-use super::mounts::{ErrorWithHint, from_of};
+use super::mounts::{from_of, invalid};
 use super::{Base, PlanContext, Stage};
 use crate::ast::{Instruction, Kind};
 use crate::diagnostic::{Diagnostic, Span};
@@ -35,7 +35,7 @@ impl PlanContext {
                 Ok(source) => {
                     stage.sources.insert(source);
                 }
-                Err((message, help)) => errors.push(Diagnostic::error(span, message).help(help)),
+                Err(error) => errors.push(error.at(span)),
             }
         }
         if errors.is_empty() { Ok(()) } else { Err(errors) }
@@ -55,21 +55,18 @@ impl PlanContext {
     }
 
     /// Resolves a source name or stage index relative to the stage at `index`.
-    pub(crate) fn source(&self, name: &str, index: usize, before: &[Stage]) -> Result<Source, ErrorWithHint> {
+    pub(crate) fn source(&self, name: &str, index: usize, before: &[Stage]) -> Result<Source, Diagnostic> {
         if name.contains('$') {
             let help = "define a named stage instead: FROM can use an ARG declared before the first FROM";
-            return Err((
-                format!("variable expansion is not supported in from={name}"),
-                Some(help.to_string()),
-            ));
+            let message = format!("variable expansion is not supported in from={name}");
+            return Err(invalid(message).help(help.to_string()));
         }
         if let Ok(number) = name.parse::<usize>() {
             return match before.get(number) {
                 Some(stage) if number < index => Ok(Source::Stage(stage.id)),
-                _ => Err((
-                    format!("stage {number} does not precede the current stage {index}"),
-                    None,
-                )),
+                _ => Err(invalid(format!(
+                    "stage {number} does not precede the current stage {index}"
+                ))),
             };
         }
         let lower = name.to_lowercase();
@@ -89,32 +86,27 @@ impl PlanContext {
         }
         name.parse::<ImageReference>().map(Source::Image).map_err(|error| {
             let names = before.iter().map(|stage| stage.name.as_str());
-            (
-                format!("'{name}' is not an earlier stage or a valid image: {error}"),
-                did_you_mean(name, names),
-            )
+            invalid(format!("'{name}' is not an earlier stage or a valid image: {error}"))
+                .help(did_you_mean(name, names))
         })
     }
 
     /// Rejects references to the current stage or a later one.
-    fn reject_forward_reference(&self, name: &str, index: usize) -> Result<(), ErrorWithHint> {
+    fn reject_forward_reference(&self, name: &str, index: usize) -> Result<(), Diagnostic> {
         let Some(later) = self.stage_named(name).filter(|later| *later >= index) else {
             return Ok(());
         };
         if later == index {
-            return Err((format!("stage '{name}' depends on itself"), None));
+            return Err(invalid(format!("stage '{name}' depends on itself")));
         }
         if self.reaches(later, index, &mut BTreeSet::new()) {
             let own = self.name_of(index);
             let help = "move the shared files into a third stage before both".to_string();
-            return Err((
-                format!("circular dependency between stages '{own}' and '{name}'"),
-                Some(help),
-            ));
+            return Err(invalid(format!("circular dependency between stages '{own}' and '{name}'")).help(help));
         }
         let line = self.dockerfile.stages[later].from.span.line;
         let help = format!("move '{name}' before this stage");
-        Err((format!("stage '{name}' is defined later, on line {line}"), Some(help)))
+        Err(invalid(format!("stage '{name}' is defined later, on line {line}")).help(help))
     }
 
     fn stage_named(&self, name: &str) -> Option<usize> {

@@ -8,33 +8,13 @@ use crate::OciError;
 /// The bit of a capability such as `CAP_CHOWN`.
 pub use gantry_runtime::capability_bit as capability;
 
-/// Names and numbers from `asm-generic/resource.h`.
-const RLIMITS: [(&str, u32); 16] = [
-    ("RLIMIT_CPU", 0),
-    ("RLIMIT_FSIZE", 1),
-    ("RLIMIT_DATA", 2),
-    ("RLIMIT_STACK", 3),
-    ("RLIMIT_CORE", 4),
-    ("RLIMIT_RSS", 5),
-    ("RLIMIT_NPROC", 6),
-    ("RLIMIT_NOFILE", 7),
-    ("RLIMIT_MEMLOCK", 8),
-    ("RLIMIT_AS", 9),
-    ("RLIMIT_LOCKS", 10),
-    ("RLIMIT_SIGPENDING", 11),
-    ("RLIMIT_MSGQUEUE", 12),
-    ("RLIMIT_NICE", 13),
-    ("RLIMIT_RTPRIO", 14),
-    ("RLIMIT_RTTIME", 15),
-];
-
 /// The number of a resource limit.
 #[must_use]
 pub fn rlimit(name: &str) -> Option<u32> {
-    RLIMITS
-        .iter()
-        .find(|(known, _)| *known == name)
-        .map(|(_, number)| *number)
+    let name = name
+        .strip_prefix("RLIMIT_")
+        .filter(|name| !name.contains(char::is_lowercase))?;
+    gantry_runtime::rlimit_number(&name.to_ascii_lowercase())
 }
 
 /// Compiles a seccomp profile in the specification's format.

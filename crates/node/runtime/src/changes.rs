@@ -17,7 +17,7 @@ use gantry_sys::tree::{Entry, Visit, check_path_length, file_type, names, open_d
 use nix::fcntl::OFlag;
 use nix::sys::stat::SFlag;
 
-use crate::handle::read_record;
+use crate::handle::require_record;
 use crate::prepare::{ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError};
 
@@ -48,20 +48,14 @@ impl Handle {
     /// # Errors
     /// Fails if a layer cannot be read.
     pub fn changes(&self) -> Result<Vec<FileChange>, HandleError> {
-        let record: RootRecord = read_record(&self.bundle, ROOT_FILE)?.ok_or_else(|| HandleError::NotFound {
-            path: self.bundle.clone(),
-        })?;
+        let record: RootRecord = require_record(&self.bundle, ROOT_FILE)?;
         let upper = record.writable.join("upper");
         let mut comparison = Comparison {
             record: &record,
             found: Vec::new(),
         };
         let compared = File::open(&upper).and_then(|root| walk(root, |entry| comparison.entry(entry)));
-        compared.map_err(|source| HandleError::Io {
-            action: "compare",
-            path: upper.clone(),
-            source,
-        })?;
+        compared.map_err(HandleError::io("compare", &upper))?;
         let mut found = comparison.found;
         found.sort_by(|left, right| left.path.cmp(&right.path));
         Ok(found)

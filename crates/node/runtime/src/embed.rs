@@ -29,11 +29,7 @@ static INSTALLATIONS: AtomicU64 = AtomicU64::new(0);
 /// Fails if the directory or file cannot be written.
 pub fn install_shim(dir: &Path) -> Result<PathBuf, LaunchError> {
     let program = dir.join(format!("shim-{BUILD}"));
-    write_program(dir, &program).map_err(|source| LaunchError::Io {
-        action: "install shim",
-        path: program.clone(),
-        source,
-    })?;
+    write_program(dir, &program).map_err(LaunchError::io("install shim", &program))?;
     Ok(program)
 }
 

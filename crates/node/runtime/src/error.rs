@@ -1,7 +1,7 @@
 //! Runtime errors and their conversion to user-facing errors.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use gantry_cgroup::CgroupError;
 use gantry_model::ApiError;
@@ -50,6 +50,11 @@ pub enum LaunchError {
 }
 
 impl LaunchError {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+        let path = path.to_path_buf();
+        move |source| Self::Io { action, path, source }
+    }
+
     /// Returns the exit code that a shell would report: 127 if the program was not found, 126 if it is not executable,
     /// otherwise 125.
     #[must_use]
@@ -130,4 +135,11 @@ pub enum HandleError {
     /// A cgroup operation failed.
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
+}
+
+impl HandleError {
+    pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+        let path = path.to_path_buf();
+        move |source| Self::Io { action, path, source }
+    }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gantry_shim::plan::{CapabilitySets, ProcessPlan, UserPlan};
 use gantry_shim::wire::{Request, Response};
 
-use crate::handle::{Handle, read_record, readable_within, send, shim_error};
+use crate::handle::{Handle, readable_within, require_record, send, shim_error};
 use crate::prepare::PROCESS_FILE;
 use crate::process::split_user;
 use crate::{HandleError, capability};
@@ -94,11 +94,7 @@ impl Handle {
     }
 
     fn plan_exec(&self, spec: &ExecSpec) -> Result<Box<ProcessPlan>, HandleError> {
-        let main: Option<ProcessPlan> = read_record(&self.bundle, PROCESS_FILE)?;
-        let missing = || HandleError::NotFound {
-            path: self.bundle.clone(),
-        };
-        Ok(Box::new(plan(main.ok_or_else(missing)?, spec)))
+        Ok(Box::new(plan(require_record(&self.bundle, PROCESS_FILE)?, spec)))
     }
 
     /// Sends an exec request. Returns the connection that now belongs to the process, its PID and its streams.

@@ -68,9 +68,7 @@ impl Handle {
     /// # Errors
     /// [`HandleError::NotFound`] if no container was ever launched there.
     pub fn open(bundle: &Path, layout: &Layout) -> Result<Self, HandleError> {
-        let record: ContainerRecord = read_record(bundle, CONTAINER_FILE)?.ok_or_else(|| HandleError::NotFound {
-            path: bundle.to_path_buf(),
-        })?;
+        let record: ContainerRecord = require_record(bundle, CONTAINER_FILE)?;
         let group = Group::at(layout, &record.cgroup_parent, &record.id);
         let watch = match dial(bundle) {
             Ok(connection) => Some(connection),
@@ -127,20 +125,13 @@ impl Handle {
         if let Some(exit) = self.recorded_exit()? {
             return Ok(exit);
         }
-        if read_record::<StateRecord>(&self.bundle, STATE_FILE)?.is_none() {
-            return Err(HandleError::NotFound {
-                path: self.bundle.clone(),
-            });
-        }
+        require_record::<StateRecord>(&self.bundle, STATE_FILE)?;
         self.group.kill_all()?;
         let path = self.bundle.join(STATE_FILE);
-        let failed = |source| HandleError::Io {
-            action: "stat",
-            path: path.clone(),
-            source,
-        };
         // The exit time is unknown, so use the time when the state record was last written.
-        let started = fs::metadata(&path).and_then(|found| found.modified()).map_err(failed)?;
+        let started = fs::metadata(&path)
+            .and_then(|found| found.modified())
+            .map_err(HandleError::io("stat", &path))?;
         let since_epoch = started.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         let at_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(0);
         let record = ExitRecord {
@@ -271,11 +262,7 @@ impl Handle {
         }
         self.group.remove()?;
         let record = self.bundle.join(CONTAINER_FILE);
-        remove_bundle(&self.bundle, &record).map_err(|source| HandleError::Io {
-            action: "remove",
-            path: self.bundle.clone(),
-            source,
-        })
+        remove_bundle(&self.bundle, &record).map_err(HandleError::io("remove", &self.bundle))
     }
 
     /// Sends one request over a new connection.
@@ -378,13 +365,7 @@ pub(crate) fn read_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(source) => {
-            return Err(HandleError::Io {
-                action: "read",
-                path,
-                source,
-            });
-        }
+        Err(source) => return Err(HandleError::io("read", &path)(source)),
     };
     serde_json::from_slice(&text)
         .map(Some)
@@ -401,4 +382,11 @@ fn remove_bundle(bundle: &Path, record: &Path) -> io::Result<()> {
     }
     fs::remove_file(record)?;
     fs::remove_dir(bundle)
+}
+
+/// Reads a record that every container has.
+pub(crate) fn require_record<T: serde::de::DeserializeOwned>(bundle: &Path, name: &str) -> Result<T, HandleError> {
+    read_record(bundle, name)?.ok_or_else(|| HandleError::NotFound {
+        path: bundle.to_path_buf(),
+    })
 }

@@ -66,8 +66,7 @@ impl Shim {
         ensure_dir(bundle, 0o700)?;
         let path = bundle.join(SHIM_LOG_FILE);
         let log = File::options().create(true).append(true).open(&path);
-        let action = "open";
-        let log = log.map_err(|source| LaunchError::Io { action, path, source })?;
+        let log = log.map_err(LaunchError::io("open", &path))?;
         Self::spawn(program, id, log.into())
     }
 
@@ -191,10 +190,7 @@ impl Shim {
             },
         };
         // The spawned process only forks the daemon and exits, or has finished its task by now.
-        let status = self.child.wait().map_err(|source| LaunchError::Spawn {
-            path: self.program.clone(),
-            source,
-        })?;
+        let status = self.child.wait().map_err(|source| self.spawn_failed(source))?;
         let no_response = |detail: String| LaunchError::NoResponse {
             path: self.program.clone(),
             detail,

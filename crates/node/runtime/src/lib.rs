@@ -51,5 +51,6 @@ pub use live::AttachedStreams;
 pub use options::{BindDepth, MountOptions};
 pub use paths::{cgroup_mounts, default_device_rules, default_devices};
 pub use prepare::{prepare, prepare_root};
+pub use process::rlimit_number;
 pub use seccomp::seccomp_plan;
 pub use shimless::{ShimlessContainer, ShimlessStatus};

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use gantry_model::ApiError;
 use gantry_model::spec::Propagation;
@@ -138,21 +138,17 @@ pub(crate) fn host_files(files: &[HostFile], dir: &Path) -> Result<Vec<MountPlan
     files
         .iter()
         .enumerate()
-        .map(|(index, file)| host_file(file, dir.join(index.to_string())))
+        .map(|(index, file)| host_file(file, &dir.join(index.to_string())))
         .collect()
 }
 
-fn host_file(file: &HostFile, path: PathBuf) -> Result<MountPlan, LaunchError> {
+fn host_file(file: &HostFile, path: &Path) -> Result<MountPlan, LaunchError> {
     check_target(&file.target)?;
     // Set the mode regardless of the umask, because every user in the container must be able to read these files.
     let written =
-        fs::write(&path, &file.content).and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)));
-    written.map_err(|source| LaunchError::Io {
-        action: "write",
-        path: path.clone(),
-        source,
-    })?;
-    Ok(bind(&path, &file.target, PRIVATE))
+        fs::write(path, &file.content).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
+    written.map_err(LaunchError::io("write", path))?;
+    Ok(bind(path, &file.target, PRIVATE))
 }
 
 pub(crate) fn data_files(files: &[DataFile]) -> Result<Vec<FilePlan>, LaunchError> {

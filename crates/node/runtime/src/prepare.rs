@@ -227,23 +227,19 @@ fn create_bundle(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result
     let bundle = &input.bundle;
     // Files that were copied in before the first run stay.
     if input.container.writable_layer == WritableLayer::Discard && bundle.join(PROCESS_FILE).exists() {
-        remove(bundle.join("upper"))?;
-        remove(bundle.join("work"))?;
+        remove(&bundle.join("upper"))?;
+        remove(&bundle.join("work"))?;
     }
     let root = create_root(input, namespaces)?;
-    remove(bundle.join(STATE_FILE))?;
-    remove(bundle.join(EXIT_FILE))?;
+    remove(&bundle.join(STATE_FILE))?;
+    remove(&bundle.join(EXIT_FILE))?;
     Ok(root)
 }
 
 /// Removes a file or an untrusted tree, if it exists.
-fn remove(path: PathBuf) -> Result<(), LaunchError> {
-    match gantry_sys::tree::remove_all(&path) {
-        Err(source) if source.kind() != ErrorKind::NotFound => Err(LaunchError::Io {
-            action: "remove",
-            path,
-            source,
-        }),
+fn remove(path: &Path) -> Result<(), LaunchError> {
+    match gantry_sys::tree::remove_all(path) {
+        Err(source) if source.kind() != ErrorKind::NotFound => Err(LaunchError::io("remove", path)(source)),
         Ok(()) | Err(_) => Ok(()),
     }
 }
@@ -282,29 +278,18 @@ fn create_root(input: &LaunchInput<'_>, namespaces: &NamespacesPlan) -> Result<R
 }
 
 pub(crate) fn ensure_dir(path: &Path, mode: u32) -> Result<(), LaunchError> {
-    let failed = |action| {
-        move |source| LaunchError::Io {
-            action,
-            path: path.to_path_buf(),
-            source,
-        }
-    };
     if path.is_dir() {
         return Ok(());
     }
-    fs::create_dir_all(path).map_err(failed("create directory"))?;
-    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed("set the mode of"))
+    fs::create_dir_all(path).map_err(LaunchError::io("create directory", path))?;
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(LaunchError::io("set the mode of", path))
 }
 
 fn write_record(bundle: &Path, name: &str, record: &impl Serialize) -> Result<(), LaunchError> {
     let path = bundle.join(name);
     let text = serde_json::to_vec(record).map_err(std::io::Error::from);
     text.and_then(|text| fs::write(&path, text))
-        .map_err(|source| LaunchError::Io {
-            action: "write",
-            path,
-            source,
-        })
+        .map_err(LaunchError::io("write", &path))
 }
 
 /// Returns the files for joining the shared shim cgroup, creating the cgroup if missing.

@@ -120,30 +120,37 @@ fn working_dir(container: &ContainerSpec, image: &ImageDefaults) -> Result<PathB
     }
 }
 
-/// Compose names and their numbers in `asm-generic/resource.h`.
-const RLIMITS: [(&str, u32); 16] = [
-    ("cpu", 0),
-    ("fsize", 1),
-    ("data", 2),
-    ("stack", 3),
-    ("core", 4),
-    ("rss", 5),
-    ("nproc", 6),
-    ("nofile", 7),
-    ("memlock", 8),
-    ("as", 9),
-    ("locks", 10),
-    ("sigpending", 11),
-    ("msgqueue", 12),
-    ("nice", 13),
-    ("rtprio", 14),
-    ("rttime", 15),
+/// Names by number (`asm-generic/resource.h`).
+const RLIMITS: [&str; 16] = [
+    "cpu",
+    "fsize",
+    "data",
+    "stack",
+    "core",
+    "rss",
+    "nproc",
+    "nofile",
+    "memlock",
+    "as",
+    "locks",
+    "sigpending",
+    "msgqueue",
+    "nice",
+    "rtprio",
+    "rttime",
 ];
 
+/// Returns the number of a resource limit such as `nofile`.
+#[must_use]
+pub fn rlimit_number(name: &str) -> Option<u32> {
+    (0..)
+        .zip(RLIMITS)
+        .find_map(|(number, known)| (known == name).then_some(number))
+}
+
 fn rlimit(name: &str, limit: Ulimit) -> Result<(u32, u64, u64), ApiError> {
-    let known = RLIMITS.iter().find(|(known, _)| *known == name);
-    let (_, number) = known.ok_or_else(|| {
-        let names = RLIMITS.map(|(known, _)| known).join(", ");
+    let number = rlimit_number(name).ok_or_else(|| {
+        let names = RLIMITS.join(", ");
         ApiError::invalid("", format!("unknown ulimit '{name}'")).hint(format!("use one of {names}"))
     })?;
     let value = |value: i64| u64::try_from(value).unwrap_or(UNLIMITED);
@@ -153,7 +160,7 @@ fn rlimit(name: &str, limit: Ulimit) -> Result<(u32, u64, u64), ApiError> {
         let error = ApiError::invalid("", format!("ulimit {name} has a soft limit above its hard limit"));
         return Err(error.hint("lower `soft` or raise `hard`"));
     }
-    Ok((*number, soft, hard))
+    Ok((number, soft, hard))
 }
 
 #[cfg(test)]

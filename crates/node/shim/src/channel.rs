@@ -92,6 +92,18 @@ impl Channel {
         socket::send(&self.0, RESUME, &[]).context("resume", "the process")
     }
 
+    /// Resumes a held process, and waits until it has executed its program.
+    pub(crate) fn start(&self) -> Result<(), Failure> {
+        self.resume()?;
+        loop {
+            match self.receive()? {
+                InitMessage::Executed => return Ok(()),
+                InitMessage::Failed(failure) => return Err(failure),
+                InitMessage::Terminal(_) | InitMessage::Hooks | InitMessage::Created => {}
+            }
+        }
+    }
+
     /// Waits for [`Channel::resume`].
     pub(crate) fn wait(&self) -> Result<(), Failure> {
         let mut buffer = [0; RESUME.len()];
@@ -137,13 +149,5 @@ impl Channel {
 /// # Errors
 /// Returns the reason why the exec failed. The container has exited in that case.
 pub fn start_held(connection: OwnedFd) -> Result<(), Failure> {
-    let channel = Channel::from_connection(connection);
-    channel.resume()?;
-    loop {
-        match channel.receive()? {
-            InitMessage::Executed => return Ok(()),
-            InitMessage::Failed(failure) => return Err(failure),
-            InitMessage::Terminal(_) | InitMessage::Hooks | InitMessage::Created => {}
-        }
-    }
+    Channel::from_connection(connection).start()
 }

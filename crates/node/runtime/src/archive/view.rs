@@ -15,7 +15,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 use super::CopyError;
-use crate::handle::read_record;
+use crate::handle::require_record;
 use crate::prepare::{BindRecord, ROOT_FILE, RootRecord};
 use crate::{Handle, HandleError, State};
 
@@ -82,9 +82,7 @@ impl Handle {
         assemble: fn(&RootRecord) -> Result<RootView, CopyError>,
         operation: impl FnOnce(&RootView) -> Result<T, CopyError> + Send,
     ) -> Result<T, CopyError> {
-        let record: RootRecord = read_record(&self.bundle, ROOT_FILE)?.ok_or_else(|| HandleError::NotFound {
-            path: self.bundle.clone(),
-        })?;
+        let record: RootRecord = require_record(&self.bundle, ROOT_FILE)?;
         let pid = self.init_pid()?;
         let result = std::thread::scope(|scope| {
             let thread = scope.spawn(|| {

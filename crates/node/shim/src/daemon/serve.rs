@@ -151,14 +151,7 @@ fn start(daemon: &mut Daemon) -> Result<Response, Failure> {
         .held
         .take()
         .ok_or_else(|| Failure::with_reason("start", "the container", "it was already started"))?;
-    channel.resume()?;
-    loop {
-        match channel.receive()? {
-            InitMessage::Executed => break,
-            InitMessage::Failed(failure) => return Err(failure),
-            InitMessage::Terminal(_) | InitMessage::Hooks | InitMessage::Created => {}
-        }
-    }
+    channel.start()?;
     daemon.state.is_held = false;
     daemon.state.started_at_ms = record::wall_clock_ms();
     record::write(&daemon.bundle, STATE_FILE, &daemon.state)?;

@@ -27,53 +27,6 @@ const PROXIES: [(&str, &str); 5] = [
     ("noProxy", "NO_PROXY"),
 ];
 
-/// An error while accessing stored credentials.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read or written.
-    #[error("failed to {action} {}: {source}", path.display())]
-    Io {
-        /// `read` or `write`.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The OS error.
-        source: io::Error,
-    },
-    /// The file is not a valid Docker configuration.
-    #[error("{}: {reason}", path.display())]
-    Document {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        reason: String,
-    },
-    /// A credential helper failed.
-    #[error("{helper}: {reason}")]
-    Helper {
-        /// Name of the program.
-        helper: String,
-        /// The helper's error message.
-        reason: String,
-    },
-}
-
-impl From<ConfigError> for ApiError {
-    fn from(error: ConfigError) -> Self {
-        match error {
-            ConfigError::Io { action, path, source } => Self::new(
-                ErrorCode::Internal,
-                path.display().to_string(),
-                format!("failed to {action} the file: {source}"),
-            ),
-            ConfigError::Document { path, reason } => Self::new(ErrorCode::Invalid, path.display().to_string(), reason)
-                .hint("fix the file, or move it aside and log in again"),
-            ConfigError::Helper { helper, reason } => Self::new(ErrorCode::Denied, helper, reason)
-                .hint("fix the helper, or remove credsStore or credHelpers from ~/.docker/config.json"),
-        }
-    }
-}
-
 /// A Docker configuration file. It is reread for every operation, because other programs write it too.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
@@ -107,7 +60,7 @@ impl DockerConfig {
     ///
     /// # Errors
     /// Fails if the file or the helper fails. Missing credentials are not an error.
-    pub async fn credential(&self, registry: &str) -> Result<Option<RegistryAuth>, ConfigError> {
+    pub async fn credential(&self, registry: &str) -> Result<Option<RegistryAuth>, ApiError> {
         let document = self.read()?;
         if let Some(helper) = helper_of(&document, registry)
             && let Some(found) = helper::get(&helper, &config_key(registry)).await?
@@ -129,7 +82,7 @@ impl DockerConfig {
     ///
     /// # Errors
     /// As [`DockerConfig::credential`].
-    pub async fn keychain<'a>(&self, registries: impl IntoIterator<Item = &'a str>) -> Result<Keychain, ConfigError> {
+    pub async fn keychain<'a>(&self, registries: impl IntoIterator<Item = &'a str>) -> Result<Keychain, ApiError> {
         let mut found = BTreeMap::new();
         for registry in registries {
             if let Some(auth) = self.credential(registry).await? {
@@ -143,7 +96,7 @@ impl DockerConfig {
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn proxies(&self) -> Result<BTreeMap<String, String>, ConfigError> {
+    pub fn proxies(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let document = self.read()?;
         let proxies = document.get("proxies").and_then(|proxies| proxies.get("default"));
         let setting = |key: &str| proxies?.get(key)?.as_str().filter(|text| !text.is_empty());
@@ -157,7 +110,7 @@ impl DockerConfig {
     ///
     /// # Errors
     /// Fails if the file or the helper fails.
-    pub async fn login(&self, registry: &str, auth: &RegistryAuth) -> Result<(), ConfigError> {
+    pub async fn login(&self, registry: &str, auth: &RegistryAuth) -> Result<(), ApiError> {
         let mut document = self.read()?;
         let key = config_key(registry);
         let entry = match helper_of(&document, registry) {
@@ -180,7 +133,7 @@ impl DockerConfig {
     ///
     /// # Errors
     /// Fails if the file or the helper fails.
-    pub async fn logout(&self, registry: &str) -> Result<bool, ConfigError> {
+    pub async fn logout(&self, registry: &str) -> Result<bool, ApiError> {
         let mut document = self.read()?;
         let mut existed = false;
         if let Some(helper) = helper_of(&document, registry) {
@@ -198,14 +151,10 @@ impl DockerConfig {
         Ok(existed)
     }
 
-    fn read(&self) -> Result<Map<String, Value>, ConfigError> {
+    fn read(&self) -> Result<Map<String, Value>, ApiError> {
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Map::new()),
-            result => result.map_err(|source| ConfigError::Io {
-                action: "read",
-                path: self.path.clone(),
-                source,
-            })?,
+            result => result.map_err(|cause| failed("read", &self.path, &cause))?,
         };
         if bytes.trim_ascii().is_empty() {
             return Ok(Map::new());
@@ -213,7 +162,7 @@ impl DockerConfig {
         serde_json::from_slice(&bytes).map_err(|error| self.invalid(error.to_string()))
     }
 
-    fn write(&self, document: &Map<String, Value>) -> Result<(), ConfigError> {
+    fn write(&self, document: &Map<String, Value>) -> Result<(), ApiError> {
         // Write through a symlink instead of replacing it.
         let path = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
         let write = || {
@@ -224,14 +173,10 @@ impl DockerConfig {
             text.push(b'\n');
             write_atomic(&path, &text, WriteOptions::PRIVATE.concurrent())
         };
-        write().map_err(|source| ConfigError::Io {
-            action: "write",
-            path: path.clone(),
-            source,
-        })
+        write().map_err(|cause| failed("write", &path, &cause))
     }
 
-    fn decode(&self, entry: &Value) -> Result<Option<RegistryAuth>, ConfigError> {
+    fn decode(&self, entry: &Value) -> Result<Option<RegistryAuth>, ApiError> {
         let text = |key: &str| entry.get(key).and_then(Value::as_str).filter(|text| !text.is_empty());
         if let Some(token) = text("identitytoken") {
             return Ok(Some(RegistryAuth::Identity(token.to_string())));
@@ -260,11 +205,9 @@ impl DockerConfig {
         }))
     }
 
-    fn invalid(&self, reason: impl Into<String>) -> ConfigError {
-        ConfigError::Document {
-            path: self.path.clone(),
-            reason: reason.into(),
-        }
+    fn invalid(&self, reason: impl Into<String>) -> ApiError {
+        ApiError::invalid(self.path.display().to_string(), reason)
+            .hint("fix the file, or move it aside and log in again")
     }
 }
 
@@ -291,4 +234,12 @@ fn helper_of(document: &Map<String, Value>, registry: &str) -> Option<String> {
         .and_then(Value::as_str)
         .filter(|name| !name.is_empty())
         .map(str::to_string)
+}
+
+fn failed(action: &str, path: &Path, cause: &io::Error) -> ApiError {
+    ApiError::new(
+        ErrorCode::Internal,
+        path.display().to_string(),
+        format!("failed to {action} the file: {cause}"),
+    )
 }

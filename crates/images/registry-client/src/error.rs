@@ -174,14 +174,6 @@ pub enum Cause {
         /// Scheme and host.
         to: String,
     },
-    /// A credential helper failed.
-    #[error("credential helper {helper} failed: {reason}")]
-    Helper {
-        /// Name of the program.
-        helper: String,
-        /// The helper's error message.
-        reason: String,
-    },
     /// The configuration for this registry is invalid.
     #[error("{what}: {reason}")]
     Configuration {
@@ -247,7 +239,6 @@ impl Cause {
             | Self::RedirectLoop { .. }
             | Self::UnsafeRedirect { .. }
             | Self::Refused(_)
-            | Self::Helper { .. }
             | Self::Configuration { .. }
             | Self::NoPlatform { .. }
             | Self::Store(_) => false,
@@ -261,7 +252,7 @@ impl Cause {
             Self::Connect { .. } | Self::ConnectionLost(_) | Self::RedirectLoop { .. } => ErrorCode::Unavailable,
             Self::Status { status, .. } if status.is_server_error() => ErrorCode::Unavailable,
             Self::Stalled { .. } => ErrorCode::Timeout,
-            Self::Denied { .. } | Self::Helper { .. } => ErrorCode::Denied,
+            Self::Denied { .. } => ErrorCode::Denied,
             Self::NotFound { .. } | Self::NoPlatform { .. } => ErrorCode::NotFound,
             Self::RateLimited { .. } => ErrorCode::Exhausted,
             Self::Status { .. }
@@ -322,7 +313,7 @@ impl Cause {
                     .to_string()
             }
             Self::TooLarge { .. } => "this is too large for an image manifest; check the name".to_string(),
-            Self::Helper { .. } => format!("fix the helper, or log in again: gantry login {registry}"),
+
             Self::Configuration { .. } => "fix the configuration".to_string(),
             Self::NoPlatform { .. } => {
                 "select an available platform with --platform, or build the image for this platform".to_string()

@@ -37,7 +37,7 @@ mod verify;
 
 pub use blob::BlobReader;
 pub use client::Client;
-pub use docker_config::{ConfigError, DockerConfig};
+pub use docker_config::DockerConfig;
 pub use download::Downloader;
 pub use error::{Cause, DistributionError, RequestTarget, Result};
 pub use manifest::FetchedManifest;

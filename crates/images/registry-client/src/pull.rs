@@ -78,13 +78,29 @@ impl Client {
     /// Fails if neither the mirrors nor the registry provide a usable image, or if the store fails. The next attempt
     /// resumes from the downloaded data.
     pub async fn pull(&self, store: &Arc<Store>, request: PullRequest<'_>, progress: &dyn Progress) -> Result<Pulled> {
+        let tracker = Tracker::new(progress, self.transport.env.as_ref(), "manifest", 0);
+        tracker.update(Phase::Downloading, 0);
+        let top = self.fetch_manifest(request.reference, request.keychain).await?;
+        let origin = Endpoint::origin(request.reference.registry(), &self.transport.options)?;
+        let target = manifest_target(&origin, request.reference);
+        let lease = on_store(store, |store| store.lease(LEASE)).await;
+        let lease = Arc::new(PullLease {
+            lease: lease.map_err(|error| store_error(error, &target))?,
+            blobs: Mutex::default(),
+        });
         let pull = Pull {
             client: self,
             store,
             request: &request,
             progress,
+            target,
+            lease,
         };
-        pull.run().await
+        let outcome = pull.run(top, &tracker).await;
+        if outcome.is_err() {
+            pull.retain_for_retry().await;
+        }
+        outcome
     }
 }
 
@@ -93,64 +109,50 @@ struct Pull<'a> {
     store: &'a Arc<Store>,
     request: &'a PullRequest<'a>,
     progress: &'a dyn Progress,
+    target: RequestTarget,
+    lease: Arc<PullLease>,
 }
 
 impl Pull<'_> {
-    async fn run(&self) -> Result<Pulled> {
-        let reference = self.request.reference;
-        let env = self.client.transport.env.as_ref();
-        let tracker = Tracker::new(self.progress, env, "manifest", 0);
-        tracker.update(Phase::Downloading, 0);
-        let top = self.client.fetch_manifest(reference, self.request.keychain).await?;
-        let lease = self.blocking(|store| store.lease(LEASE)).await?;
-        let pull_lease = Arc::new(PullLease {
-            lease,
-            blobs: Mutex::default(),
-        });
-        let outcome = self.run_with_lease(&pull_lease, top, &tracker).await;
-        if outcome.is_err() {
-            self.retain_for_retry(&pull_lease).await;
-        }
-        outcome
-    }
-
-    async fn run_with_lease(
-        &self,
-        pull_lease: &Arc<PullLease>,
-        top: FetchedManifest,
-        tracker: &Tracker<'_>,
-    ) -> Result<Pulled> {
-        let resolved = top.digest;
-        let images = self.manifests(pull_lease, &top).await?;
+    async fn run(&self, top: FetchedManifest, tracker: &Tracker<'_>) -> Result<Pulled> {
+        let images = self.manifests(&top).await?;
         tracker.finish(Phase::Done);
         let mut up_to_date = true;
         let mut parts = Vec::new();
         for image in &images {
-            let image_parts =
-                ManifestDocument::parse(&image.bytes).map_err(|cause| cause.at(&self.request_target()))?;
-            up_to_date &= self.store_manifest(pull_lease, image).await? && self.is_complete(image.digest).await?;
-            parts.push(image_parts);
+            parts.push(ManifestDocument::parse(&image.bytes).map_err(|cause| cause.at(&self.target))?);
+            up_to_date &= self.store_manifest(image).await? && self.is_complete(image.digest).await?;
         }
-        self.fetch_blobs(pull_lease, &images, &parts).await?;
+
+        // The configs have the diff IDs that are needed to unpack layers while downloading.
+        self.ensure_blobs(parts.iter().flat_map(|parts| &parts.config).collect(), None)
+            .await?;
+        // Of several images, only the host platform's is worth unpacking.
+        let unpack_into = (self.request.unpack && images.len() == 1).then(|| images[0].digest);
+        let layers: Vec<&Entry> = parts.iter().flat_map(|parts| parts.layers.iter().flatten()).collect();
+        self.ensure_blobs(layers.clone(), unpack_into).await?;
         let image = self.register(&top, &images).await?;
         if self.request.unpack {
-            self.unpack(image, &parts).await?;
+            for entry in &layers {
+                self.tracker(entry).update(Phase::Extracting, 0);
+            }
+            self.blocking(move |store| store.unpack(image).map(drop)).await?;
         }
-        for entry in parts.iter().flat_map(|parts| parts.layers.iter().flatten()) {
+        for entry in layers {
             self.tracker(entry)
                 .finish(if up_to_date { Phase::Exists } else { Phase::Done });
         }
         Ok(Pulled {
             image,
-            resolved,
+            resolved: top.digest,
             up_to_date,
         })
     }
 
     /// Retains the downloaded blobs for a prompt retry. A failure here only costs a transfer, so it is not reported
     /// beyond the pull's own error.
-    async fn retain_for_retry(&self, pull_lease: &Arc<PullLease>) {
-        let pull_lease = pull_lease.clone();
+    async fn retain_for_retry(&self) {
+        let pull_lease = self.lease.clone();
         let retained = self.blocking(move |store| {
             let lease = store.lease(RETRY_LEASE)?;
             for blob in lock(&pull_lease.blobs).iter() {
@@ -166,7 +168,7 @@ impl Pull<'_> {
     }
 
     /// Fetches the manifests of the selected images below `top`.
-    async fn manifests(&self, pull_lease: &Arc<PullLease>, top: &FetchedManifest) -> Result<Vec<FetchedManifest>> {
+    async fn manifests(&self, top: &FetchedManifest) -> Result<Vec<FetchedManifest>> {
         let host = Platform::host();
         let mut images = Vec::new();
         let mut queue = vec![(top.clone(), 0)];
@@ -175,7 +177,7 @@ impl Pull<'_> {
                 images.push(manifest);
                 continue;
             }
-            let at = |cause: Cause| cause.at(&self.request_target());
+            let at = |cause: Cause| cause.at(&self.target);
             if depth == INDEX_DEPTH_MAX {
                 return Err(at(Cause::malformed("indexes are nested too deeply")));
             }
@@ -192,8 +194,9 @@ impl Pull<'_> {
                 Platforms::One(platform) => vec![choose(platform, &entries).map_err(at)?],
                 Platforms::All => entries.iter().collect(),
             };
-            if self.keeps_index() {
-                self.store_manifest(pull_lease, &manifest).await?;
+            // If a platform is requested explicitly, the tag points to that image instead of the index.
+            if !matches!(self.request.platforms, Platforms::One(_)) {
+                self.store_manifest(&manifest).await?;
             }
             for entry in chosen {
                 queue.push((self.child(entry).await?, depth + 1));
@@ -208,18 +211,9 @@ impl Pull<'_> {
         let found = manifest.bytes.len() as u64;
         if found != entry.size {
             let expected = entry.size;
-            return Err(Cause::SizeMismatch { expected, found }.at(&self.request_target()));
+            return Err(Cause::SizeMismatch { expected, found }.at(&self.target));
         }
         Ok(manifest)
-    }
-
-    /// Returns whether the tag should point to the index. If a platform is requested explicitly, it points to that
-    /// image instead.
-    const fn keeps_index(&self) -> bool {
-        match self.request.platforms {
-            Platforms::Host | Platforms::All => true,
-            Platforms::One(_) => false,
-        }
     }
 
     /// Registers and tags the pulled content. Returns the host platform's image, or the only one.
@@ -241,11 +235,11 @@ impl Pull<'_> {
     }
 
     /// Stores a manifest. Returns whether it was already present.
-    async fn store_manifest(&self, pull_lease: &Arc<PullLease>, manifest: &FetchedManifest) -> Result<bool> {
+    async fn store_manifest(&self, manifest: &FetchedManifest) -> Result<bool> {
         let size = manifest.bytes.len() as u64;
         let descriptor = Descriptor::new(manifest.media_type.clone(), manifest.digest, size);
         let bytes = manifest.bytes.clone();
-        let pull_lease = pull_lease.clone();
+        let pull_lease = self.lease.clone();
         self.blocking(move |store| {
             pull_lease.retain(descriptor.digest)?;
             let up_to_date = store.open_blob(descriptor.digest).is_ok();
@@ -259,40 +253,25 @@ impl Pull<'_> {
         self.blocking(move |store| Ok(store.missing(image)?.is_empty())).await
     }
 
-    /// Fetches the configs first: they contain the diff IDs that are needed to unpack layers while downloading.
-    async fn fetch_blobs(
-        &self,
-        pull_lease: &Arc<PullLease>,
-        images: &[FetchedManifest],
-        parts: &[ManifestDocument],
-    ) -> Result<()> {
-        let mut configs: Vec<BlobJob> = Vec::new();
-        let mut layers: Vec<BlobJob> = Vec::new();
-        for (image, parts) in images.iter().zip(parts) {
-            add_once(&mut configs, parts.config.iter(), pull_lease, None);
-            // When pulling several images, only the host platform's is worth unpacking.
-            let unpacks = self.request.unpack && images.len() == 1;
-            add_once(
-                &mut layers,
-                parts.layers.iter().flatten(),
-                pull_lease,
-                unpacks.then_some(image.digest),
-            );
-        }
-        try_join_all(configs.iter().map(|job| self.ensure_blob(job))).await?;
-        try_join_all(layers.iter().map(|job| self.ensure_blob(job))).await?;
-        Ok(())
+    /// Fetches each blob once: images repeat empty layers and share layers. `unpack_into` is the image whose layers they are.
+    async fn ensure_blobs(&self, mut entries: Vec<&Entry>, unpack_into: Option<Digest>) -> Result<()> {
+        let mut seen = BTreeSet::new();
+        entries.retain(|entry| seen.insert(entry.digest));
+        let fetches: Vec<_> = entries
+            .into_iter()
+            .map(|entry| self.ensure_blob(entry, unpack_into))
+            .collect();
+        try_join_all(fetches).await.map(drop)
     }
 
     /// Ensures that the store has a blob.
-    async fn ensure_blob(&self, job: &BlobJob) -> Result<()> {
-        let entry = &job.entry;
+    async fn ensure_blob(&self, entry: &Entry, unpack_into: Option<Digest>) -> Result<()> {
         let tracker = self.tracker(entry);
         let digest = entry.digest;
         tracker.update(Phase::Waiting, 0);
         let blob_lock = self.client.in_flight(self.request.reference.registry(), digest);
         let _guard = blob_lock.lock().await;
-        let pull_lease = job.pull_lease.clone();
+        let pull_lease = self.lease.clone();
         let is_present = self.blocking(move |store| {
             // Lease the blob before checking for it, so that it cannot be collected in between.
             pull_lease.retain(digest)?;
@@ -304,7 +283,7 @@ impl Pull<'_> {
         }
         let mut attempt = 1;
         loop {
-            let error = match self.fetch(job, &tracker, attempt).await {
+            let error = match self.fetch(entry, unpack_into, &tracker, attempt).await {
                 Ok(()) => {
                     tracker.finish(Phase::Done);
                     return Ok(());
@@ -322,19 +301,21 @@ impl Pull<'_> {
     }
 
     /// Downloads a blob once, resuming any partial download.
-    async fn fetch(&self, job: &BlobJob, tracker: &Tracker<'_>, attempt: u32) -> Result<()> {
-        let blob = job.entry.descriptor();
+    async fn fetch(
+        &self,
+        entry: &Entry,
+        unpack_into: Option<Digest>,
+        tracker: &Tracker<'_>,
+        attempt: u32,
+    ) -> Result<()> {
+        let blob = entry.descriptor();
         let digest = blob.digest;
         let offset = match attempt {
             1 => self.blocking(move |store| Ok(store.partial_len(digest))).await?,
             _ => 0,
         };
         // A partial download longer than the blob is invalid.
-        let offset = if blob.size.is_some_and(|size| offset > size) {
-            0
-        } else {
-            offset
-        };
+        let offset = if offset > entry.size { 0 } else { offset };
         let mut source = self
             .client
             .blob(self.request.reference, &blob, offset, self.request.keychain)?;
@@ -343,8 +324,8 @@ impl Pull<'_> {
         }
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let store = self.store.clone();
-        let pull_lease = job.pull_lease.clone();
-        let unpack_into = job.unpack_into;
+        let pull_lease = self.lease.clone();
+
         // Only active downloads occupy a thread, not waiting ones.
         source.wait_for_slot().await;
         let writer = tokio::task::spawn_blocking(move || {
@@ -356,17 +337,10 @@ impl Pull<'_> {
         });
         let sent = feed(&mut source, sender, offset, tracker).await;
         let written = writer.await.expect("store task panicked");
-        let target = source.target().clone();
+
         // A network error is more informative than the store's resulting short read.
         sent?;
-        written.map_err(|error| store_error(error, &target))
-    }
-
-    async fn unpack(&self, image: Digest, parts: &[ManifestDocument]) -> Result<()> {
-        for entry in parts.iter().flat_map(|parts| parts.layers.iter().flatten()) {
-            self.tracker(entry).update(Phase::Extracting, 0);
-        }
-        self.blocking(move |store| store.unpack(image).map(drop)).await
+        written.map_err(|error| store_error(error, source.target()))
     }
 
     fn tracker(&self, entry: &Entry) -> Tracker<'_> {
@@ -374,23 +348,13 @@ impl Pull<'_> {
         Tracker::new(self.progress, env, entry.digest.to_string(), entry.size)
     }
 
-    fn request_target(&self) -> RequestTarget {
-        let reference = self.request.reference;
-        match Endpoint::origin(reference.registry(), &self.client.transport.options) {
-            Ok(endpoint) => manifest_target(&endpoint, reference),
-            Err(error) => *error.target,
-        }
-    }
-
-    /// Runs a store operation on a blocking thread.
     async fn blocking<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&Store) -> Result<T, ImageError> + Send + 'static,
     ) -> Result<T> {
-        let store = self.store.clone();
-        let done = tokio::task::spawn_blocking(move || operation(&store)).await;
-        done.expect("store task panicked")
-            .map_err(|error| store_error(error, &self.request_target()))
+        on_store(self.store, operation)
+            .await
+            .map_err(|error| store_error(error, &self.target))
     }
 }
 
@@ -401,6 +365,16 @@ fn store_error(error: ImageError, target: &RequestTarget) -> DistributionError {
         error => Cause::Store(Box::new(error.into())),
     }
     .at(target)
+}
+
+/// Runs a store operation on a blocking thread.
+pub(crate) async fn on_store<T: Send + 'static>(
+    store: &Arc<Store>,
+    operation: impl FnOnce(&Store) -> T + Send + 'static,
+) -> T {
+    let store = store.clone();
+    let done = tokio::task::spawn_blocking(move || operation(&store)).await;
+    done.expect("store task panicked")
 }
 
 /// Protects the pulled blobs from garbage collection until they are in the catalog.
@@ -414,32 +388,6 @@ impl PullLease {
         self.lease.retain(GcNode::Blob(blob))?;
         lock(&self.blobs).insert(blob);
         Ok(())
-    }
-}
-
-/// A blob to fetch.
-struct BlobJob {
-    entry: Entry,
-    pull_lease: Arc<PullLease>,
-    /// The image that the layer belongs to, if it is to be unpacked.
-    unpack_into: Option<Digest>,
-}
-
-/// Adds each blob only once: images repeat empty layers and share layers.
-fn add_once<'a>(
-    all: &mut Vec<BlobJob>,
-    entries: impl Iterator<Item = &'a Entry>,
-    pull_lease: &Arc<PullLease>,
-    unpack_into: Option<Digest>,
-) {
-    for entry in entries {
-        if !all.iter().any(|job| job.entry.digest == entry.digest) {
-            all.push(BlobJob {
-                entry: entry.clone(),
-                pull_lease: pull_lease.clone(),
-                unpack_into,
-            });
-        }
     }
 }
 

@@ -19,6 +19,7 @@ use crate::limits::{INDEX_CHILDREN_MAX, MANIFEST_BYTES_MAX};
 use crate::manifest::{Entry, ManifestDocument};
 use crate::options::Keychain;
 use crate::progress::{Phase, Progress, Tracker};
+use crate::pull::on_store;
 use crate::upload::BlobUpload;
 
 /// Media type markers of non-distributable layers (OCI image specification, "Non-distributable layers"; Docker's
@@ -53,13 +54,15 @@ impl Client {
     /// Fails if the image is missing or incomplete, or if the registry returns an error.
     pub async fn push(&self, store: &Arc<Store>, request: PushRequest<'_>, progress: &dyn Progress) -> Result<Pushed> {
         let endpoint = Endpoint::origin(request.reference.registry(), &self.transport.options)?;
+        let destination = request.reference.clone();
         let push = Push {
             client: self,
+            endpoint: &endpoint,
             store,
             request_target: manifest_target(&endpoint, request.reference),
             request: &request,
             progress,
-            sources: mount_sources(store, request.reference).await,
+            sources: on_store(store, move |store| mount_sources(store, &destination)).await,
         };
         let image = push.select_pushable(push.target()?).await?;
         let bytes = push.manifest(image).await?;
@@ -76,6 +79,7 @@ impl Client {
 
 struct Push<'a> {
     client: &'a Client,
+    endpoint: &'a Endpoint,
     store: &'a Arc<Store>,
     request_target: RequestTarget,
     request: &'a PushRequest<'a>,
@@ -122,9 +126,12 @@ impl Push<'_> {
     }
 
     async fn registry_has(&self, image: Digest) -> Result<bool> {
-        let endpoint = Endpoint::origin(self.request.reference.registry(), &self.client.transport.options)?;
         let name = self.request.reference.clone().with_digest(image);
-        match self.client.head_manifest(&endpoint, &name, self.request.keychain).await {
+        match self
+            .client
+            .head_manifest(self.endpoint, &name, self.request.keychain)
+            .await
+        {
             Ok(_) => Ok(true),
             Err(error) if matches!(error.cause, Cause::NotFound { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -198,7 +205,7 @@ impl Push<'_> {
             file: Arc::new(file),
             mount_from: self.sources.get(&entry.digest).map(String::as_str),
         };
-        let phase = match self.client.push_blob(&blob, &tracker).await {
+        let phase = match self.client.push_blob(self.endpoint, &blob, &tracker).await {
             Ok(phase) => phase,
             Err(error) => return Err(self.diagnose_rejection(entry.digest, error).await),
         };
@@ -255,9 +262,8 @@ impl Push<'_> {
         &self,
         operation: impl FnOnce(&Store) -> Result<T, ImageError> + Send + 'static,
     ) -> Result<T> {
-        let store = self.store.clone();
-        let done = tokio::task::spawn_blocking(move || operation(&store)).await;
-        done.expect("store task panicked")
+        on_store(self.store, operation)
+            .await
             .map_err(|error| Cause::Store(Box::new(error.into())).at(&self.request_target))
     }
 }
@@ -282,28 +288,18 @@ fn read_manifest(store: &Store, digest: Digest) -> Result<Bytes, ImageError> {
 
 /// Finds candidates for cross-repository mounts, based on local images tagged in other repositories of the same
 /// registry. A wrong guess costs one request.
-async fn mount_sources(store: &Arc<Store>, target: &ImageReference) -> BTreeMap<Digest, String> {
-    let store = store.clone();
-    let target = target.clone();
-    let task = tokio::task::spawn_blocking(move || {
-        let mut sources = BTreeMap::new();
-        for image in store.list() {
-            let other = image.references.iter().find(|reference| {
-                reference.registry() == target.registry() && reference.repository() != target.repository()
-            });
-            let Some(other) = other else { continue };
-            // An unreadable image is simply not a mount source.
-            let Ok(bytes) = read_manifest(&store, image.digest) else {
-                continue;
-            };
-            let Ok(parts) = ManifestDocument::parse(&bytes) else {
-                continue;
-            };
-            for blob in parts.blobs() {
-                sources.insert(blob.digest, other.repository().to_string());
-            }
+fn mount_sources(store: &Store, target: &ImageReference) -> BTreeMap<Digest, String> {
+    let is_other =
+        |other: &&ImageReference| other.registry() == target.registry() && other.repository() != target.repository();
+    let mut sources = BTreeMap::new();
+    for image in store.list() {
+        // An unreadable image is simply not a mount source.
+        if let Some(other) = image.references.iter().find(is_other)
+            && let Ok(bytes) = read_manifest(store, image.digest)
+            && let Ok(parts) = ManifestDocument::parse(&bytes)
+        {
+            sources.extend(parts.blobs().map(|blob| (blob.digest, other.repository().to_string())));
         }
-        sources
-    });
-    task.await.unwrap_or_default()
+    }
+    sources
 }

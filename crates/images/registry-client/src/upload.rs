@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use gantry_model::{Digest, ImageReference};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, LOCATION};
@@ -53,19 +52,23 @@ enum Started {
 
 impl Client {
     /// Ensures that the registry has a blob. Returns whether it already existed, was mounted or was uploaded.
-    pub(crate) async fn push_blob(&self, blob: &BlobUpload<'_>, tracker: &Tracker<'_>) -> Result<Phase> {
-        let endpoint = Endpoint::origin(blob.repository.registry(), &self.transport.options)?;
+    pub(crate) async fn push_blob(
+        &self,
+        endpoint: &Endpoint,
+        blob: &BlobUpload<'_>,
+        tracker: &Tracker<'_>,
+    ) -> Result<Phase> {
         let target = RequestTarget::new(
             blob.repository.registry(),
             blob.repository.repository(),
             format!("blob {}", blob.digest),
         );
         tracker.update(Phase::Waiting, 0);
-        let slot = self.transport.uploads(&endpoint).acquire_owned().await;
+        let slot = self.transport.uploads(endpoint).acquire_owned().await;
         let _slot = slot.expect("the semaphore is never closed");
         let upload = Upload {
             client: self,
-            endpoint: &endpoint,
+            endpoint,
             target: &target,
             blob,
             tracker,
@@ -149,8 +152,7 @@ impl<'a> Upload<'a> {
 
     async fn exists(&self) -> Result<bool, Cause> {
         let path = format!("{}/blobs/{}", self.blob.repository.repository(), self.blob.digest);
-        let mut call = self.call(self.endpoint.url(&path), Method::HEAD);
-        call.scope = Scope::push(self.blob.repository.repository());
+        let call = self.call(self.endpoint.url(&path), Method::HEAD);
         match self.client.transport.attempt(&call, &[StatusCode::OK]).await {
             Ok(response) => match headers::media_type(response.headers()) {
                 content_type if content_type == HTML => Err(not_a_registry(response.status(), content_type, b"")),
@@ -287,7 +289,7 @@ impl<'a> Upload<'a> {
         call.scope = Scope::push(self.blob.repository.repository());
         call.method = method;
         call.url = url;
-        call.payload = Payload::Bytes(Bytes::new());
+
         call
     }
 

@@ -78,7 +78,7 @@ pub async fn login(args: &LoginArgs) -> Outcome {
     if !args.no_check {
         check(args, &auth).await?;
     }
-    config.login(&args.registry, &auth).await.map_err(ApiError::from)?;
+    config.login(&args.registry, &auth).await?;
     output::note(&format!(
         "credentials for {} are stored in the Docker config at {}",
         args.registry,
@@ -120,7 +120,7 @@ fn read_username() -> Result<String, ApiError> {
 
 /// Removes stored credentials.
 pub async fn logout(args: &LogoutArgs) -> Outcome {
-    let was_logged_in = config()?.logout(&args.registry).await.map_err(ApiError::from)?;
+    let was_logged_in = config()?.logout(&args.registry).await?;
     let text = if was_logged_in {
         "removed login credentials"
     } else {

@@ -5,11 +5,11 @@ use std::io;
 use std::process::Stdio;
 
 use gantry_model::build::RegistryAuth;
+use gantry_model::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use crate::docker_config::ConfigError;
 use crate::limits::HELPER_TIMEOUT;
 
 /// The user name that marks the secret as an identity token.
@@ -31,15 +31,13 @@ struct Entry {
 }
 
 /// Returns the helper's credentials for a registry.
-pub(crate) async fn get(helper: &str, server: &str) -> Result<Option<RegistryAuth>, ConfigError> {
+pub(crate) async fn get(helper: &str, server: &str) -> Result<Option<RegistryAuth>, ApiError> {
     let output = match run(helper, "get", server.as_bytes()).await {
-        Err(ConfigError::Helper { reason, .. }) if is_not_found(&reason) => return Ok(None),
+        Err(error) if is_not_found(&error.reason) => return Ok(None),
         output => output?,
     };
-    let entry: Entry = serde_json::from_slice(&output).map_err(|error| ConfigError::Helper {
-        helper: program(helper),
-        reason: format!("credential helper returned invalid JSON: {error}"),
-    })?;
+    let entry: Entry = serde_json::from_slice(&output)
+        .map_err(|error| failure(helper, format!("credential helper returned invalid JSON: {error}")))?;
     if entry.secret.is_empty() && entry.username.is_empty() {
         return Ok(None);
     }
@@ -54,7 +52,7 @@ pub(crate) async fn get(helper: &str, server: &str) -> Result<Option<RegistryAut
 }
 
 /// Stores credentials in the helper.
-pub(crate) async fn store(helper: &str, server: &str, auth: &RegistryAuth) -> Result<(), ConfigError> {
+pub(crate) async fn store(helper: &str, server: &str, auth: &RegistryAuth) -> Result<(), ApiError> {
     let (username, secret) = match auth {
         RegistryAuth::Basic { user, password } => (user.clone(), password.clone()),
         RegistryAuth::Identity(token) | RegistryAuth::Bearer(token) => (TOKEN_USER.to_string(), token.clone()),
@@ -69,9 +67,9 @@ pub(crate) async fn store(helper: &str, server: &str, auth: &RegistryAuth) -> Re
 }
 
 /// Erases a registry's credentials from the helper. Returns whether they existed.
-pub(crate) async fn erase(helper: &str, server: &str) -> Result<bool, ConfigError> {
+pub(crate) async fn erase(helper: &str, server: &str) -> Result<bool, ApiError> {
     match run(helper, "erase", server.as_bytes()).await {
-        Err(ConfigError::Helper { reason, .. }) if is_not_found(&reason) => Ok(false),
+        Err(error) if is_not_found(&error.reason) => Ok(false),
         output => output.map(|_| true),
     }
 }
@@ -84,17 +82,18 @@ fn program(helper: &str) -> String {
     format!("docker-credential-{helper}")
 }
 
-async fn run(helper: &str, action: &str, input: &[u8]) -> Result<Vec<u8>, ConfigError> {
-    let program = program(helper);
-    let failed = |reason: String| ConfigError::Helper {
-        helper: program.clone(),
-        reason,
-    };
+fn failure(helper: &str, reason: String) -> ApiError {
+    ApiError::new(ErrorCode::Denied, program(helper), reason)
+        .hint("fix the helper, or remove credsStore or credHelpers from ~/.docker/config.json")
+}
+
+async fn run(helper: &str, action: &str, input: &[u8]) -> Result<Vec<u8>, ApiError> {
+    let failed = |reason: String| failure(helper, reason);
     // The name becomes part of a program name, so a path in it would run a different program.
     if helper.is_empty() || helper.contains(['/', '\0']) {
         return Err(failed("invalid credential helper name".to_string()));
     }
-    let child = Command::new(&program)
+    let child = Command::new(program(helper))
         .arg(action)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

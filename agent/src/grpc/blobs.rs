@@ -152,7 +152,7 @@ fn append(store: &Store, start: &UploadStart, source: impl Read) -> Result<Uploa
         let lease = store.lease(UPLOAD_TTL)?;
         size = store.finish_upload(&lease, id, digest)?;
         // The manifest that references the blob arrives later, possibly after an agent restart.
-        let _ = lease.detach();
+        lease.detach();
     }
     Ok(UploadReply {
         upload: id.to_string(),
@@ -170,7 +170,7 @@ pub(super) async fn retain_blob(service: &NodeService, request: &RetainBlobReque
             lease.retain(GcNode::Blob(digest))?;
             let size = store.blob_size(digest);
             let size = size.ok_or_else(|| ApiError::not_found(format!("blob {digest}"), "not found on this node"))?;
-            let _ = lease.detach();
+            lease.detach();
             Ok(UploadReply {
                 upload: String::new(),
                 size,

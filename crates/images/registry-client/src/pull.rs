@@ -159,7 +159,7 @@ impl Pull<'_> {
                 lease.retain(GcNode::Blob(*blob))?;
             }
             // The lease expires on its own.
-            let _ = lease.detach();
+            lease.detach();
             Ok(())
         });
         if let Err(error) = retained.await {

@@ -94,10 +94,7 @@ impl Push<'_> {
         let reference = self.request.reference;
         let found = self.request.image.or_else(|| self.store.target(reference));
         found.ok_or_else(|| {
-            let error = ImageError::NotFound {
-                what: "image",
-                name: reference.familiar(),
-            };
+            let error = ImageError::not_found("image", reference.familiar());
             Cause::Store(Box::new(error.into())).at(&self.request_target)
         })
     }
@@ -222,10 +219,7 @@ impl Push<'_> {
         let read = self.blocking(move |store| {
             let mut content = store.read_blob(digest, 0)?;
             let read = std::io::copy(&mut content, &mut std::io::sink());
-            read.map(drop).map_err(|source| ImageError::Source {
-                what: format!("blob {digest}"),
-                source,
-            })
+            read.map(drop).map_err(ImageError::reading(format!("blob {digest}")))
         });
         read.await.err().unwrap_or(rejection)
     }
@@ -236,10 +230,7 @@ impl Push<'_> {
         let expected = entry.size;
         self.blocking(move |store| {
             let file = store.open_blob(digest)?;
-            let metadata = file.metadata().map_err(|source| ImageError::Source {
-                what: format!("blob {digest}"),
-                source,
-            })?;
+            let metadata = file.metadata().map_err(ImageError::reading(format!("blob {digest}")))?;
             if metadata.len() != expected {
                 return Err(ImageError::SizeMismatch {
                     what: format!("blob {digest}"),
@@ -272,16 +263,13 @@ fn read_manifest(store: &Store, digest: Digest) -> Result<Bytes, ImageError> {
     let mut bytes = Vec::new();
     let blob = store.read_blob(digest, 0)?;
     let read = blob.take(MANIFEST_BYTES_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|source| ImageError::Source {
-        what: format!("manifest {digest}"),
-        source,
-    })?;
+    read.map_err(ImageError::reading(format!("manifest {digest}")))?;
     if bytes.len() as u64 > MANIFEST_BYTES_MAX {
-        return Err(ImageError::TooLarge {
-            what: format!("manifest {digest}"),
-            limit: MANIFEST_BYTES_MAX,
-            unit: "bytes",
-        });
+        return Err(ImageError::too_large(
+            format!("manifest {digest}"),
+            MANIFEST_BYTES_MAX,
+            "bytes",
+        ));
     }
     Ok(bytes.into())
 }

@@ -140,18 +140,9 @@ impl Blobs {
 
     pub(crate) fn open_blob(&self, digest: Digest) -> Result<File> {
         let path = self.path(digest);
-        File::open(&path).map_err(|source| {
-            if source.kind() == io::ErrorKind::NotFound {
-                return ImageError::NotFound {
-                    what: "blob",
-                    name: digest.to_string(),
-                };
-            }
-            ImageError::Io {
-                action: "open",
-                path,
-                source,
-            }
+        File::open(&path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => ImageError::not_found("blob", digest),
+            _ => ImageError::io("open", &path)(error),
         })
     }
 
@@ -339,13 +330,7 @@ impl Blobs {
         let mut size = offset;
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
-            let count = match source.read(&mut buffer) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                result => result.map_err(|source| ImageError::Source {
-                    what: what.clone(),
-                    source,
-                })?,
-            };
+            let count = read_source(&mut source, &mut buffer, &what)?;
             if count == 0 {
                 break;
             }
@@ -440,9 +425,15 @@ fn list(path: &Path) -> Result<Vec<Digest>> {
 }
 
 fn too_large(name: &str) -> ImageError {
-    ImageError::TooLarge {
-        what: format!("document {name}"),
-        limit: DOCUMENT_BYTES_MAX,
-        unit: "bytes",
+    ImageError::too_large(format!("document {name}"), DOCUMENT_BYTES_MAX, "bytes")
+}
+
+/// Reads from a caller-provided source.
+pub(crate) fn read_source(source: &mut impl Read, buffer: &mut [u8], what: &str) -> Result<usize> {
+    loop {
+        match source.read(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result.map_err(ImageError::reading(what)),
+        }
     }
 }

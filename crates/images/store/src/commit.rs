@@ -244,10 +244,7 @@ impl Store {
             return if is_present {
                 Ok(Some(blob.clone()))
             } else {
-                Err(ImageError::NotFound {
-                    what: "blob",
-                    name: blob.digest.to_string(),
-                })
+                Err(ImageError::not_found("blob", blob.digest))
             };
         }
         let has_requested_compression = blob.media_type == compression.to_compression().layer_media_type();
@@ -287,11 +284,11 @@ impl Store {
             next = record.parent;
             chain.push((layer, record));
             if chain.len() > crate::limits::IMAGE_LAYERS_MAX {
-                return Err(ImageError::TooLarge {
-                    what: format!("layer chain {top}"),
-                    limit: crate::limits::IMAGE_LAYERS_MAX as u64,
-                    unit: "layers",
-                });
+                return Err(ImageError::too_large(
+                    format!("layer chain {top}"),
+                    crate::limits::IMAGE_LAYERS_MAX as u64,
+                    "layers",
+                ));
             }
         }
         chain.reverse();
@@ -304,10 +301,7 @@ impl Store {
         } else {
             None
         };
-        record.ok_or_else(|| ImageError::NotFound {
-            what: "layer",
-            name: chain.to_string(),
-        })
+        record.ok_or_else(|| ImageError::not_found("layer", chain))
     }
 }
 

@@ -99,11 +99,7 @@ impl Manifest {
             ));
         }
         if self.layers.len() > IMAGE_LAYERS_MAX {
-            return Err(ImageError::TooLarge {
-                what: document.to_string(),
-                limit: IMAGE_LAYERS_MAX as u64,
-                unit: "layers",
-            });
+            return Err(ImageError::too_large(document, IMAGE_LAYERS_MAX as u64, "layers"));
         }
         if let Some(blob) = self.blobs().find(|blob| blob.size.is_none()) {
             return Err(invalid(
@@ -112,11 +108,11 @@ impl Manifest {
             ));
         }
         if self.config.size > Some(DOCUMENT_BYTES_MAX) {
-            return Err(ImageError::TooLarge {
-                what: format!("config {}", self.config.digest),
-                limit: DOCUMENT_BYTES_MAX,
-                unit: "bytes",
-            });
+            return Err(ImageError::too_large(
+                format!("config {}", self.config.digest),
+                DOCUMENT_BYTES_MAX,
+                "bytes",
+            ));
         }
         Ok(())
     }

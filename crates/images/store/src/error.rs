@@ -183,6 +183,26 @@ impl ImageError {
         move |source| Self::Io { action, path, source }
     }
 
+    /// Returns the error for a missing object of the kind `what`.
+    pub fn not_found(what: &'static str, name: impl ToString) -> Self {
+        let name = name.to_string();
+        Self::NotFound { what, name }
+    }
+
+    /// Returns a function that converts the error of reading `what`.
+    pub fn reading(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Source {
+            what: what.into(),
+            source,
+        }
+    }
+
+    /// Returns the error for an object with more than `limit` of `unit`.
+    pub fn too_large(what: impl Into<String>, limit: u64, unit: &'static str) -> Self {
+        let what = what.into();
+        Self::TooLarge { what, limit, unit }
+    }
+
     /// Returns whether the error was caused by a full disk.
     pub(crate) fn is_disk_full(&self) -> bool {
         let (Self::Io { source, .. } | Self::Member { source, .. } | Self::Sink { source, .. }) = self else {

@@ -8,7 +8,7 @@ use gantry_image_spec::{HashingReader, digest_of};
 use gantry_model::{ImageReference, Timestamp};
 
 use crate::batch::{Batch, NewImage};
-use crate::blobs::StagedBlob;
+use crate::blobs::{StagedBlob, read_source};
 use crate::compress::{decompress, to_storable};
 use crate::config::ImportOptions;
 use crate::document::{Manifest, to_json};
@@ -34,10 +34,7 @@ impl Store {
     ) -> Result<ImageInfo> {
         // Report invalid options before the long transfer, not after it.
         options.to_config(digest_of(b""))?;
-        let mut source = to_storable(source).map_err(|source| ImageError::Source {
-            what: WHAT.to_string(),
-            source,
-        })?;
+        let mut source = to_storable(source).map_err(ImageError::reading(WHAT))?;
         let staged = self.blobs.stage(|buffer| read_source(&mut source, buffer, WHAT))?;
         let (diff_id, newest) = scan(&staged)?;
         // Default the creation time to the newest mtime: cleanup by age relies on it, and the image stays reproducible.
@@ -82,19 +79,4 @@ fn scan(staged: &StagedBlob) -> Result<(Digest, Option<Timestamp>)> {
     }
     tar.drain().map_err(archive)?;
     Ok((hashing.digest(), newest))
-}
-
-/// Reads from a caller-provided source.
-pub(crate) fn read_source(source: &mut impl Read, buffer: &mut [u8], what: &str) -> Result<usize> {
-    loop {
-        match source.read(buffer) {
-            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
-            result => {
-                return result.map_err(|source| ImageError::Source {
-                    what: what.to_string(),
-                    source,
-                });
-            }
-        }
-    }
 }

@@ -38,8 +38,8 @@ pub enum GcNode {
 }
 
 /// Identifies a lease across restarts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct LeaseId(pub u64);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LeaseId(u64);
 
 impl fmt::Display for LeaseId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -61,6 +61,7 @@ pub struct LeaseRecord {
 pub struct Lease {
     id: LeaseId,
     persistence: Persistence,
+    is_detached: bool,
     leases: Arc<Leases>,
 }
 
@@ -72,12 +73,6 @@ enum Persistence {
 }
 
 impl Lease {
-    /// Returns the ID, for [`crate::Store::adopt_lease`].
-    #[must_use]
-    pub const fn id(&self) -> LeaseId {
-        self.id
-    }
-
     /// Adds an object to the lease. The object need not exist yet.
     ///
     /// # Errors
@@ -86,25 +81,17 @@ impl Lease {
         self.leases.change(self, |record| record.nodes.insert(node))
     }
 
-    /// Keeps the lease alive until it expires, for an operation that another process continues.
-    #[must_use]
-    pub fn detach(self) -> LeaseId {
-        let id = self.id;
-        let leases = Arc::clone(&self.leases);
-        let mut held = leases.lock();
-        held.detached.insert(id);
-        if let (Persistence::Memory, Some(record)) = (self.persistence, held.leases.get(&id)) {
-            // If the write fails, the lease ends with this process, which only costs the next process a transfer.
-            let _ = leases.write(id, record);
-        }
-        drop(held);
-        id
+    /// Keeps the lease until it expires, for an operation that is continued later.
+    pub fn detach(mut self) {
+        self.is_detached = true;
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.leases.release(self.id);
+        if !self.is_detached {
+            self.leases.release(self.id);
+        }
     }
 }
 
@@ -129,7 +116,6 @@ impl fmt::Debug for Leases {
 pub(crate) struct LeaseState {
     pub(crate) leases: BTreeMap<LeaseId, LeaseRecord>,
     pub(crate) roots: BTreeMap<String, BTreeSet<GcNode>>,
-    detached: BTreeSet<LeaseId>,
 }
 
 impl Leases {
@@ -199,18 +185,9 @@ impl Leases {
         Lease {
             id,
             persistence,
+            is_detached: false,
             leases: Arc::clone(self),
         }
-    }
-
-    /// Takes over a lease that is not held in this process.
-    pub(crate) fn adopt(self: &Arc<Self>, id: LeaseId) -> Option<Lease> {
-        self.expire();
-        let mut held = self.lock();
-        held.detached.remove(&id);
-        held.leases
-            .contains_key(&id)
-            .then(|| self.handle(id, Persistence::Disk))
     }
 
     /// Drops expired leases.
@@ -225,7 +202,7 @@ impl Leases {
         let expired: Vec<_> = expired.into_iter().map(|(id, _)| *id).collect();
         for id in expired {
             held.leases.remove(&id);
-            held.detached.remove(&id);
+
             self.remove_file(id);
         }
     }
@@ -251,10 +228,7 @@ impl Leases {
     fn change(&self, lease: &Lease, change: impl FnOnce(&mut LeaseRecord) -> bool) -> Result<()> {
         let mut held = self.lock();
         let Some(record) = held.leases.get_mut(&lease.id) else {
-            return Err(ImageError::NotFound {
-                what: "lease (expired)",
-                name: lease.id.to_string(),
-            });
+            return Err(ImageError::not_found("lease (expired)", lease.id));
         };
         if change(record) && lease.persistence == Persistence::Disk {
             self.write(lease.id, record)?;
@@ -264,7 +238,7 @@ impl Leases {
 
     fn release(&self, id: LeaseId) {
         let mut held = self.lock();
-        if !held.detached.contains(&id) && held.leases.remove(&id).is_some() {
+        if held.leases.remove(&id).is_some() {
             self.remove_file(id);
         }
     }

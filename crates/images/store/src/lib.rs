@@ -61,7 +61,7 @@ pub use gc::{DiskUsage, GcPolicy, PruneOptions, Removed, mark};
 pub use index_file::replace_index_file;
 pub use inspect::{HistoryStep, ImageInspection};
 pub use layer_record::chain_id;
-pub use lease::{GcNode, Lease, LeaseId, LeaseRecord};
+pub use lease::{GcNode, Lease, LeaseRecord};
 pub use load::archive_references;
 pub use manifests::ManifestInfo;
 pub use open_uploads::UploadId;

@@ -171,10 +171,7 @@ pub fn archive_references(source: impl Read) -> Result<BTreeSet<String>> {
 
 fn open_archive<'a>(source: impl Read + 'a) -> Result<TarReader<Box<dyn Read + 'a>>> {
     let opened = to_storable(source).and_then(decompress);
-    let (_, plain) = opened.map_err(|source| ImageError::Source {
-        what: WHAT.to_string(),
-        source,
-    })?;
+    let (_, plain) = opened.map_err(ImageError::reading(WHAT))?;
     Ok(TarReader::new(plain, Limits::ARCHIVE))
 }
 

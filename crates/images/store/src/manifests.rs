@@ -48,11 +48,7 @@ impl ManifestInfo {
     /// Fails if the document is larger than registries must accept, or is not an OCI or Docker schema 2 manifest.
     pub fn parse(bytes: &[u8]) -> Result<Self> {
         if bytes.len() as u64 > DOCUMENT_BYTES_MAX {
-            return Err(ImageError::TooLarge {
-                what: "manifest".to_string(),
-                limit: DOCUMENT_BYTES_MAX,
-                unit: "bytes",
-            });
+            return Err(ImageError::too_large("manifest", DOCUMENT_BYTES_MAX, "bytes"));
         }
         let digest = digest_of(bytes);
         let size = bytes.len() as u64;

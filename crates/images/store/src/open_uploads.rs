@@ -49,8 +49,5 @@ impl Uploads {
 }
 
 pub(crate) fn unknown(id: impl ToString) -> ImageError {
-    ImageError::NotFound {
-        what: "upload",
-        name: id.to_string(),
-    }
+    ImageError::not_found("upload", id)
 }

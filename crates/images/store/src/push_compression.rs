@@ -97,10 +97,7 @@ impl Store {
     }
 
     fn compress_blob(&self, lease: &Lease, layer: Digest) -> Result<Digest> {
-        let failed = |source| ImageError::Source {
-            what: format!("blob {layer}"),
-            source,
-        };
+        let failed = |error: io::Error| ImageError::reading(format!("blob {layer}"))(error);
         // Verify while reading, so that corrupt content never gets a valid digest.
         let mut plain = self.read_blob(layer, 0)?;
         let mut gzip = GzipWriter::new(self.blobs.stage_writer()?, GZIP_LEVEL).map_err(failed)?;

@@ -50,10 +50,7 @@ impl Store {
         let manifest = Manifest::parse(image, &self.blobs.read_document(image)?)?;
         let layers = plan(&manifest.layers, &self.config(image)?.diff_ids);
         let found = layers.into_iter().find(|found| found.chain == layer);
-        let found = found.ok_or_else(|| ImageError::NotFound {
-            what: "layer",
-            name: format!("{layer} of image {image}"),
-        })?;
+        let found = found.ok_or_else(|| ImageError::not_found("layer", format!("{layer} of image {image}")))?;
         let chain = self.retain_on_parent(lease, found.diff_id, parent)?;
         self.unpack_received(LayerPlan { chain, parent, ..found })?;
         Ok(chain)

@@ -94,9 +94,6 @@ impl Store {
         let mut layers = plan(&manifest.layers, &config.diff_ids).into_iter();
         layers
             .find(|layer| layer.blob.digest == blob)
-            .ok_or_else(|| ImageError::NotFound {
-                what: "image layer",
-                name: blob.to_string(),
-            })
+            .ok_or_else(|| ImageError::not_found("image layer", blob))
     }
 }

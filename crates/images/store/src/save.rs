@@ -173,10 +173,7 @@ impl Store {
 
     /// Stages the decompressed content of a blob, verifying the blob's digest while reading.
     fn decompressed(&self, digest: Digest) -> Result<StagedBlob> {
-        let failed = |source| ImageError::Source {
-            what: format!("blob {digest}"),
-            source,
-        };
+        let failed = |error: std::io::Error| ImageError::reading(format!("blob {digest}"))(error);
         let (_, mut plain) = decompress(self.read_blob(digest, 0)?).map_err(failed)?;
         self.blobs.stage(|buffer| {
             loop {

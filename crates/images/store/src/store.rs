@@ -34,7 +34,7 @@ use crate::config::ImageConfig;
 use crate::document::Document;
 use crate::error::{ImageError, Result};
 use crate::keyed_lock::KeyedLock;
-use crate::lease::{GcNode, Lease, LeaseId, Leases};
+use crate::lease::{GcNode, Lease, Leases};
 use crate::open_uploads::Uploads;
 
 /// Summary of an image in the store.
@@ -211,12 +211,6 @@ impl Store {
         self.leases.begin_in_memory(ttl)
     }
 
-    /// Takes over a lease from an earlier process, or a detached lease. Returns `None` if it has expired.
-    #[must_use]
-    pub fn adopt_lease(&self, id: LeaseId) -> Option<Lease> {
-        self.leases.adopt(id)
-    }
-
     /// Durably replaces the root set of `owner` (a name of a-z and `-`, such as `build`).
     ///
     /// # Errors
@@ -279,10 +273,7 @@ impl Store {
     /// # Errors
     /// Fails if no image matches or the prefix is ambiguous.
     pub fn find(&self, text: &str) -> Result<Selector> {
-        let not_found = || ImageError::NotFound {
-            what: "image",
-            name: text.to_string(),
-        };
+        let not_found = || ImageError::not_found("image", text);
         if let Ok(reference) = text.parse::<ImageReference>()
             && self.resolve(&reference).is_some()
         {
@@ -501,10 +492,7 @@ impl Store {
 pub(crate) fn lookup(catalog: &Catalog, digest: Digest) -> Result<(Digest, &crate::catalog::Entry)> {
     let found = catalog.image_of(digest);
     let entry = found.and_then(|image| Some((image, catalog.images.get(&image)?)));
-    entry.ok_or_else(|| ImageError::NotFound {
-        what: "image",
-        name: digest.to_string(),
-    })
+    entry.ok_or_else(|| ImageError::not_found("image", digest))
 }
 
 /// Resolves a selector to an image or index.
@@ -513,10 +501,7 @@ pub(crate) fn select(catalog: &Catalog, selector: &Selector) -> Result<Digest> {
         Selector::Digest(digest) => catalog.target_of(*digest),
         Selector::Reference(reference) => catalog.target(reference),
     };
-    found.ok_or_else(|| ImageError::NotFound {
-        what: "image",
-        name: selector.to_string(),
-    })
+    found.ok_or_else(|| ImageError::not_found("image", selector))
 }
 
 fn lock(dir: &Path) -> Result<File> {

@@ -13,9 +13,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gantry_model::{ByteSize, Digest, DurationMs};
 use sha2::{Digest as _, Sha256};
 
-use crate::blobs::check_digest;
+use crate::blobs::{check_digest, read_source};
 use crate::error::{ImageError, Result};
-use crate::import::read_source;
 use crate::lease::{GcNode, Lease};
 use crate::open_uploads::{Upload, UploadId, unknown};
 use crate::store::Store;

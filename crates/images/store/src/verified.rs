@@ -9,8 +9,6 @@ use sha2::{Digest as _, Sha256};
 use crate::error::{ImageError, Result};
 use crate::store::Store;
 
-const SKIP_BUFFER_BYTES: usize = 128 << 10;
-
 /// Reads a blob while hashing it.
 ///
 /// **Invariant:** EOF is reported only if the content matches its digest. Otherwise the read that would return the last
@@ -29,25 +27,6 @@ impl VerifiedReader {
     #[must_use]
     pub const fn size(&self) -> u64 {
         self.size
-    }
-
-    /// Skips to `offset`, still hashing the skipped bytes.
-    fn skip(&mut self, offset: u64) -> io::Result<()> {
-        let mut buffer = vec![0; SKIP_BUFFER_BYTES];
-        let mut rest = offset;
-        while rest > 0 {
-            let step = rest.min(buffer.len() as u64) as usize;
-            match self.read(&mut buffer[..step])? {
-                0 => {
-                    return Err(io::Error::new(
-                        io::ErrorKind::UnexpectedEof,
-                        "offset is past the end of the blob",
-                    ));
-                }
-                count => rest -= count as u64,
-            }
-        }
-        Ok(())
     }
 
     fn check(&self) -> io::Result<()> {
@@ -115,7 +94,8 @@ impl Store {
         if size == 0 {
             reader.check().map_err(ImageError::io("read", &path))?;
         }
-        reader.skip(offset).map_err(ImageError::io("read", &path))?;
+        // The skipped part is hashed too.
+        io::copy(&mut reader.by_ref().take(offset), &mut io::sink()).map_err(ImageError::io("read", &path))?;
         Ok(reader)
     }
 

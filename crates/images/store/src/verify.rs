@@ -3,7 +3,7 @@
 //! Repair only deletes: corrupt content is dropped, so that it is fetched, unpacked or built again.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read};
+use std::io;
 
 use gantry_image_spec::HashingReader;
 use gantry_model::{Digest, ImageReference};
@@ -126,17 +126,10 @@ impl Store {
             Err(ImageError::NotFound { .. }) => return Ok(None),
             result => result?,
         };
-        let mut hashing = HashingReader::new(file);
-        let mut buffer = vec![0; 1 << 20];
-        loop {
-            match hashing.read(&mut buffer) {
-                Ok(0) => break,
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(ImageError::io("read", &path)(error)),
-            }
-        }
-        let found = hashing.digest();
+        let mut hashing = io::BufReader::with_capacity(1 << 20, HashingReader::new(file));
+        io::copy(&mut hashing, &mut io::sink()).map_err(ImageError::io("read", &path))?;
+
+        let found = hashing.into_inner().digest();
         Ok((found != digest).then_some(Finding::DamagedBlob { digest, found }))
     }
 

@@ -113,12 +113,11 @@ fn lease_survives_a_restart() {
     let fixture = Fixture::new();
     let lease = fixture.store.lease(HOUR).expect("a lease");
     let layer = fixture.layer(&lease, "one");
-    let id = lease.detach();
+    lease.detach();
     let fixture = fixture.reopened();
     fixture.store.prune(&NONE).expect("pruned");
     assert!(fixture.store.has_chain(layer), "retained as after a crash");
-    drop(fixture.store.adopt_lease(id).expect("exists"));
-    assert!(fixture.store.adopt_lease(id).is_none());
+    fixture.advance(HOUR);
     fixture.store.prune(&NONE).expect("pruned");
     assert!(!fixture.store.has_chain(layer));
     assert_eq!(names(&fixture.dir.path().join("leases")), [""; 0]);
@@ -141,13 +140,6 @@ fn in_memory_lease_retains_until_the_process_exits() {
     let fixture = fixture.reopened();
     fixture.store.prune(&NONE).expect("pruned");
     assert!(!fixture.store.has_chain(layer));
-    let held = fixture.store.lease_in_memory(HOUR);
-    let layer = fixture.layer(&held, "two");
-    let id = held.detach();
-    let fixture = fixture.reopened();
-    fixture.store.prune(&NONE).expect("pruned");
-    assert!(fixture.store.has_chain(layer), "a detached lease can be adopted");
-    assert!(fixture.store.adopt_lease(id).is_some());
 }
 
 #[test]

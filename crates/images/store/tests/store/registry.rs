@@ -24,12 +24,12 @@ fn put(world: &TestStore, bytes: &[u8]) -> Digest {
 fn upload_resumes_after_a_restart() {
     let TestStore { temp_dir, store } = TestStore::new();
     let dir = temp_dir.path().join("store");
-    let lease = store.lease(DurationMs::secs(3600)).expect("a lease").detach();
+
     let id = store.begin_upload().expect("started");
     assert_eq!(store.append_upload(id, 0, b"one ".as_slice()).expect("appended"), 4);
     drop(store);
     let store = Store::open(&dir).expect("opens again");
-    let lease = store.adopt_lease(lease).expect("exists");
+    let lease = store.lease(DurationMs::secs(3600)).expect("a lease");
     let id: UploadId = id.to_string().parse().expect("an id");
     assert_eq!(store.upload_len(id).expect("exists"), 4);
     let error = store.append_upload(id, 3, b"two".as_slice()).expect_err("a gap");

@@ -11,7 +11,7 @@ use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::Bytes64;
 use gantry_model::resource::{DataObject, Kind, Spec};
 use gantry_model::spec::DataKind;
-use gantry_state::{Key, State};
+use gantry_state::State;
 use serde_json::{Map, Value};
 
 use crate::{Entry, Handler, Object, Put, Source, Write, document};
@@ -98,8 +98,7 @@ impl Handler for Secrets {
 }
 
 fn content<'a>(state: &'a State, entry: &Entry) -> Option<&'a DataObject> {
-    let Key::Resource(key) = &entry.source else { return None };
-    Some(state.resource(key)?.data()?.1)
+    Some(document::source(state, entry)?.data()?.1)
 }
 
 fn decode(object: &Value, field: &str) -> Result<BTreeMap<String, Bytes64>, Status> {
@@ -113,14 +112,9 @@ fn decode(object: &Value, field: &str) -> Result<BTreeMap<String, Bytes64>, Stat
 
 /// Returns whether the caller may read a ConfigMap or Secret; with an empty name, all of them.
 pub(crate) fn may_get(write: &Write<'_>, namespace: &str, kind: DataKind, name: &str) -> bool {
-    let authorizer = Authorizer::new(write.state().rbac());
-    let on = |plural| Attributes::new(GET, plural, Scope::of(namespace)).named(name);
-    let own = Attributes {
-        api_group: String::new(),
-        ..on(plural(kind))
-    };
-    let either = [own, on(Kind::from(kind).plural())];
-    either.iter().any(|request| authorizer.allows(write.principal, request))
+    let native = Attributes::new(GET, Kind::from(kind).plural(), Scope::of(namespace)).named(name);
+    write.allows(GET, ("", plural(kind)), namespace, name)
+        || Authorizer::new(write.state().rbac()).allows(write.principal, &native)
 }
 
 pub(crate) const fn plural(kind: DataKind) -> &'static str {

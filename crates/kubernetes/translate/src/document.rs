@@ -5,6 +5,7 @@
 
 mod metadata;
 
+use gantry_kube_objects::json::from_string_map;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::admission::{owners, resources};
 use gantry_model::resource::{
@@ -149,14 +150,9 @@ pub fn read_all(state: &State, kind: &str, namespace: Option<&str>) -> Vec<Value
 /// Renders a stored object as it was submitted.
 #[must_use]
 pub fn render(state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-    let Key::Resource(key) = &entry.source else { return None };
-    let value = value_of(resource, state.resource(key)?);
+    let value = value_of(resource, source(state, entry)?);
     let version = state.modified(&entry.source);
-    Some(Object {
-        value,
-        version,
-        written: version,
-    })
+    Some(Object::new(value, version))
 }
 
 /// Returns the document of a resource with its metadata. A resource that the native API wrote has only the metadata.
@@ -288,4 +284,28 @@ fn orphan(write: &mut Write<'_>, owner: Uid) -> Result<(), Status> {
 pub(crate) fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
     let source = Key::Resource(key_of(resource, &key));
     Entry { key, source }
+}
+
+/// Returns the resource that an entry is rendered from.
+pub(crate) fn source<'a>(state: &'a State, entry: &Entry) -> Option<&'a Resource> {
+    let Key::Resource(key) = &entry.source else { return None };
+    state.resource(key)
+}
+
+/// Returns an object without its status, which is computed and cannot be written.
+pub(crate) fn without_status(resource: &ResourceType, subresource: &str, new: &Value) -> Result<Value, Status> {
+    if subresource == "status" {
+        let why = "Gantry computes its status, which cannot be written";
+        return Err(Status::forbidden(resource, new.text("metadata.name"), why));
+    }
+    let mut stored = new.clone();
+    stored.remove_at("status");
+    Ok(stored)
+}
+
+/// Removes an annotation of an object.
+pub(crate) fn remove_annotation(object: &mut Value, key: &str) {
+    let mut annotations = object.string_map("metadata.annotations");
+    annotations.remove(key);
+    object.set_or_omit("metadata.annotations", from_string_map(&annotations));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_model::resource::Kind;
-use gantry_state::{Change, Key, State};
+use gantry_state::{Change, State};
 use serde_json::Value;
 
 use crate::{DeleteOptions, Entry, Object, ObjectKey, Source, Write, document};
@@ -76,10 +76,7 @@ pub trait Handler: Sync {
 
     /// Returns the labels of an object if that is much cheaper than rendering it, so that a selector can skip it.
     fn labels<'a>(&self, state: &'a State, entry: &Entry) -> Option<&'a BTreeMap<String, String>> {
-        let Key::Resource(key) = &entry.source else {
-            return None;
-        };
-        state.resource(key).map(|found| &found.metadata.labels)
+        document::source(state, entry).map(|found| &found.metadata.labels)
     }
 
     /// Returns the objects that a change of one of the sources may have created, changed or deleted. Too many are harmless.

@@ -85,11 +85,7 @@ impl Handler for Namespaces {
             json!({"phase": if is_deleted { "Terminating" } else { "Active" }}),
         );
         let written = state.modified(&entry.source);
-        Some(Object {
-            value,
-            version: written,
-            written,
-        })
+        Some(Object::new(value, written))
     }
 
     fn labels<'a>(&self, _: &'a State, _: &Entry) -> Option<&'a BTreeMap<String, String>> {
@@ -118,9 +114,7 @@ impl Handler for Namespaces {
         let mut rest = new.clone();
         if stored.as_ref().and_then(policy::raised_for).is_some() {
             if requested != spec.pod_security {
-                let mut annotations = new.string_map("metadata.annotations");
-                annotations.remove(ANNOTATION_PRIVILEGED_FOR);
-                rest.set_or_omit("metadata.annotations", from_string_map(&annotations));
+                document::remove_annotation(&mut rest, ANNOTATION_PRIVILEGED_FOR);
             } else if new.at("metadata.annotations").get(ANNOTATION_PRIVILEGED_FOR).is_none() {
                 authorize_relaxing(write, resource, name)?;
             }

@@ -42,11 +42,7 @@ impl Handler for Nodes {
         let Key::Node(id) = entry.source else { return None };
         let node = state.node(id).filter(|node| node.name == entry.key.name)?;
         let version = state.modified(&entry.source);
-        Some(Object {
-            value: render(node),
-            version,
-            written: version,
-        })
+        Some(Object::new(render(node), version))
     }
 
     fn affected(&self, _: &State, _: &State, _: &ResourceType, change: &Change) -> Vec<Entry> {

@@ -82,6 +82,16 @@ impl ObjectKey {
 }
 
 impl Object {
+    /// Returns an object whose last change, at this revision, was one that a client can write.
+    #[must_use]
+    pub const fn new(value: Value, version: u64) -> Self {
+        Self {
+            value,
+            version,
+            written: version,
+        }
+    }
+
     /// Returns a built-in object, which is as old as the cluster and never changes.
     #[must_use]
     pub fn constant(state: &State, resource: &ResourceType, mut metadata: Value) -> Self {
@@ -89,11 +99,7 @@ impl Object {
         metadata.set("creationTimestamp", gantry_kube_objects::json::format_time(created_at));
         let value =
             serde_json::json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata});
-        Self {
-            value,
-            version: 1,
-            written: 1,
-        }
+        Self::new(value, 1)
     }
 
     /// Returns the object with its resource version.

@@ -111,11 +111,7 @@ pub fn put(
     }
     // An update that removes the last finalizer deletes the object.
     let revision = write.state().revision();
-    Ok(get(write.state(), resource, &key).unwrap_or(Object {
-        value: new,
-        version: revision,
-        written: revision,
-    }))
+    Ok(get(write.state(), resource, &key).unwrap_or(Object::new(new, revision)))
 }
 
 /// Deletes the object whose current rendering is `old`. Returns the object if it remains until its deletion completes.

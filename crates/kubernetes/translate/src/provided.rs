@@ -32,9 +32,7 @@ const ROOT_CA: &str = "kube-root-ca.crt";
 
 impl Provided {
     fn entry(&self, resource: &ResourceType, namespace: &str) -> Entry {
-        let key = ObjectKey::new(namespace, self.name);
-        let source = Key::Resource(document::key_of(resource, &key));
-        Entry { key, source }
+        document::entry(resource, ObjectKey::new(namespace, self.name))
     }
 
     fn is_provided(&self, state: &State, key: &ObjectKey) -> bool {

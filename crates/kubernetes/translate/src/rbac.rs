@@ -2,12 +2,12 @@
 //!
 //! **Invariant:** an object is rendered from what the authorizer evaluates. Its document only supplies the submitted spelling.
 
+use gantry_auth::Authorizer;
 use gantry_auth::verb::{BIND, ESCALATE};
-use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::resource::{BUILT_IN_ROLES, Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject};
-use gantry_state::{Key, State};
+use gantry_state::State;
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
@@ -27,7 +27,7 @@ impl Handler for Roles {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let built_in = is_built_in(key).then(|| built_in_entry(resource, &key.name));
+        let built_in = is_built_in(key).then(|| document::entry(resource, key.clone()));
         built_in.or_else(|| document::find(state, resource, key))
     }
 
@@ -35,7 +35,7 @@ impl Handler for Roles {
         let mut entries = document::list(state, resource, namespace);
         if !resource.is_namespaced {
             entries.retain(|entry| !is_built_in(&entry.key));
-            entries.extend(BUILT_IN_ROLES.map(|name| built_in_entry(resource, name)));
+            entries.extend(BUILT_IN_ROLES.map(|name| document::entry(resource, ObjectKey::new("", name))));
         }
         entries
     }
@@ -48,7 +48,10 @@ impl Handler for Roles {
             object.value.set("rules", render_rules(rules));
             return Some(object);
         }
-        let (mut object, Spec::Role(role)) = (document::render(state, resource, entry)?, spec(state, entry)?) else {
+        let (mut object, Spec::Role(role)) = (
+            document::render(state, resource, entry)?,
+            &document::source(state, entry)?.spec,
+        ) else {
             return None;
         };
         if parse_role(&object.value) != *role {
@@ -85,7 +88,7 @@ impl Handler for Bindings {
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
         let mut object = document::render(state, resource, entry)?;
-        let Spec::RoleBinding(binding) = spec(state, entry)? else {
+        let Spec::RoleBinding(binding) = &document::source(state, entry)?.spec else {
             return None;
         };
         if parse_role_ref(&object.value).as_ref() != Some(&binding.role) {
@@ -141,14 +144,10 @@ fn check_escalation(
     spec: &Spec,
     (verb, plural, name): (&str, &str, &str),
 ) -> Result<(), Status> {
-    let authorizer = Authorizer::new(write.state().rbac());
-    let exemption = Attributes {
-        api_group: GROUP.to_string(),
-        ..Attributes::new(verb, plural, Scope::of(&key.namespace)).named(name)
-    };
-    if authorizer.allows(write.principal, &exemption) {
+    if write.allows(verb, (GROUP, plural), &key.namespace, name) {
         return Ok(());
     }
+    let authorizer = Authorizer::new(write.state().rbac());
     let name = document::native_name(resource, &key.name)?;
     let written = Resource::new(Name::new(&key.namespace).ok(), name, spec.clone());
     // Validation bounds the number of permissions to check.
@@ -161,22 +160,11 @@ fn is_built_in(key: &ObjectKey) -> bool {
     key.namespace.is_empty() && BUILT_IN_ROLES.contains(&key.name.as_str())
 }
 
-fn built_in_entry(resource: &ResourceType, name: &str) -> Entry {
-    let key = ObjectKey::new("", name);
-    let source = Key::Resource(document::key_of(resource, &key));
-    Entry { key, source }
-}
-
 fn check_not_built_in(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
     if is_built_in(key) {
         return Err(Status::forbidden(resource, &key.name, "the role is built in"));
     }
     Ok(())
-}
-
-fn spec<'a>(state: &'a State, entry: &Entry) -> Option<&'a Spec> {
-    let Key::Resource(key) = &entry.source else { return None };
-    state.resource(key).map(|found| &found.spec)
 }
 
 /// Rules for URLs that are not resources have no native form, and grant nothing.

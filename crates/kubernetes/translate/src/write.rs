@@ -115,6 +115,15 @@ impl<'a> Write<'a> {
         Ok(())
     }
 
+    /// Returns whether the caller may use a verb on an object of a resource, which is given by its group and its plural name.
+    pub(crate) fn allows(&self, verb: &str, (group, plural): (&str, &str), namespace: &str, name: &str) -> bool {
+        let request = Attributes {
+            api_group: group.to_string(),
+            ..Attributes::new(verb, plural, Scope::of(namespace)).named(name)
+        };
+        Authorizer::new(self.state.rbac()).allows(self.principal, &request)
+    }
+
     /// Makes the write conflict with a concurrent change, creation or deletion of an object that it has read.
     pub fn depend_on(&mut self, key: Key) {
         self.require(admission::unchanged(self.base, key));

@@ -4,7 +4,6 @@
 //! annotations to callers who may not read those.
 
 use gantry_auth::verb::DELETE;
-use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, Resource};
@@ -137,11 +136,8 @@ pub(super) fn extract(
 /// The garbage collector deletes an object with its owners, so adding one needs the permission to delete it.
 fn check_deletable(write: &Write<'_>, resource: &ResourceType, metadata: &Value) -> Result<(), Status> {
     let name = metadata.text("name");
-    let delete = Attributes {
-        api_group: resource.group.clone(),
-        ..Attributes::new(DELETE, &resource.plural, Scope::of(metadata.text("namespace"))).named(name)
-    };
-    if Authorizer::new(write.state().rbac()).allows(write.principal, &delete) {
+    let plural = (resource.group.as_str(), resource.plural.as_str());
+    if write.allows(DELETE, plural, metadata.text("namespace"), name) {
         return Ok(());
     }
     let why = "cannot set an ownerRef on a resource you can't delete";

@@ -119,11 +119,10 @@ impl<'a> Backends<'a> {
             .flatten()
             .map(|(replica, _)| state.modified(&Key::Replica(replica.id)));
         let version = replicas.fold(service.version, u64::max);
-        let object = Object {
-            value: json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata}),
+        let object = Object::new(
+            json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata}),
             version,
-            written: version,
-        };
+        );
         Some((object, service.value))
     }
 

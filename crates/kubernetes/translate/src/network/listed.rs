@@ -196,11 +196,7 @@ fn slices_of_endpoints(state: &State, service: &ObjectKey) -> Vec<Object> {
             },
             "addressType": "IPv4", "endpoints": slice_endpoints(subset), "ports": ports,
         });
-        Object {
-            value,
-            version,
-            written: version,
-        }
+        Object::new(value, version)
     };
     source.value.items("subsets").iter().enumerate().map(slice).collect()
 }

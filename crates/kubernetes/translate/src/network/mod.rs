@@ -14,14 +14,13 @@ mod service_view;
 #[cfg(test)]
 mod tests;
 
-use gantry_kube_objects::ResourceType;
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::Protocol;
 use gantry_state::{Change, Key, Object as Record, State};
 use serde_json::{Value, json};
 
+use crate::document::entry;
 use crate::pod::network::{number, protocol_of};
-use crate::{Entry, ObjectKey, document};
 
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
@@ -32,12 +31,6 @@ pub(crate) use service::Services;
 
 /// Maximum number of node addresses in a status. Every node accepts the connections.
 const ADDRESSES_MAX: usize = 16;
-
-/// Returns the entry of an object, stored or not. The kinds of this module are rendered by name.
-fn entry(resource: &ResourceType, key: ObjectKey) -> Entry {
-    let source = Key::Resource(document::key_of(resource, &key));
-    Entry { key, source }
-}
 
 const fn protocol_name(protocol: Protocol) -> &'static str {
     match protocol {

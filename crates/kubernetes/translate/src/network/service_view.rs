@@ -158,11 +158,10 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
     });
     metadata.set_or_omit("labels", from_string_map(&native.labels));
     let version = state.modified(&source);
-    Some(Object {
-        value: json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata, "spec": spec}),
+    Some(Object::new(
+        json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata, "spec": spec}),
         version,
-        written: version,
-    })
+    ))
 }
 
 /// Returns the ports of a frontend. One that forwards all ports lists those that are published or have an ingress rule.

@@ -72,15 +72,7 @@ impl Handler for Policies {
             old,
             new,
         } = put;
-        if subresource == "status" {
-            return Err(Status::forbidden(
-                resource,
-                new.text("metadata.name"),
-                "Gantry computes its status, which cannot be written",
-            ));
-        }
-        let mut stored = new.clone();
-        stored.remove_at("status");
+        let mut stored = document::without_status(resource, subresource, new)?;
         match resource.kind.as_str() {
             "HorizontalPodAutoscaler" => {
                 autoscaler::warn(write, new);

@@ -14,7 +14,7 @@ mod status;
 mod template;
 mod views;
 
-use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_objects::{ResourceType, Status};
 use gantry_model::object::Service;
 use gantry_state::State;
 use serde_json::Value;
@@ -44,13 +44,7 @@ fn services<'a>(state: &'a State, namespace: Option<&'a str>) -> impl Iterator<I
 
 /// Stores an object without the status, which is computed.
 fn put_document(write: &mut Write<'_>, resource: &ResourceType, subresource: &str, new: &Value) -> Result<(), Status> {
-    if subresource == "status" {
-        let why = "Gantry computes its status, which cannot be written";
-        return Err(Status::forbidden(resource, new.text("metadata.name"), why));
-    }
-    let mut stored = new.clone();
-    stored.remove_at("status");
-    document::put(write, resource, &stored)
+    document::put(write, resource, &document::without_status(resource, subresource, new)?)
 }
 
 /// Returns the name and uid of the view of a revision.

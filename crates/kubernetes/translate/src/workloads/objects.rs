@@ -95,12 +95,7 @@ impl Handler for Workloads {
         check_ordinals(resource, old, new)?;
         let mut stored = new.clone();
         if resource.kind == "Deployment" {
-            let mut annotations = stored.string_map("metadata.annotations");
-            annotations.remove(ANNOTATION_REVISION);
-            stored.set_or_omit(
-                "metadata.annotations",
-                gantry_kube_objects::json::from_string_map(&annotations),
-            );
+            document::remove_annotation(&mut stored, ANNOTATION_REVISION);
         }
         put_document(write, resource, subresource, &stored)?;
         let is_scaled = old.is_some_and(|old| old.at("spec.replicas") != new.at("spec.replicas"));

@@ -356,11 +356,7 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     }
     add_ordinal(&mut pod, state, replica, name);
     metadata::show(&mut pod, replica);
-    let object = Object {
-        value: pod,
-        version: 0,
-        written: 0,
-    };
+    let object = Object::new(pod, 0);
     with_status(state, replica, object)
 }
 

@@ -196,11 +196,7 @@ impl View<'_> {
             value.set("data.spec.template.$patch", "replace");
             value.set("revision", template::revision_number(spec));
         }
-        Some(Object {
-            value,
-            version,
-            written: version,
-        })
+        Some(Object::new(value, version))
     }
 
     /// Completes a ReplicaSet, and returns the revision of the last change of its counts.

@@ -36,11 +36,7 @@ pub(super) fn render(state: &State, resource: &ResourceType, service: &Service) 
         json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata, "spec": spec});
     defaults::apply(resource, &mut value);
     let version = state.modified(&Key::Service(service.id));
-    Object {
-        value,
-        version,
-        written: version,
-    }
+    Object::new(value, version)
 }
 
 fn spec_of(service: &Service) -> Value {

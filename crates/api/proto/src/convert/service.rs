@@ -26,7 +26,18 @@ enumeration! { object::RolloutState => api::RolloutState { Running, Paused, Comp
 
 message! { object::AcknowledgedFailure => api::AcknowledgedFailure }
 
-message! { explain::Explanation => api::Explanation { summary, hint, rejections } except { reason: None } }
+message! { explain::Explanation => api::Explanation }
+
+oneof! { explain::WaitReason => api::WaitReason, kind: api::wait_reason::Kind {
+    Unschedulable,
+    Pinned { node, data } in api::wait_reason::Pinned,
+    Service(service),
+    Image(image),
+    Claim,
+    Volume,
+} }
+
+enumeration! { explain::Blocker => api::Blocker { Pending, Promotion, Failed } }
 
 message! { object::Exposure => api::Exposure }
 

@@ -1,8 +1,10 @@
 //! Git sources for `ADD`, fetched with the node's `git`.
 
+use std::io::{self, Read};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::thread::JoinHandle;
 
 use gantry_dialer::{ConnectError, Dialer, Scheme, Target};
 use gantry_dockerfile::{GitSource, redact_credentials};
@@ -14,6 +16,9 @@ use crate::error::{BuildError, Result};
 
 /// Interval for polling a running `git`, which has no descriptor that could be waited on together with [`Cancel`].
 const POLL: std::time::Duration = std::time::Duration::from_millis(20);
+
+/// Maximum size of each output stream of `git`, whose content the remote chooses.
+const OUTPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// Resolves the source to its current commit.
 pub(crate) fn resolve_commit(git: &GitSource, dialer: &Dialer, cancel: &Cancel) -> Result<String> {
@@ -196,7 +201,13 @@ impl<'a> Runner<'a> {
             .stderr(Stdio::piped())
             .spawn()
             .map_err(|error| failed(format!("failed to start on this node: {error}")))?;
-        while child.try_wait().map_err(|error| failed(error.to_string()))?.is_none() {
+        // Git blocks while a pipe is full.
+        let stdout = read_in_background(child.stdout.take());
+        let stderr = read_in_background(child.stderr.take());
+        let status = loop {
+            if let Some(status) = child.try_wait().map_err(|error| failed(error.to_string()))? {
+                break status;
+            }
             if self.cancel.is_set() {
                 // The process may have already exited.
                 let _ = child.kill();
@@ -204,12 +215,16 @@ impl<'a> Runner<'a> {
                 return Err(BuildError::Cancelled);
             }
             std::thread::sleep(POLL);
+        };
+        let text = |reader: JoinHandle<io::Result<String>>| match reader.join() {
+            Ok(read) => read.map_err(|error| failed(error.to_string())),
+            Err(panic) => std::panic::resume_unwind(panic),
+        };
+        let output = text(stdout)?;
+        if status.success() {
+            return Ok(output);
         }
-        let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
-        if output.status.success() {
-            return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-        }
-        let mut reason = String::from_utf8_lossy(&output.stderr).trim().to_string();
+        let mut reason = text(stderr)?.trim().to_string();
         if self.dialer.is_restricted() && reason.contains("returned error: 30") {
             reason.push_str("; use the URL that it redirects to, or build with --allow network.host");
         }
@@ -218,6 +233,20 @@ impl<'a> Runner<'a> {
         }
         Err(failed(reason))
     }
+}
+
+/// Reads a pipe to its end. The thread is not scoped, because a helper of a cancelled `git` may keep the pipe open.
+fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<io::Result<String>> {
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        if let Some(pipe) = pipe {
+            pipe.take(OUTPUT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+        }
+        if bytes.len() as u64 > OUTPUT_BYTES_MAX {
+            return Err(io::Error::other(format!("printed more than {OUTPUT_BYTES_MAX} bytes")));
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    })
 }
 
 /// Checks the host of a remote. Returns the setting that keeps Git from resolving its name again, if it has one.
@@ -328,6 +357,20 @@ mod tests {
         let refused = runner.run(None, &["ls-remote", "--", "ssh://git@127.0.0.1:1/a.git"]);
         let error = refused.expect_err("SSH is disabled").to_string();
         assert!(error.contains("to use the node's SSH keys"), "{error}");
+    }
+
+    #[test]
+    fn output_may_exceed_the_capacity_of_a_pipe_but_not_the_limit() {
+        let cancel = Cancel::new().expect("a cancellation token");
+        let dialer = restricted();
+        let runner = Runner::new("https://203.0.113.1/a.git", &dialer, &cancel).expect("a remote address");
+        let print = |bytes: u64| {
+            let alias = format!("alias.print=!head -c 200000 /dev/zero >&2; head -c {bytes} /dev/zero");
+            runner.run(None, &["-c", alias.as_str(), "print"])
+        };
+        assert_eq!(print(200_000).expect("it is within the limit").len(), 200_000);
+        let error = print(OUTPUT_BYTES_MAX + 1).expect_err("it is too large").to_string();
+        assert!(error.contains("printed more than"), "{error}");
     }
 
     #[test]

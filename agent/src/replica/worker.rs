@@ -224,8 +224,7 @@ impl Worker {
 
     fn apply(&mut self, wake: Wake) {
         match wake {
-            // A replica's node, address and template never change. One that is released or adopted keeps the service and slot that its
-            // volumes are named after.
+            // A replica's node, address and template never change.
             Wake::Command(Some(Command::Put(item))) => self.on_assignment(&item),
             Wake::Command(Some(Command::Unassigned)) => {
                 self.unassigned = true;
@@ -268,6 +267,7 @@ impl Worker {
 
     fn on_assignment(&mut self, item: &ReplicaAssignment) {
         self.unassigned = false;
+        self.follow_transfer(item);
         self.record.item.desired = item.desired;
         self.record.item.is_watched = item.is_watched;
         if item.is_watched {
@@ -277,6 +277,32 @@ impl Worker {
             self.step(Event::StopTimeout(grace));
         }
         self.step(Event::Desired(item.desired));
+    }
+
+    /// Gives a replica that was released or adopted its new name.
+    fn follow_transfer(&mut self, item: &ReplicaAssignment) {
+        let own = &mut self.record.item;
+        if own.service_name == item.service_name && own.service == item.service && own.slot == item.slot {
+            return;
+        }
+        own.service_name.clone_from(&item.service_name);
+        // Volumes that outlive the replica are named after its first service and slot.
+        if !own.spec.keeps_anonymous_volumes() {
+            own.service = item.service;
+            own.slot = item.slot;
+            own.revision = item.revision;
+        }
+        if self.is_live() {
+            self.queue.push_back(Action::Save);
+        }
+    }
+
+    /// Returns whether the replica has not ended yet.
+    fn is_live(&self) -> bool {
+        matches!(
+            self.record.machine.state(),
+            State::Assigned | State::Active | State::Stopping { .. }
+        )
     }
 
     fn on_prepared(&mut self, index: usize, launch: Result<Arc<LaunchSpec>, Failure>) {
@@ -359,11 +385,7 @@ impl Worker {
     /// Keeps the projected volumes up to date until the replica is released.
     fn watch_projections(&mut self) {
         let mut volumes = self.record.item.spec.template.volumes.iter();
-        let is_live = matches!(
-            self.record.machine.state(),
-            State::Assigned | State::Active | State::Stopping { .. }
-        );
-        if is_live && volumes.any(|volume| volume.projection.is_some()) {
+        if self.is_live() && volumes.any(|volume| volume.projection.is_some()) {
             let shared = Arc::clone(&self.shared);
             let item = self.record.item.clone();
             let changes = self.pod_data.clone();

@@ -166,6 +166,27 @@ async fn container_that_ignores_signals_is_killed_after_the_grace_period() {
 }
 
 #[tokio::test]
+async fn a_released_replica_is_recorded_under_its_new_service() {
+    let fixture = Fixture::new();
+    let mut agent = fixture.start();
+    agent.begin_session().await;
+    agent.send_full(vec![item(1)]).await;
+    agent.until_phase(1, Phase::Running).await;
+    let released = ReplicaAssignment {
+        service: ServiceId(2),
+        service_name: "released".parse().expect("a name"),
+        ..replica(1)
+    };
+    agent.send_delta(vec![Assignment::Replica(released)], Vec::new()).await;
+    until("the record has the new name", || {
+        matches!(agent.shared.disk.find_record("shop/released.1"), Ok(Some(_)))
+    })
+    .await;
+    assert_eq!(fixture.machine.state().launches, 1, "it was not restarted");
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn a_new_agent_adopts_what_runs_without_touching_it() {
     let fixture = Fixture::new();
     let mut agent = fixture.start();

@@ -3,6 +3,7 @@
 use gantry_auth::resource::SERVICES;
 use gantry_auth::verb::DELETE;
 use gantry_auth::{Attributes, Authorizer, Scope};
+use gantry_kube_translate::{Write, reconfigure};
 use gantry_leader::admission::{Decision, replicas};
 use gantry_model::object::{MapDiff, Replica, ReplicaExtra, ReplicaMetadata};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
@@ -32,6 +33,7 @@ pub async fn update(context: &Context, request: api::WriteRequest) -> Result<api
         _ => None,
     };
     let extra = ReplicaExtra::from_proto(extra).map_err(|error| error.within("replica.extra"))?;
+    let ports = context.server_ports();
     let mut decided_on = State::default();
     let decide = |state: &State| -> Result<Decision, ApiError> {
         decided_on = state.clone();
@@ -49,7 +51,17 @@ pub async fn update(context: &Context, request: api::WriteRequest) -> Result<api
             Authorizer::new(state.rbac()).authorize(&call.principal, &delete)?;
         }
         let has_controller = !metadata.owners.is_empty();
-        replicas::set_metadata(state, context.env.as_ref(), replica, metadata, has_controller)
+        let is_relabeled = metadata.labels != replica.metadata().labels;
+        let mut decision = replicas::set_metadata(state, context.env.as_ref(), replica, metadata, has_controller)?;
+        if is_relabeled {
+            // The labels decide which PodDisruptionBudgets protect its service.
+            let mut write = Write::new(state, context.env.as_ref(), &call.principal, &ports);
+            let added = write.add(decision.transaction);
+            let reconfigured = added.and_then(|()| reconfigure(&mut write, replica.service));
+            reconfigured.map_err(|status| ApiError::invalid(replica.object(), status.message))?;
+            decision.transaction = write.finish().0;
+        }
+        Ok(decision)
     };
     let committed = context.commit_unless(request.dry_run, decide).await?;
     let transaction = &committed.decision.transaction;

@@ -36,5 +36,5 @@ mod write;
 pub use collector::collect;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
-pub use policy::record_usage;
+pub use policy::{reconfigure, record_usage};
 pub use write::{Write, status_of};

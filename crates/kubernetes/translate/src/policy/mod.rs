@@ -128,8 +128,11 @@ pub(crate) fn configure(write: &mut Write<'_>, namespace: &str, (kind, name): (&
     }
 }
 
-/// Writes the service of a workload if [`configure`] changes it.
-pub(crate) fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
+/// Writes the service of a workload if its autoscaler or the disruption budgets that select it have changed.
+///
+/// # Errors
+/// Fails if admission rejects the new spec.
+pub fn reconfigure(write: &mut Write<'_>, id: ServiceId) -> Result<(), Status> {
     let state = write.state().clone();
     let service = state.service(id).filter(|service| !service.deleting);
     let Some((service, owner)) = service.and_then(|service| Some((service, service.kubernetes_owner()?))) else {

@@ -6,15 +6,24 @@
 use std::collections::BTreeSet;
 
 use gantry_env::{Env, FreshIds};
-use gantry_model::ApiError;
 use gantry_model::limits::REPLICA_METADATA_BYTES_MAX;
 use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
+use gantry_model::{ApiError, ByteSize};
 use gantry_reconcile::{release, release_obstacle};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::{Decision, owners, unchanged};
+
+/// Maximum total size of the metadata of a namespace's replicas. No quota counts the stopped ones that finalizers keep.
+const NAMESPACE_BYTES_MAX: usize = 64 << 20;
+
+/// What each label, annotation, owner, finalizer and condition counts for besides its text.
+const ENTRY_OVERHEAD_BYTES: usize = 32;
+
+/// What the record of a replica counts for if finalizers can keep it.
+const RECORD_BYTES: usize = 1024;
 
 /// Replaces the metadata of a replica. `requested.version` is the version that the caller has read. `has_controller` is whether
 /// the caller has given the replica a controller of its own, so that no workload adopts it.
@@ -37,6 +46,7 @@ pub fn set_metadata(
     let stored = replica.metadata();
     requested.origin.clone_from(&stored.origin);
     check(state, replica, &revision.spec, &requested)?;
+    check_capacity(state, replica, &requested)?;
     let mut decision = Decision::from(Transaction::new(env.now(), Vec::new()));
     let single = SingleReplica {
         labels: requested.labels.clone(),
@@ -107,6 +117,44 @@ fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &Repli
         .validate()
         .map_err(|violations| violations.into_error(object.as_str()))?;
     owners::check(state, &object, Some(&before), &after)
+}
+
+/// Fails if the metadata grows, and that of the namespace's replicas would then exceed its limit.
+fn check_capacity(state: &State, replica: &Replica, requested: &ReplicaMetadata) -> Result<(), ApiError> {
+    let growth = size(requested).saturating_sub(size(replica.metadata()));
+    if growth == 0 {
+        return Ok(());
+    }
+    let services = state.services_in(&replica.namespace);
+    let replicas = services.flat_map(|service| state.replicas_of(service.id));
+    let total: usize = replicas.map(|other| size(other.metadata())).sum();
+    if total + growth <= NAMESPACE_BYTES_MAX {
+        return Ok(());
+    }
+    let limit = ByteSize(NAMESPACE_BYTES_MAX as u64);
+    let reason = format!("the metadata of its replicas would exceed {limit}");
+    Err(ApiError::exhausted(format!("namespace {}", replica.namespace), reason)
+        .hint("remove large annotations, or the finalizers of stopped replicas"))
+}
+
+/// Estimates the memory that the metadata takes.
+fn size(metadata: &ReplicaMetadata) -> usize {
+    let diffs = [&metadata.labels, &metadata.annotations];
+    let set = diffs.into_iter().flat_map(|diff| &diff.set);
+    let removed = diffs.into_iter().flat_map(|diff| &diff.removed);
+    let conditions = metadata.conditions.iter();
+    let lengths = set
+        .map(|(key, value)| key.len() + value.len())
+        .chain(removed.chain(&metadata.finalizers).map(String::len))
+        .chain(metadata.owners.iter().map(|owner| owner.name.as_str().len()))
+        .chain(conditions.map(|condition| condition.kind.len() + condition.reason.len() + condition.message.len()));
+    let entries: usize = lengths.map(|length| length + ENTRY_OVERHEAD_BYTES).sum();
+    let record = if metadata.finalizers.is_empty() {
+        0
+    } else {
+        RECORD_BYTES
+    };
+    entries + record + metadata.document.0.len()
 }
 
 /// Adds the release of a replica whose new labels do not match the selector of its service, or a warning if it has to stay.

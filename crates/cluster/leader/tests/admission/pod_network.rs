@@ -436,6 +436,54 @@ fn projected_files_count_toward_the_memory_quota() {
 }
 
 #[test]
+fn quota_counts_the_template_of_an_adopted_replica() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(NodeFacts::default());
+    let limited = |mib| {
+        let mut spec = pod("db", 5432);
+        spec.template.first_mut().resources.memory_limit = Some(gantry_model::ByteSize::mib(mib));
+        spec
+    };
+    cluster.run_pod(1, "db", limited(64), true);
+    cluster.run_pod(2, "bare", limited(512), true);
+    let before = quota_usage(&cluster.state, &name("shop")).memory;
+    let service = cluster.service("db");
+    assert!(service.rollout.is_none());
+    let mut revision = service.revision_record("adoption".to_string());
+    revision.number = 2;
+    revision.spec = std::sync::Arc::clone(&cluster.service("bare").spec);
+    let transfer = Op::Transfer {
+        replica: ReplicaId(2),
+        service: service.id,
+        slot: gantry_model::object::Slot::Index(2),
+        revision: 2,
+    };
+    let ops = vec![Op::put(Object::Revision(revision)), transfer];
+    cluster.commit(&Transaction::new(Timestamp(1), ops));
+    assert!(quota_usage(&cluster.state, &name("shop")).memory > before);
+}
+
+#[test]
+fn metadata_of_replicas_is_limited_per_namespace() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "db", pod("db", 5432), true);
+    let annotate = |cluster: &Cluster| {
+        let replica = cluster.state.replica(ReplicaId(1)).expect("it exists");
+        let mut metadata = replica.metadata().clone();
+        metadata.annotations.set.insert("note".to_string(), "text".to_string());
+        admission::replicas::set_metadata(&cluster.state, &cluster.env, replica, metadata, false)
+    };
+    annotate(&cluster).expect("there is room");
+    let mut metadata = Box::<ReplicaMetadata>::default();
+    metadata.document.0.resize(64 << 20, 0);
+    let replica = ReplicaId(2);
+    let ops = vec![Op::SetMetadata { replica, metadata }];
+    cluster.commit(&Transaction::new(Timestamp(1), ops));
+    let error = annotate(&cluster).expect_err("the namespace is full");
+    assert!(error.reason.contains("metadata of its replicas"), "{error}");
+}
+
+#[test]
 fn an_editor_may_join_the_pod_network_but_not_configure_it() {
     let cluster = Cluster::new();
     let admit = |spec| {

@@ -389,8 +389,8 @@ fn peak(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> 
         return 0;
     }
     let current = replicas(state, service);
-    // A service that was never updated has one revision, so its replicas need not be read.
-    if service.rollout.is_none() {
+    // With one revision, the replicas need not be read. An adoption adds a revision without a rollout.
+    if service.rollout.is_none() && state.revisions_of(service.id).nth(1).is_none() {
         return current.saturating_mul(per_replica(&service.spec));
     }
     let total = |spec: &ServiceSpec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec));

@@ -127,6 +127,10 @@ impl<'a> Values<'a> {
                 self.token(token).ok().hash(&mut hasher);
             } else if file.source == FileSource::CaCertificate {
                 self.ca_certificate().hash(&mut hasher);
+            } else if let FileSource::Field(field) = &file.source
+                && is_metadata(field)
+            {
+                self.field(field).hash(&mut hasher);
             }
         }
         hasher.finish()
@@ -383,6 +387,14 @@ pub(super) fn resolve_user(spec: &mut ContainerSpec, image_user: &str) -> Result
         spec.user = Some(Box::new(User { user, group }));
     }
     Ok(())
+}
+
+/// Returns whether a field shows labels or annotations, which can change while the replica runs.
+const fn is_metadata(field: &PodField) -> bool {
+    matches!(
+        field,
+        PodField::Label(_) | PodField::Labels | PodField::Annotation { .. } | PodField::Annotations { .. }
+    )
 }
 
 fn as_text(value: &Bytes64) -> Option<&str> {

@@ -114,6 +114,10 @@ fn pod_gets_its_configuration_and_a_volume_follows_its_config_map() {
     kubectl(&cluster, r#"patch configmap site -p {"data":{"index":"two"}}"#);
     let script = "for _ in $(seq 300); do grep -q two /site/index && break; sleep 0.1; done; cat /site/index /fixed";
     assert_eq!(shell(&cluster, "reader", script), "twoone");
+
+    kubectl(&cluster, "label pod reader role=new");
+    let script = "for _ in $(seq 300); do grep -q role /all/labels && break; sleep 0.1; done; grep role /all/labels";
+    assert_eq!(shell(&cluster, "reader", script).trim(), r#"role="new""#);
 }
 
 /// Returns the node of a pod once it is ready.

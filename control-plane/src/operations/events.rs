@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gantry_auth::{Scope, resource, verb};
 use gantry_model::ObjectRef;
 use gantry_model::event::Event;
 use gantry_proto::Convert;
@@ -13,6 +14,7 @@ use gantry_state::State;
 use prost::Message;
 
 use crate::context::Context;
+use crate::current_call::Call;
 use crate::watch_engine::{Follower, Outbox, ResponseStream, ticks};
 
 /// A batch ends once it has this size, so that it fits into the 4 MiB that gRPC clients accept by default.
@@ -23,6 +25,15 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns the first selected events.
 pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
+    first_batch(state, request, reads_all_namespaces(state))
+}
+
+/// Returns whether the caller may also read the events of a deleted namespace whose name is in use again.
+fn reads_all_namespaces(state: &State) -> bool {
+    Call::current().is_some_and(|call| call.may(state, verb::LIST, resource::EVENTS, Scope::Cluster))
+}
+
+fn first_batch(state: &State, request: &EventsRequest, reads_all: bool) -> EventBatch {
     let is_new = |event: &Event| event.sequence > request.after_sequence;
     let newest_first: Vec<Event> = state.events().rev().take_while(is_new).collect();
     let mut batch = EventBatch {
@@ -36,7 +47,7 @@ pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
             break;
         }
         batch.last_sequence = event.sequence;
-        if is_within(&event.object, &request.namespace) {
+        if is_within(&event.object, &request.namespace) && (reads_all || !state.predates_namespace(event)) {
             let message: api::Event = event.to_proto();
             bytes += message.encoded_len();
             batch.events.push(message);
@@ -47,11 +58,12 @@ pub fn list(state: &State, request: &EventsRequest) -> EventBatch {
 
 /// Starts a watch. It ends when the server can no longer follow the cluster.
 pub fn watch(context: &Arc<Context>, mut request: EventsRequest) -> ResponseStream<EventBatch> {
+    let reads_all = reads_all_namespaces(&context.raft.state());
     let mut follower = Follower::new(context, &[]).with_every_revision();
     Outbox::<EventBatch>::spawn(1, |batches| async move {
         let mut heartbeats = ticks(QUORUM_CHECK_INTERVAL);
         loop {
-            let batch = list(&follower.state().await, &request);
+            let batch = first_batch(&follower.state().await, &request, reads_all);
             request.after_sequence = batch.last_sequence;
             if batch.has_more {
                 follower.continue_later().await;

@@ -1,6 +1,8 @@
 //! The retained events, newest first.
 
+use gantry_auth::Scope;
 use gantry_auth::resource::EVENTS;
+use gantry_auth::verb::WATCH;
 use gantry_model::ApiError;
 use gantry_model::event::{Event, EventKind, Severity};
 use gantry_proto::Convert;
@@ -33,13 +35,14 @@ pub fn newest(reader: &Reader<'_>, limit: usize) -> Vec<EventSummary> {
 
 fn readable(reader: &Reader<'_>, namespace: &str) -> impl Iterator<Item = Event> {
     let namespaces = reader.namespaces(&[EVENTS], namespace);
-    reader
-        .state
+    let reads_all = reader.may(WATCH, EVENTS, Scope::Cluster);
+    let state = reader.state;
+    state
         .events()
         .rev()
         .filter(move |event| match event.object.namespace.as_str() {
             "" => !namespaces.is_partial(),
-            namespace => namespaces.contains(namespace),
+            namespace => namespaces.contains(namespace) && (reads_all || !state.predates_namespace(event)),
         })
 }
 

@@ -1,5 +1,6 @@
 //! Read accessors for resources.
 
+use gantry_model::event::Event;
 use gantry_model::object::Service;
 use gantry_model::resource::{
     AccessTokenSpec, ClusterNetwork, Kind, NamespaceSpec, Resource, ResourceKey, Spec, UserRef, UserSpec,
@@ -9,6 +10,9 @@ use gantry_model::{DataId, Name, ServiceId, TokenId};
 use crate::{Key, State, Stored};
 
 impl State {
+    /// The namespaces that always exist.
+    pub const BUILT_IN_NAMESPACES: [&'static str; 3] = ["default", "kube-public", "kube-system"];
+
     /// A resource. Its resource version is [`State::modified`] of [`Key::Resource`].
     #[must_use]
     pub fn resource(&self, key: &ResourceKey) -> Option<&Resource> {
@@ -113,6 +117,24 @@ impl State {
             return None;
         };
         Some(spec)
+    }
+
+    /// Returns whether an event is older than its namespace, and so may be that of a deleted one with the same name.
+    ///
+    /// A namespace can exist before its resource is stored, so it is at least as old as its oldest service.
+    #[must_use]
+    pub fn predates_namespace(&self, event: &Event) -> bool {
+        let name = event.object.namespace.as_str();
+        if name.is_empty() || Self::BUILT_IN_NAMESPACES.contains(&name) {
+            return false;
+        }
+        let Some(stored) = self.resource(&ResourceKey::new(Kind::Namespace, "", name)) else {
+            return false;
+        };
+        event.at < stored.metadata.created_at
+            && self
+                .services_in(&stored.metadata.name)
+                .all(|service| event.at < service.created_at)
     }
 
     /// The user that a credential belongs to; `None` once that user is deleted, even if the name is in use again.

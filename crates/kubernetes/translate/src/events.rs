@@ -55,7 +55,7 @@ impl Handler for Events {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let view = recorded(state, key).and_then(|(event, _)| entry(&event));
+        let view = recorded(state, key).and_then(|(event, _)| entry(state, &event));
         let replica = problem_of(key).and_then(|id| state.replica(id));
         let warning = replica.and_then(|replica| problem_entries(state, replica).find(|entry| entry.key == *key));
         view.or(warning).or_else(|| document::find(state, resource, key))
@@ -126,7 +126,7 @@ impl Handler for Events {
 #[must_use]
 pub fn since(state: &State, sequence: u64) -> Vec<Entry> {
     let newer = state.events().rev().take_while(|event| event.sequence > sequence);
-    let mut entries: Vec<Entry> = newer.filter_map(|event| entry(&event)).collect();
+    let mut entries: Vec<Entry> = newer.filter_map(|event| entry(state, &event)).collect();
     entries.reverse();
     entries
 }
@@ -164,10 +164,13 @@ fn sequence(key: &ObjectKey) -> Option<u64> {
 
 fn recorded<'a>(state: &'a State, key: &ObjectKey) -> Option<(Event, Option<&'a Replica>)> {
     let found = state.event(sequence(key)?);
-    found.filter(|(event, _)| entry(event).is_some_and(|entry| entry.key == *key))
+    found.filter(|(event, _)| entry(state, event).is_some_and(|entry| entry.key == *key))
 }
 
-fn entry(event: &Event) -> Option<Entry> {
+fn entry(state: &State, event: &Event) -> Option<Entry> {
+    if state.predates_namespace(event) {
+        return None;
+    }
     let namespace = subject::namespace(&event.object)?;
     Some(Entry {
         key: ObjectKey::new(namespace, format!("{NAME_PREFIX}{:016x}", event.sequence)),

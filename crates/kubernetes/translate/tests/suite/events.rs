@@ -268,3 +268,23 @@ fn the_failure_of_a_pod_that_is_never_restarted_names_the_pod() {
     cluster.exit("a", 1);
     assert_warning(&cluster, &["Pod/a JobFailed: a failed"]);
 }
+
+#[test]
+fn a_recreated_namespace_has_no_events_of_its_predecessor() {
+    let has_events = |cluster: &Cluster| {
+        let entries = gantry_kube_translate::events::since(cluster.state(), 0);
+        entries.iter().any(|entry| entry.key.namespace == "shop")
+    };
+    let mut cluster = Cluster::new();
+    cluster.apply("Namespace/shop", "{}");
+    cluster.apply("Deployment/shop/web", "{}");
+    assert!(has_events(&cluster));
+    cluster.delete("Namespace/shop");
+    cluster.wait(5);
+    assert_eq!(cluster.find("Namespace/shop"), None);
+
+    cluster.apply("Namespace/shop", "{}");
+    assert!(!has_events(&cluster));
+    cluster.apply("Deployment/shop/web", "{}");
+    assert!(has_events(&cluster));
+}

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use gantry_model::object::{Replica, Service};
+use gantry_model::object::{Replica, Rollout, Service};
+use gantry_model::spec::{Mode, Replacement};
 
 /// Returns the current revision, the source of an open rollout of any kind, and the revisions of the service's `replicas` that may still
 /// run. The reconciler creates no replica of another revision.
@@ -16,4 +17,14 @@ pub fn runnable_revisions<'a>(service: &Service, replicas: impl Iterator<Item = 
     let live = replicas.filter(|replica| replica.is_active() || replica.holds_resources());
     revisions.extend(live.map(|replica| replica.revision));
     revisions
+}
+
+/// Whether replicas of any revision count as current, as those that a ReplicaSet has adopted do. Not while a new template is rolled out.
+pub(crate) fn ignores_revisions(service: &Service) -> bool {
+    let spec = &service.spec;
+    let replacement = spec.update.limits.map(|limits| limits.replacement);
+    replacement == Some(Replacement::OnDelete)
+        && matches!(spec.mode, Mode::Replicated { .. })
+        && !spec.template.identity.has_stable_names()
+        && !service.rollout.as_deref().is_some_and(Rollout::is_open)
 }

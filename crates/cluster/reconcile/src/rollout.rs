@@ -27,6 +27,7 @@ use crate::names::{auxiliary_exit, display_name, last_exit};
 use crate::placement_status::node_is_live;
 use crate::plan::{DesiredSlots, Goal};
 use crate::progress::{SlotProgress, progress};
+use crate::revisions::ignores_revisions;
 use crate::rollback::{rollback_to, rollback_warning};
 use crate::strategy::{self, config_of};
 use crate::{budget, failures, fence, overlap, stage, stateful, surplus};
@@ -45,6 +46,10 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, slots:
             restore_failed(builder, wanted, &rollout, &mut goals);
             goals
         }
+        Some(_) | None if ignores_revisions(builder.service) => slots
+            .iter()
+            .map(|slot| (*slot, on_delete_goal(builder, *slot)))
+            .collect(),
         Some(_) | None => steady_goals(builder, slots),
     };
     replace_obsolete(builder, &mut goals);
@@ -156,6 +161,15 @@ fn steady_goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Vec<(Slot, Goa
         },
     };
     slots.iter().map(|slot| (*slot, goal(slot))).collect()
+}
+
+/// Returns the goal of a slot whose replica stays, and whose next replica has the current revision.
+pub(crate) fn on_delete_goal(builder: &PlanBuilder<'_>, slot: Slot) -> Goal {
+    let is_empty = !builder.slot(slot).iter().any(|replica| replica.is_active());
+    Goal {
+        revision: builder.service.revision,
+        replacing: is_empty.then_some(UpdateOrder::StartFirst),
+    }
 }
 
 /// Advances a running rollout by one step.

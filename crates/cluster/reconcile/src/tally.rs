@@ -7,6 +7,7 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_state::State;
 
 use crate::desired;
+use crate::revisions::ignores_revisions;
 
 /// The replicas of a service, counted once for all rules of its status.
 #[derive(Debug, Default)]
@@ -71,7 +72,7 @@ impl<'a> Tally<'a> {
             count(slots.iter().filter(|slot| wanted.slots.contains(*slot)).count())
         };
         let is_job = service.spec.mode.is_job();
-        let is_current = |replica: &Replica| replica.revision == service.revision;
+        let is_current = |replica: &Replica| replica.revision == service.revision || ignores_revisions(service);
         let fills = |replica: &Replica| match is_job {
             true => replica.observed.phase == Phase::Completed,
             false => replica.is_endpoint(),
@@ -98,7 +99,7 @@ impl<'a> Tally<'a> {
         }
         self.counts.active += u32::from(!has_ended);
         self.counts.ready += u32::from(replica.is_endpoint());
-        if replica.revision != service.revision {
+        if replica.revision != service.revision && (has_ended || !ignores_revisions(service)) {
             self.old += u32::from(!has_ended);
             self.old_ready += u32::from(replica.is_endpoint());
             return;

@@ -78,6 +78,9 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
                 revision: stored.from,
                 replacing: None,
             },
+            Stage::Waiting if limits.replacement == Replacement::OnDelete && !is_held && !is_empty() => {
+                rollout::on_delete_goal(builder, state.slot)
+            }
             Stage::Waiting if is_held || is_rolling || !is_empty() => rollout::keep(builder, state.slot, stored),
             Stage::Fresh | Stage::Waiting | Stage::Started | Stage::Updated => Goal {
                 revision: stored.to,

@@ -108,6 +108,32 @@ fn a_replica_set_adopts_a_submitted_pod_with_its_name_and_uid() {
     assert_eq!(cluster.pods(), "");
 }
 
+#[test]
+fn a_replica_set_settles_with_an_adopted_pod_and_replaces_it_from_its_own_template() {
+    let mut cluster = Cluster::with_nodes(2);
+    let bare = "{metadata: {labels: {app: web}}, spec: {containers: [{name: main, image: 'app:v2'}]}}";
+    cluster.apply("Pod/early", bare);
+    cluster.scale("ReplicaSet/web", 1);
+    assert_eq!(cluster.pods(), "1 v2 Ready");
+    assert_eq!(controller_of(&cluster, "Pod/early"), "ReplicaSet");
+    for service in cluster.state().services() {
+        assert!(!service.rollout.as_ref().is_some_and(|rollout| rollout.is_open()));
+    }
+    let node = cluster.get("Pod/early").text("spec.nodeName").to_string();
+    cluster.drain(&node);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+}
+
+#[test]
+fn a_drained_pod_of_a_replica_set_is_replaced_from_the_new_template() {
+    let mut cluster = Cluster::with_nodes(2);
+    let pod = first_pod(&mut cluster, "ReplicaSet/web", "{}");
+    cluster.set_image("ReplicaSet/web", "v2");
+    let node = cluster.get(&pod).text("spec.nodeName").to_string();
+    cluster.drain(&node);
+    assert_eq!(cluster.pods(), "1 v2 Ready");
+}
+
 /// Differs: Kubernetes removes the owner, and then cannot create the successor, whose name is taken.
 #[test]
 fn a_stateful_set_keeps_a_pod_that_stops_matching() {

@@ -5,14 +5,14 @@
 //! **Invariant:** a replica keeps its template, so its containers and connections are not touched.
 //! **Invariant:** a replica stays in its slot if that is what keeps it from running twice, or what locates its data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::truncate;
 use gantry_model::object::{Replica, RevisionRecord, Service, ServiceNetwork, SingleReplica, Slot};
 use gantry_model::phase::Phase;
-use gantry_model::resource::RecordMeta;
+use gantry_model::resource::{OwnerKind, RecordMeta};
 use gantry_model::spec::{
     Constraint, ConstraintKey, ConstraintOp, EndpointMode, LocalKind, Mode, PortMode, Replacement, ServiceSpec,
     VOLUME_SLOT,
@@ -24,6 +24,21 @@ use crate::builder::PlanBuilder;
 
 /// Length of the part of a service's name that the service of a released replica keeps, before a hyphen and an id of 13 characters.
 const STEM_LENGTH_MAX: usize = 48;
+
+/// The label that the selector of each ReplicaSet of a Deployment also requires.
+const LABEL_TEMPLATE_HASH: &str = "pod-template-hash";
+
+/// Whether a workload selects a replica that was made from `spec` and has these labels. One without a selector selects all.
+#[must_use]
+pub fn selects_replica(workload: &Service, spec: &ServiceSpec, labels: &BTreeMap<String, String>) -> bool {
+    let Some(selector) = &workload.metadata.selector else {
+        return true;
+    };
+    let kind = workload.kubernetes_owner().map(|owner| &owner.kind);
+    let is_deployment = matches!(kind, Some(OwnerKind::Generic(generic)) if generic.kind.as_str() == "deployments");
+    let has_hash = labels.get(LABEL_TEMPLATE_HASH) == spec.template.labels.get(LABEL_TEMPLATE_HASH);
+    selector.matches(labels) && (has_hash || !is_deployment)
+}
 
 /// Returns why a replica of the workload with this spec must stay in its slot, if it must.
 #[must_use]
@@ -159,10 +174,10 @@ fn adoptable_replica<'a>(state: &'a State, source: &Service) -> Option<&'a Repli
 }
 
 fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replica) -> bool {
-    let mut selector = workload.metadata.selector.iter();
     let is_running = workload.suspension.is_none() && workload.job.ended.is_none() && workload.quarantine.is_empty();
     is_running
-        && selector.any(|selector| selector.matches(&state.replica_labels(replica)))
+        && workload.metadata.selector.is_some()
+        && selects_replica(workload, &source.spec, &state.replica_labels(replica))
         && release_obstacle(workload, &source.spec).is_none()
         && (same_revision(state, workload, source).is_some() || accepts_any_template(&workload.spec, &source.spec))
 }

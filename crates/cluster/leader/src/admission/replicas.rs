@@ -11,7 +11,7 @@ use gantry_model::object::{Replica, ReplicaMetadata, Service, SingleReplica};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, ByteSize};
-use gantry_reconcile::{release, release_obstacle};
+use gantry_reconcile::{release, release_obstacle, selects_replica};
 use gantry_state::{Key, Op, Precondition, State, Transaction};
 
 use super::{Decision, owners, unchanged};
@@ -167,8 +167,7 @@ fn release_unless_selected(
     decision: &mut Decision,
 ) -> Result<(), ApiError> {
     let labels = single.labels.apply(&spec.template.labels);
-    let mut selector = service.metadata.selector.iter();
-    if selector.all(|selector| selector.matches(&labels)) {
+    if selects_replica(service, spec, &labels) {
         return Ok(());
     }
     if let Some(obstacle) = release_obstacle(service, spec) {

@@ -222,7 +222,13 @@ impl View<'_> {
         }
         value.set("metadata.generation", 1);
         value.set("spec.replicas", if has_all { desired } else { active });
-        value.set("spec.selector.matchLabels", from_string_map(&spec.template.labels));
+        let (kind, owner, _) = identity(service);
+        if let Some(deployment) = document::read(state, "Deployment", service.namespace.as_str(), owner.as_str()) {
+            value.set("spec.selector", deployment.at("spec.selector").clone());
+        }
+        if let Some(key) = template::hash_label(kind) {
+            template::set_entry(value, "spec.selector.matchLabels", key, self.hash);
+        }
         value.set_or_omit("spec.minReadySeconds", spec.update.monitor.0 / 1000);
         value.set(
             "status",

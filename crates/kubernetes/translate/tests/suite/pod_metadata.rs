@@ -134,6 +134,24 @@ fn a_drained_pod_of_a_replica_set_is_replaced_from_the_new_template() {
     assert_eq!(cluster.pods(), "1 v2 Ready");
 }
 
+#[test]
+fn a_deployment_releases_a_pod_whose_hash_is_removed_or_changed() {
+    for hash in ["null", "other"] {
+        let mut cluster = Cluster::new();
+        let pod = first_pod(
+            &mut cluster,
+            WEB,
+            "spec: {template: {metadata: {labels: {tier: front}}}}",
+        );
+        let replica_set = cluster.list("ReplicaSet").remove(0);
+        let selector = replica_set.string_map("spec.selector.matchLabels");
+        assert_eq!(Vec::from_iter(selector.keys()), ["app", "pod-template-hash"]);
+        cluster.apply(&pod, &format!("metadata: {{labels: {{pod-template-hash: {hash}}}}}"));
+        assert_eq!(cluster.pods(), "2 v1 Ready", "{hash}");
+        assert_eq!(controller_of(&cluster, &pod), "", "{hash}");
+    }
+}
+
 /// Differs: Kubernetes removes the owner, and then cannot create the successor, whose name is taken.
 #[test]
 fn a_stateful_set_keeps_a_pod_that_stops_matching() {

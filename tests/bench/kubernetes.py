@@ -10,7 +10,7 @@ import pathlib
 import secrets
 import shutil
 
-from lab import Failed, run, until
+from lab import CACHE, Failed, run, until
 
 VERSION = "1.34.3"
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kubectl")
@@ -45,14 +45,20 @@ exec "$@"
 
 def install():
     """Adds the programs to PATH, from conda-forge if they are missing."""
-    cache = pathlib.Path(os.environ.get("GANTRY_CACHE") or pathlib.Path.home() / ".cache/gantry")
-    prefix = cache / f"kubernetes-{VERSION}"
-    os.environ["PATH"] += f":{prefix}/bin"
+    prefix = CACHE / f"kubernetes-{VERSION}"
+    os.environ["PATH"] = f"{prefix}/bin:{os.environ['PATH']}"
     if not all(map(shutil.which, PROGRAMS)) and shutil.which("micromamba"):
         run(["micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", f"kubernetes={VERSION}", "etcd"])
     missing = [program for program in (*PROGRAMS, "containerd", f"{CNI_PLUGINS}/bridge") if not shutil.which(program)]
     if missing:
         raise Failed(f"missing {', '.join(missing)}: install micromamba, containerd and containernetworking-plugins")
+
+
+def install_coredns():
+    """Adds CoreDNS to PATH, from conda-forge if it is missing."""
+    os.environ["PATH"] += f":{CACHE}/coredns/bin"
+    if not shutil.which("coredns"):
+        run(["micromamba", "create", "-q", "-y", "-p", CACHE / "coredns", "-c", "conda-forge", "coredns=1.8.4"])
 
 
 def version():
@@ -87,31 +93,35 @@ class Kubernetes:
 
     def load(self, tar, name):
         """Imports a root file system as an image, and as the image of the pods' sandboxes."""
+        self.import_image(tar, [PAUSE_IMAGE, name], {"Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]})
+
+    def import_image(self, tar, names, settings):
+        """Imports a root file system under several names. `settings` is the `config` of an OCI image."""
         files = self.directory
         config = {"architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine], "os": "linux",
-                  "config": {"Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]},
+                  "config": settings,
                   "rootfs": {"type": "layers", "diff_ids": ["sha256:" + hashlib.sha256(tar.read_bytes()).hexdigest()]}}
         (files / "config.json").write_text(json.dumps(config))
-        (files / "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": [PAUSE_IMAGE, name], "Layers": [tar.name]}]))
+        (files / "manifest.json").write_text(json.dumps([{"Config": "config.json", "RepoTags": names, "Layers": [tar.name]}]))
         run(["tar", "-cf", files / "images.tar", "-C", files, "manifest.json", "config.json", "-C", tar.parent, tar.name])
         self.lab.run("h1", ["ctr", "-n", "k8s.io", "images", "import", files / "images.tar"])
 
-    def create_credentials(self):
-        def certificate(name, subject, *options):
-            run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
-                 "-keyout", self.directory / f"{name}.key", "-out", self.directory / f"{name}.crt", *options])
+    def certificate(self, name, subject, *options):
+        run(["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
+             "-keyout", self.directory / f"{name}.key", "-out", self.directory / f"{name}.crt", *options])
 
-        certificate("ca", "/CN=bench")
+    def create_credentials(self):
+        self.certificate("ca", "/CN=bench")
         signed = ["-CA", self.directory / "ca.crt", "-CAkey", self.directory / "ca.key", "-addext", "basicConstraints=CA:FALSE", "-addext"]
-        certificate("server", "/CN=server", *signed, f"subjectAltName=IP:{ADDRESS}")
-        certificate("admin", "/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth")
+        self.certificate("server", "/CN=server", *signed, f"subjectAltName=IP:{ADDRESS},IP:10.96.0.1")
+        self.certificate("admin", "/O=system:masters/CN=admin", *signed, "extendedKeyUsage=clientAuth")
         run(["openssl", "ecparam", "-name", "prime256v1", "-genkey", "-noout", "-out", self.directory / "accounts.key"])
         (self.directory / "tokens.csv").write_text(f"{self.token},bench,bench,system:masters\n")
         self.kubeconfig.write_text(json.dumps({
             "apiVersion": "v1", "kind": "Config", "current-context": "bench",
             "contexts": [{"name": "bench", "context": {"cluster": "bench", "user": "admin"}}],
-            "clusters": [{"name": "bench", "cluster": {"server": API, "certificate-authority": "ca.crt"}}],
-            "users": [{"name": "admin", "user": {"client-certificate": "admin.crt", "client-key": "admin.key"}}],
+            "clusters": [{"name": "bench", "cluster": {"server": API, "certificate-authority": f"{self.directory}/ca.crt"}}],
+            "users": [{"name": "admin", "user": {"client-certificate": f"{self.directory}/admin.crt", "client-key": f"{self.directory}/admin.key"}}],
         }))
 
     def start_control_plane(self):
@@ -136,19 +146,25 @@ class Kubernetes:
         for shared in ("/run", "/var/lib"):
             self.lab.run("h1", ["mount", "--no-mtab", "-t", "tmpfs", "tmpfs", shared])
         (files / "cni").mkdir()
-        bridge = {"type": "bridge", "bridge": "pods0", "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}
-        (files / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}))
+        (files / "cni/pods.conflist").write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [self.bridge()]}))
         (files / "containerd.toml").write_text(CONTAINERD % (PAUSE_IMAGE, CNI_PLUGINS, files / "cni"))
         self.spawn("containerd", "--config", files / "containerd.toml")
         until("containerd responds", lambda: self.lab.run("h1", ["ctr", "version"], check=False), pause_s=0.1)
-        (files / "kubelet.json").write_text(json.dumps({
+        (files / "kubelet.json").write_text(json.dumps(self.kubelet_configuration()))
+        kubelet = ["kubelet", "--config", files / "kubelet.json", "--kubeconfig", self.kubeconfig, "--hostname-override", "h1", "--node-ip", ADDRESS]
+        self.lab.spawn("h1", "kubelet.log", ["unshare", "--mount", "bash", "-c", ISOLATE_KUBELET, "isolate", *kubelet])
+
+    def bridge(self):
+        """Returns the configuration of the CNI plugin."""
+        return {"type": "bridge", "bridge": "pods0", "ipam": {"type": "host-local", "subnet": "10.244.0.0/24"}}
+
+    def kubelet_configuration(self):
+        return {
             "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
             "authentication": {"x509": {"clientCAFile": "ca.crt"}}, "tlsCertFile": "server.crt", "tlsPrivateKeyFile": "server.key",
             "cgroupDriver": "cgroupfs", "cgroupRoot": f"/{self.create_cgroup()}", "failSwapOn": False, "oomScoreAdj": 0, "resolvConf": "",
             "volumePluginDir": "/var/lib/plugins", "imageGCHighThresholdPercent": 100, "evictionHard": {"nodefs.available": "0%"},
-        }))
-        kubelet = ["kubelet", "--config", files / "kubelet.json", "--kubeconfig", self.kubeconfig, "--hostname-override", "h1", "--node-ip", ADDRESS]
-        self.lab.spawn("h1", "kubelet.log", ["unshare", "--mount", "bash", "-c", ISOLATE_KUBELET, "isolate", *kubelet])
+        }
 
     def create_cgroup(self):
         """Creates the parent of the pods' cgroups, under a name that the lab removes."""

@@ -12,6 +12,7 @@ import subprocess
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
+CACHE = pathlib.Path(os.environ.get("GANTRY_CACHE") or pathlib.Path.home() / ".cache/gantry")
 TARGET = pathlib.Path(os.environ.get("CARGO_TARGET_DIR") or pathlib.Path.home() / ".cache/gantry/target")
 SCRIPT = ROOT / "deploy/lab"
 DEADLINE_S = 180
@@ -102,10 +103,13 @@ class Lab:
     def init_pid(self, host):
         return (self.dir / host / "pid").read_text().strip()
 
+    def command(self, host, command):
+        """Returns the command line that runs a command on a host."""
+        return ["nsenter", "-t", self.init_pid(host), "-m", "-u", "-p", "-i", "-n", "--", *map(str, command)]
+
     def run(self, host, command, **options):
         """Runs a command on a host and returns its stdout."""
-        enter = ["nsenter", "-t", self.init_pid(host), "-m", "-u", "-p", "-i", "-n", "--"]
-        return run(enter + [str(part) for part in command], **options)
+        return run(self.command(host, command), **options)
 
     @contextlib.contextmanager
     def network(self, host):

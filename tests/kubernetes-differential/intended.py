@@ -14,7 +14,6 @@ DIFFERENCES = {
     "Gantry rejects what it cannot carry out": [
         r"code: kubernetes 20\d, gantry 422 .*gantry: .*(Gantry|invalid image reference|no port with this name|emptyDir\.medium|no node"
         r"|must have up to 253 letters|resource_names|references: invalid name|dnsConfig.*must not contain whitespace)",
-        r"code: kubernetes 201, gantry 403 .*exceeded quota for pods",
         r"LimitRange metadata.*code: kubernetes 201, gantry 422 .*name or generateName",
         r"nodePort = (-1|70000): code: kubernetes 201, gantry 422",
     ],

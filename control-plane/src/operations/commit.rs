@@ -133,6 +133,7 @@ impl Context {
             policy::raise_levels(state, self.env.as_ref(), decision)?;
         }
         policy::check_write(state, &mut decision.transaction, has_host_access)?;
+        gantry_kube_translate::operations::check_limits(state, &mut decision.transaction)?;
         editors::check(state, decision)
     }
 

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
-use gantry_model::object::{Node, NodeStatus, Replica};
+use gantry_model::object::{ConditionKind, Node, NodeStatus, Replica, ServiceStatus};
 use gantry_model::panic::contain;
 use gantry_model::phase::Desired;
 use gantry_model::spec::Usage;
@@ -30,8 +30,9 @@ use gantry_state::{Change, Key, NewEvent, Object, Op, Outcome, Precondition, Pre
 use quarantine::Quarantine;
 use statuses::StatusWriter;
 
-use self::op_effects::{assumed_replica, estimated_size, limit_new, replicas_added, service_record};
+use self::op_effects::{assumed_replica, estimated_size, is_exclusive, limit_new, replicas_added, service_record};
 use self::queue::Work;
+use self::statuses::is_refused;
 use crate::Clocks;
 use crate::moves::Mover;
 use crate::tasks::autoscale::{Autoscaler, MetricSample};
@@ -392,6 +393,9 @@ impl Controller {
                 .take_changed(&self.state, (clocks.now, clocks.monotonic), is_idle);
             self.has_more |= is_idle && changed.is_empty() && self.statuses.has_queued();
             self.decided.statuses = changed.iter().map(|status| status.service).collect();
+            transaction
+                .ops
+                .extend(changed.iter().filter_map(|status| self.note_refusal(status)));
             let puts = changed.into_iter().map(|status| Op::put(Object::Status(status)));
             transaction.ops.extend(puts);
         }
@@ -406,6 +410,19 @@ impl Controller {
         self.decided.is_suspect_report = is_alone;
         self.proposing = true;
         Some(transaction)
+    }
+
+    /// Makes a service that a quota holds up wait for it. Returns the event if that is new.
+    fn note_refusal(&mut self, status: &ServiceStatus) -> Option<Op> {
+        let refused = status.condition(ConditionKind::CreationRefused)?;
+        let service = self.state.service(status.service)?;
+        self.work.await_quota(service);
+        let event = NewEvent::new(
+            service.reference(),
+            EventKind::CreationRefused,
+            refused.message.as_str(),
+        );
+        (!is_refused(&self.state, service.id)).then_some(Op::Record(event))
     }
 
     /// Returns the invariants that the just-proposed transaction violates. For the simulator and debug builds.
@@ -688,7 +705,7 @@ impl Controller {
 
     /// Plans one service and returns its scheduling requests. Returns `None` if the plan conflicts with an earlier one
     /// in this pass: both write the same record, so the later would undo the earlier, both claim the same port or
-    /// address, or both use the same disruption budget.
+    /// address, or both use the same disruption budget or quota.
     fn decide_service(
         &mut self,
         service: ServiceId,
@@ -705,9 +722,7 @@ impl Controller {
         let mut plan = self.quarantine.plan(&view, service, fault, &mut || ids(service));
         let mut records: BTreeSet<ServiceId> = plan.ops.iter().filter_map(service_record).collect();
         records.extend(disrupted_budget_members(&self.state, service, &plan.ops));
-        let is_claimed = |precondition: &Precondition| {
-            matches!(precondition, Precondition::Unclaimed { .. }) && transaction.require.contains(precondition)
-        };
+        let is_claimed = |condition: &Precondition| is_exclusive(condition) && transaction.require.contains(condition);
         if !records.is_disjoint(written) || plan.require.iter().any(is_claimed) {
             return None;
         }
@@ -721,6 +736,11 @@ impl Controller {
         let left = limit_new(&mut plan, OPS_PER_PASS);
         self.work.planned(&self.state, service, left);
         self.work.wake(service, plan.wake_at);
+        if let Some(waiting) = self.state.service(service)
+            && (plan.awaits_quota || is_refused(&self.state, service))
+        {
+            self.work.await_quota(waiting);
+        }
         if self.work.may_drain(service) {
             self.work.set_draining(service, draining_since(&self.state, service));
         }

@@ -18,7 +18,9 @@ use gantry_state::{Key, NewEvent, Object, Op, Precondition};
 
 use crate::budget::{self, Budget, Disruption};
 use crate::by_slot::ReplicasBySlot;
+use crate::desired::was_scaled_in;
 use crate::plan::{HISTORY_PER_SLOT, ServicePlan, View};
+use crate::resource_quotas::{Allowance, Refusal, lock_quota};
 use crate::revisions::runnable_revisions;
 use crate::{copies, depends, exclusive, pod_claims, predecessor, strategy, volumes};
 
@@ -59,6 +61,8 @@ pub(crate) struct PlanBuilder<'a> {
     disrupted: u32,
     /// By revision, the nodes that rejected replicas of the service, each with its latest rejected replica.
     rejected: BTreeMap<u32, BTreeMap<NodeId, ReplicaId>>,
+    /// The room for new replicas. It may read the whole namespace, so it is computed on first use.
+    allowance: Option<Allowance<'a>>,
     retired: BTreeSet<ReplicaId>,
     /// See [`runnable_revisions`].
     runnable: BTreeSet<u32>,
@@ -98,6 +102,7 @@ impl<'a> PlanBuilder<'a> {
             eviction_budget: OnceCell::new(),
             disrupted: 0,
             rejected,
+            allowance: None,
             retired: BTreeSet::new(),
             runnable: runnable_revisions(service, by_slot.all().iter().copied()),
             holding_moves: view
@@ -162,8 +167,17 @@ impl<'a> PlanBuilder<'a> {
         Some(Arc::new(gate))
     }
 
-    /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it.
+    /// Creates a replica of `revision` in `slot`, to be placed immediately unless dependencies block it. Does nothing if the limits of
+    /// the namespace refuse it.
     pub(crate) fn create(&mut self, slot: Slot, revision: u32) {
+        if self.refusal(slot, revision).is_some() {
+            self.plan.awaits_quota = true;
+            return;
+        }
+        let spec = self.spec_of(revision);
+        if let Some(allowance) = &mut self.allowance {
+            allowance.charge(spec);
+        }
         // Two replicas must not overlap if the service concurrently becomes exclusive, and a concurrent update may retire a revision.
         let may_overlap = self
             .slot(slot)
@@ -201,6 +215,25 @@ impl<'a> PlanBuilder<'a> {
             self.place(&replica);
         }
         self.push(Op::Put(Box::new(Object::Replica(replica))));
+    }
+
+    /// Returns why the limits of the namespace do not allow a new replica in the slot. One that only takes over from a replica that has
+    /// to move is always allowed, so that a drain drops no request.
+    pub(crate) fn refusal(&mut self, slot: Slot, revision: u32) -> Option<Refusal> {
+        let is_moving = |replica: &&Replica| replica.is_active() && replica.revision == revision;
+        if !self.service.spec.behavior.limits_bind_replicas || self.slot(slot).iter().any(is_moving) {
+            return None;
+        }
+        let state = self.view.state;
+        let namespace = &self.service.namespace;
+        let spec = self.spec_of(revision);
+        let allowance = self.allowance.get_or_insert_with(|| Allowance::of(state, namespace));
+        // Limits that are newer than a revision must not keep its replicas from being replaced.
+        let mut earlier = self.by_slot.slot(slot).iter();
+        match earlier.any(|replica| replica.revision == revision && !was_scaled_in(replica)) {
+            true => allowance.check_room(spec).err(),
+            false => allowance.check(spec).err(),
+        }
     }
 
     /// Returns what distinguishes a new replica from its template.
@@ -427,6 +460,12 @@ impl<'a> PlanBuilder<'a> {
     }
 
     pub(crate) fn finish_plan(mut self) -> ServicePlan {
+        for quota in self.allowance.iter().flat_map(Allowance::charged) {
+            let (unchanged, rewrite) = lock_quota(self.view.state, quota);
+            self.plan.require.push(unchanged);
+            // The controller may commit only the start of a plan.
+            self.plan.ops.insert(0, rewrite);
+        }
         let may_leave_data = |request: &Request| !request.volumes_on.is_empty() && !request.spec.is_pinned();
         if self.plan.place.iter().any(may_leave_data) {
             // The service may be pinned by the time this is committed.

@@ -97,7 +97,8 @@ fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Na
         .map(|namespace| namespace.quota)
         .unwrap_or_default();
     let has_limit = quota.replicas.is_some() || quota.cpu.is_some() || quota.memory.is_some();
-    if !has_limit && resource_quotas(state, &service.namespace).next().is_none() {
+    let is_unchecked = !service.spec.behavior.limits_bind_replicas;
+    if !(has_limit || (is_unchecked && resource_quotas(state, &service.namespace).next().is_some())) {
         return None;
     }
     let blocks = |run: &&Service| {

@@ -7,7 +7,7 @@
 //!
 //! 1. Types: `plan`, `blocker`, `by_slot`.
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
-//!    `depends`, `released`, `revisions`.
+//!    `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `adoption`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
@@ -55,6 +55,7 @@ mod move_group;
 pub mod moves;
 mod names;
 mod overlap;
+mod peak_usage;
 mod placement_status;
 mod plan;
 mod pod_claims;
@@ -104,8 +105,11 @@ pub use host_paths::host_path_warnings;
 pub use invariant::{InvariantViolation, check_invariants};
 pub use job_end::has_failed;
 pub use names::replica_name;
+pub use peak_usage::{live_specs, peak_total, replicas_max, sum_over_services};
 pub use plan::{Acks, HISTORY_PER_SLOT, NoAcks, ServicePlan, View, WatchStatus};
-pub use resource_quotas::resource_quotas;
+pub use resource_quotas::{
+    Refusal, check_specified, is_limit, limit_ranges, lock_quota, quota_usage, replica_quotas, resource_quotas,
+};
 pub use retry::{Retry, completed, retry};
 pub use revisions::runnable_revisions;
 pub use rollback::{rollback_to, rollback_warning};

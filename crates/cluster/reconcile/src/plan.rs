@@ -69,6 +69,8 @@ pub struct ServicePlan {
     pub place: Vec<Request>,
     /// When to reconcile again if nothing changes earlier.
     pub wake_at: Option<Timestamp>,
+    /// Whether a ResourceQuota or a LimitRange has refused a replica. Reconcile again when they or the namespace's usage change.
+    pub awaits_quota: bool,
 }
 
 impl ServicePlan {

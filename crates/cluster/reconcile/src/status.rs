@@ -6,11 +6,13 @@ use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::object::{
     ConditionKind, ConditionReason, Rollout, RolloutKind, RolloutState, Service, ServiceCondition, ServiceStatus,
 };
+use gantry_model::spec::{Mode, Replacement};
 use gantry_model::{DurationMs, Text, Timestamp};
 use gantry_state::State;
 
 use crate::deadlines::{self, Deadline};
 use crate::names::{display_name, warning};
+use crate::resource_quotas::Allowance;
 use crate::strategy;
 use crate::tally::Tally;
 use crate::verdict::{Verdict, is_migrating, rollout_cause, verdict};
@@ -30,10 +32,12 @@ pub struct Assessment {
 /// Returns the status of a service. It changes only with the inputs of [`crate::reconcile`], and at `expires_at`.
 #[must_use]
 pub fn assess(state: &State, service: &Service, now: Timestamp) -> Assessment {
+    let tally = Tally::of(state, service);
     let assessor = Assessor {
         state,
         service,
-        tally: Tally::of(state, service),
+        refusal: refusal(state, service, &tally),
+        tally,
         stored: state.status_of(service.id),
         now,
     };
@@ -54,10 +58,39 @@ pub fn assess(state: &State, service: &Service, now: Timestamp) -> Assessment {
     }
 }
 
+/// Returns why the limits of the namespace do not allow the replica that the service needs next.
+fn refusal(state: &State, service: &Service, tally: &Tally<'_>) -> Option<String> {
+    let spec = &service.spec;
+    if !spec.behavior.limits_bind_replicas || service.deleting || service.suspension.is_some() {
+        return None;
+    }
+    let counts = tally.counts;
+    let unfinished = counts.desired.saturating_sub(counts.completed);
+    let wanted = match spec.mode {
+        _ if spec.mode.is_job() && service.job.ended.is_some() => 0,
+        Mode::ReplicatedJob { parallelism, .. } if parallelism > 0 => unfinished.min(parallelism),
+        Mode::ReplicatedJob { .. } | Mode::GlobalJob | Mode::Replicated { .. } | Mode::Global => unfinished,
+    };
+    let is_rolling = service.rollout.as_deref().is_some_and(Rollout::is_running);
+    let limits = spec
+        .update
+        .limits
+        .filter(|limits| limits.replacement == Replacement::Rolling && limits.partition == 0);
+    let surge = limits
+        .filter(|_| is_rolling)
+        .map_or(0, |limits| limits.surge(wanted as usize));
+    if counts.updated >= wanted || counts.active as usize >= wanted as usize + surge {
+        return None;
+    }
+    let refusal = Allowance::of(state, &service.namespace).check(spec).err()?;
+    Some(format!("{refusal} ({})", refusal.hint()))
+}
+
 struct Assessor<'a> {
     state: &'a State,
     service: &'a Service,
     tally: Tally<'a>,
+    refusal: Option<String>,
     stored: Option<&'a ServiceStatus>,
     now: Timestamp,
 }
@@ -165,6 +198,9 @@ impl Assessor<'_> {
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) if message.is_empty() => {}
             Verdict::Converged(_, message) | Verdict::Progressing(_, message) => text.push_str(&format!("; {message}")),
         }
+        if let Some(refusal) = &self.refusal {
+            text.push_str(&format!("; {refusal}"));
+        }
         let mut replicas = self.tally.replicas.iter();
         if let Some((replica, warning)) = replicas.find_map(|replica| Some((replica, warning(replica)?))) {
             text.push_str(&format!("; {} {warning}", display_name(state, replica)));
@@ -206,6 +242,10 @@ impl Assessor<'_> {
             };
             let message = format!("rolled back to revision {}: {}", rollout.to, rollout_cause(rollout));
             conditions.push(self.condition(ConditionKind::RolledBack, true, reason, &message));
+        }
+        if let Some(refusal) = &self.refusal {
+            let reason = ConditionReason::ReplicasPending;
+            conditions.push(self.condition(ConditionKind::CreationRefused, true, reason, refusal));
         }
         conditions
     }

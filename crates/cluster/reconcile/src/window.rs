@@ -13,6 +13,7 @@ use crate::builder::{Disposition, PlanBuilder};
 use crate::desired::was_scaled_in;
 use crate::plan::Goal;
 use crate::progress::is_old_and_alive;
+use crate::resource_quotas::Refusal;
 use crate::{budget, overlap, rollout, strategy, volumes};
 
 /// Scheduler filters that a successor may pass once its predecessor has exited.
@@ -206,7 +207,8 @@ fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits:
         let old = replicas
             .iter()
             .find(|replica| replica.revision != to && replica.is_endpoint());
-        if let Some(old) = old.filter(|_| spare > 0 && replicas.iter().any(is_blocked))
+        let lacks_quota = matches!(builder.refusal(state.slot, to), Some(Refusal::NoRoom(_)));
+        if let Some(old) = old.filter(|_| spare > 0 && (lacks_quota || replicas.iter().any(is_blocked)))
             && builder.would_free_node(old, to)
             && builder.may_disrupt(old, budget::Disruption::Update)
         {

@@ -87,8 +87,6 @@ pub enum Cause {
     },
     /// Another quota is exceeded.
     Quota,
-    /// A quota requires a reservation.
-    ReservationRequired,
     /// A quota requires a limit.
     LimitRequired,
     /// Replicas share a node-local volume.

@@ -74,6 +74,7 @@ pub enum EventKind {
     Pulling,
     Pulled,
     PullFailed,
+    CreationRefused,
     RolloutStarted,
     RolloutBlocked,
     RolloutStage,
@@ -149,6 +150,7 @@ impl EventKind {
             Self::Warning
             | Self::Duplicate
             | Self::Restarted
+            | Self::CreationRefused
             | Self::RollbackStarted
             | Self::RolloutBlocked
             | Self::RolloutPaused

@@ -9,6 +9,7 @@ mod claims;
 
 use gantry_auth::Principal;
 use gantry_env::Env;
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_leader::admission::{self, DeleteScope, leftovers, policy, resources};
 use gantry_leader::tasks::garbage;
 use gantry_model::Uid;
@@ -37,7 +38,9 @@ impl Batch<'_> {
             return false;
         }
         let mut step = trial.finish().0;
-        policy::check_write(state, &mut step, false).is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
+        let checked =
+            policy::check_write(state, &mut step, false).and_then(|()| operations::check_limits(state, &mut step));
+        checked.is_ok() && self.size.add(&step) && self.write.add(step).is_ok()
     }
 }
 
@@ -80,11 +83,21 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
             write.add(step).ok()
         });
     }
+    reset_quota_statuses(state, &mut batch);
     claims::manage(state, &mut batch);
     batch.write.finish().0
 }
 
-/// Iterates over the autoscalers, budgets, quotas and endpoints whose owners are all gone.
+/// Removes the statuses that clients have written to ResourceQuotas, so that the computed ones show again.
+fn reset_quota_statuses(state: &State, batch: &mut Batch<'_>) {
+    for mut quota in document::read_all(state, "ResourceQuota", None) {
+        if quota.remove_at("status").is_some() {
+            batch.add(|write| document::put(write, ResourceType::named("ResourceQuota"), &quota).ok());
+        }
+    }
+}
+
+/// Iterates over the autoscalers, budgets and endpoints whose owners are all gone.
 fn ownerless_settings(state: &State) -> impl Iterator<Item = &Key> {
     let is_ownerless = |found: &Resource| !found.metadata.owners.iter().any(|owner| state.has_uid(owner.uid));
     let dependents = state.dependents_of_missing((Uid(0), Key::Cluster)).map(|(_, key)| key);

@@ -288,6 +288,7 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
         EventKind::Pulling => ("Pulling", KUBELET),
         EventKind::Pulled => ("Pulled", KUBELET),
         EventKind::Autoscaled => ("SuccessfulRescale", "horizontal-pod-autoscaler"),
+        EventKind::CreationRefused => ("FailedCreate", "replicaset-controller"),
         EventKind::JobCompleted => ("Completed", "job-controller"),
         EventKind::RunStarted => ("SuccessfulCreate", "cronjob-controller"),
         EventKind::RunMissed => ("MissSchedule", "cronjob-controller"),

@@ -90,9 +90,6 @@ const fn remedy(cause: &Cause) -> Option<&'static str> {
         Cause::Quota | Cause::ReplicaQuota { .. } => {
             "scale down or delete workloads, let rollouts complete, or ask an administrator to raise the quota"
         }
-        Cause::ReservationRequired => {
-            "set resources.requests for every container, and scale up after the rollout has completed"
-        }
         Cause::LimitRequired => "set resources.limits for every container, and sizeLimit for every emptyDir in memory",
         Cause::SharedVolume => "use separate claims, such as those from the volumeClaimTemplates of a StatefulSet",
         Cause::LocalData => "",

@@ -2,10 +2,13 @@
 
 use gantry_kube_objects::decode::DEPTH_MAX;
 use gantry_kube_objects::{Json, ResourceType, Status, patch};
-use gantry_state::{Key, State};
+use gantry_model::ApiError;
+use gantry_state::{Key, State, Transaction};
 use serde_json::Value;
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Write, document, namespaces, support};
+
+static QUOTAS: crate::policy::Quotas = crate::policy::Quotas(list);
 
 /// Returns the handler of a type.
 #[must_use]
@@ -35,7 +38,9 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "PersistentVolumeClaim" => &crate::storage::Claims,
         "PersistentVolume" => &crate::storage::Volumes,
         "StorageClass" => &crate::storage::CLASSES,
-        "HorizontalPodAutoscaler" | "PodDisruptionBudget" | "ResourceQuota" => &crate::policy::Policies,
+        "HorizontalPodAutoscaler" | "PodDisruptionBudget" => &crate::policy::Policies,
+        "ResourceQuota" => &QUOTAS,
+        "LimitRange" => &crate::policy::LimitRanges,
 
         "Namespace" => &crate::namespaces::Namespaces,
         "Node" => &crate::nodes::Nodes,
@@ -131,6 +136,15 @@ pub fn delete(
         found.value.at("metadata.uid") == old.at("metadata.uid") || found.value.has("metadata.deletionTimestamp")
     };
     Ok(get(write.state(), resource, &ObjectKey::of(old)).filter(remains))
+}
+
+/// Checks a transaction of either API against the ResourceQuotas and LimitRanges, and makes it conflict with concurrent writes that
+/// raise the same totals.
+///
+/// # Errors
+/// [`gantry_model::ErrorCode::Exhausted`], naming the limit.
+pub fn check_limits(state: &State, transaction: &mut Transaction) -> Result<(), ApiError> {
+    QUOTAS.check(state, transaction)
 }
 
 fn unversioned(object: &Value) -> Value {

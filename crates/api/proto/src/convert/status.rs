@@ -13,7 +13,7 @@ message! { ReplicaCounts => api::ReplicaCounts }
 
 message! { ServiceCondition => api::ServiceCondition }
 
-enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack } }
+enumeration! { ConditionKind => api::ConditionKind { Available, Converged, Failed, RolledBack, CreationRefused } }
 
 enumeration! { ConditionReason => api::ConditionReason {
     ReplicasReady, ReplicasPending, PullingImage, WaitingForDependency, RollingOut, Monitoring, AwaitingPromotion,

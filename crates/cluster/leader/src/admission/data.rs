@@ -9,9 +9,10 @@ use gantry_model::object::{DataRecord, Service};
 use gantry_model::resource::{DataEntries, DataObject, Kind, Resource, ResourceKey, Spec, single_entry};
 use gantry_model::spec::{Application, DataKind, DataSpec, MountedSize, ServiceSpec};
 use gantry_model::{ApiError, DataId, DurationMs, ErrorCode, Name, Timestamp};
+use gantry_reconcile::live_specs;
 use gantry_state::{Claimant, Key, Object, Op, State};
 
-use super::services::{live_specs, update_service};
+use super::services::update_service;
 use super::update_cause::UpdateCause;
 use super::{Action, Change, TransactionBuilder, lifecycle, volume_policies};
 

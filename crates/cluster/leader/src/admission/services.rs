@@ -13,7 +13,7 @@ use gantry_model::phase::Desired;
 use gantry_model::resource::OwnerReference;
 use gantry_model::spec::{Mode, ServiceSpec};
 use gantry_model::{ApiError, BoxedOrDefault, ErrorCode, Name, ObjectRef, QualifiedName, plural};
-use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, retain_exposure, retry, runnable_revisions};
+use gantry_reconcile::{Retry, completed, deletion_blocker, is_migration, limit_ranges, retain_exposure, retry};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
 use super::update_cause::UpdateCause;
@@ -29,6 +29,9 @@ pub(super) fn put_service(
     name: &Name,
     mut spec: ServiceSpec,
 ) -> Result<(), ApiError> {
+    for range in limit_ranges(builder.state, namespace) {
+        spec.template.all_mut().for_each(|container| range.fill(container));
+    }
     let Some(existing) = find_writable(builder.state, namespace, name)? else {
         return create_service(builder, namespace, name, spec, Vec::new());
     };
@@ -475,16 +478,4 @@ fn keep_versions(stored: &ServiceSpec, spec: &mut ServiceSpec) {
     if !stored.replaces_replicas(&kept) {
         *spec = kept;
     }
-}
-
-/// Returns the specs that the service runs or can return to without another write.
-pub(super) fn live_specs<'a>(state: &'a State, service: &'a Service) -> Vec<&'a ServiceSpec> {
-    let mut numbers = runnable_revisions(service, state.replicas_of(service.id));
-    numbers.remove(&service.revision);
-    let earlier = numbers
-        .into_iter()
-        .filter_map(|number| state.revision_of(service.id, number));
-    std::iter::once(&*service.spec)
-        .chain(earlier.map(|record| &*record.spec))
-        .collect()
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use gantry_model::{ReplicaId, ServiceId};
-use gantry_reconcile::ServicePlan;
-use gantry_state::{Key, Object, Op, State};
+use gantry_reconcile::{ServicePlan, is_limit};
+use gantry_state::{Key, Object, Op, Precondition, State};
 
 /// Returns the service whose record the operation writes, if any.
 pub fn service_record(op: &Op) -> Option<ServiceId> {
@@ -12,6 +12,12 @@ pub fn service_record(op: &Op) -> Option<ServiceId> {
         Op::Delete(Key::Service(id)) => Some(*id),
         _ => op.service().map(|service| service.id),
     }
+}
+
+/// Whether only one plan of a transaction may have the precondition, because each would take what the other has seen as free.
+pub fn is_exclusive(precondition: &Precondition) -> bool {
+    matches!(precondition, Precondition::Unclaimed { .. })
+        || matches!(precondition, Precondition::Unchanged { key: Key::Resource(key), .. } if is_limit(key))
 }
 
 /// Returns the number of desired replicas of the services that the operations create, such as the runs of cron jobs.

@@ -31,6 +31,8 @@ pub struct Work {
     /// may stop.
     draining: BTreeMap<ServiceId, u64>,
     unschedulable: BTreeSet<ServiceId>,
+    /// By namespace, the services whose next replica a ResourceQuota or a LimitRange has refused.
+    over_quota: BTreeMap<String, BTreeSet<ServiceId>>,
     /// Services whose slots are nodes.
     per_node: BTreeSet<ServiceId>,
     growth: Growth,
@@ -104,6 +106,7 @@ impl Work {
                 }
             }
             self.growth.note(change);
+            self.note_quota(change);
             progressed.extend(progress(change));
             if let (Some(Object::Service(gone)), None) = (change.before.as_deref(), change.after.as_deref()) {
                 self.dirty
@@ -160,6 +163,32 @@ impl Work {
         if replica.desired == Desired::Drain {
             self.drains(replica.service, revision);
         }
+    }
+
+    /// Queues the services that wait for a quota, if the change may have made room in it.
+    fn note_quota(&mut self, change: &Change) {
+        if self.over_quota.is_empty() {
+            return;
+        }
+        if changed_node(change).is_some() {
+            return self
+                .dirty
+                .extend(std::mem::take(&mut self.over_quota).into_values().flatten());
+        }
+        let stays = matches!(change.after.as_deref(), Some(Object::Replica(replica)) if replica.is_active());
+        let namespace = match (&change.key, change.before.as_deref()) {
+            (Key::Resource(key), _) if gantry_reconcile::is_limit(key) => key.namespace.as_str(),
+            (_, Some(Object::Service(service))) => service.namespace.as_str(),
+            (Key::Replica(_), Some(Object::Replica(replica))) if !stays => replica.namespace.as_str(),
+            _ => return,
+        };
+        self.dirty.extend(self.over_quota.remove(namespace).unwrap_or_default());
+    }
+
+    /// Records that the service waits for room in a quota.
+    pub fn await_quota(&mut self, service: &Service) {
+        let waiting = self.over_quota.entry(service.namespace.to_string()).or_default();
+        waiting.insert(service.id);
     }
 
     /// Pods wait for their PersistentVolumeClaims.

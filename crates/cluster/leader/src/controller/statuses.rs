@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use gantry_model::object::ServiceStatus;
+use gantry_model::object::{ConditionKind, ServiceStatus};
 use gantry_model::panic::contain;
 use gantry_model::{DurationMs, ServiceId, Timestamp};
 use gantry_reconcile::assess;
@@ -32,6 +32,12 @@ pub struct StatusWriter {
     queue: VecDeque<(ServiceId, DurationMs)>,
     queued: BTreeSet<ServiceId>,
     expirations: RequeueTimers,
+}
+
+/// Whether the stored status of a service reports that a quota holds it up.
+pub fn is_refused(state: &State, service: ServiceId) -> bool {
+    let status = state.status_of(service);
+    status.is_some_and(|status| status.condition(ConditionKind::CreationRefused).is_some())
 }
 
 impl StatusWriter {

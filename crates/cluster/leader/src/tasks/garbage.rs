@@ -22,13 +22,12 @@ const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of objects that one pass of the collector examines. Each may require a scan of its namespace.
 const EXAMINED_MAX: usize = 256;
 
-/// The groups and plurals of the Kubernetes objects that are carried out as settings of a service, a frontend or a namespace.
-const SETTINGS_TYPES: [(&str, &str); 5] = [
+/// The groups and plurals of the Kubernetes objects that are carried out as settings of a service or a frontend.
+const SETTINGS_TYPES: [(&str, &str); 4] = [
     ("", "endpoints"),
     ("discovery.k8s.io", "endpointslices"),
     ("autoscaling", "horizontalpodautoscalers"),
     ("policy", "poddisruptionbudgets"),
-    ("", "resourcequotas"),
 ];
 
 /// Where a pass of the collector starts. The default is the beginning.

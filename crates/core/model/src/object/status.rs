@@ -22,7 +22,7 @@ pub struct ServiceStatus {
     pub replicas: ReplicaCounts,
     /// One line, such as `2/3 ready, 1 starting`.
     pub summary: Text,
-    /// `Available` and `Converged`, followed by `Failed` and `RolledBack` while they hold.
+    /// `Available` and `Converged`, followed by `Failed`, `RolledBack` and `CreationRefused` while they hold.
     pub conditions: Vec<ServiceCondition>,
     /// The end of the monitor period, while the service is watched for failures.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,6 +76,8 @@ pub enum ConditionKind {
     Failed,
     /// The latest rollout was a rollback, and has completed.
     RolledBack,
+    /// A ResourceQuota or a LimitRange does not allow the next replica.
+    CreationRefused,
 }
 
 /// The cause of a condition.

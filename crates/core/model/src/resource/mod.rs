@@ -2,9 +2,11 @@
 //!
 //! See `docs/design/api.md`. Out of scope: evaluating roles and bindings (`gantry-auth`).
 
+mod compute;
 mod data;
 mod frontend;
 mod generic;
+mod limit_range;
 pub(crate) mod map_diff;
 mod meta;
 mod namespace;
@@ -12,6 +14,7 @@ mod network;
 mod network_policy;
 mod rbac;
 mod reachability;
+mod resource_quota;
 mod selector;
 mod user;
 mod volume;
@@ -20,9 +23,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use compute::{Setting, format_amount, resource_names};
 pub use data::{DEFAULT_DATA_KEY, DataEntries, DataObject, entries_size, single_entry};
 pub use frontend::{FrontendNetwork, FrontendSpec, FrontendStatus, ListedEndpoint, RouteRule, RouteSpec};
-pub use generic::{GenericObject, GenericType};
+pub use generic::{FIELD_SETTINGS, GenericObject, GenericType};
+pub use limit_range::ResourceRange;
 pub use meta::{ObjectMeta, OwnerKind, OwnerReference, RecordMeta};
 pub use namespace::{
     ANNOTATION_PRIVILEGED_FOR, NAMESPACE_IMAGE_PREFIX, NamespaceSpec, PodSecurityLevel, Quota, image_namespace,
@@ -31,6 +36,7 @@ pub use network::{ClusterNetwork, NetworkStatus};
 pub use network_policy::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicyRule};
 pub use rbac::{API_GROUP, BUILT_IN_ROLES, RoleBindingSpec, RoleRef, RoleSpec, Rule, Subject, WILDCARD};
 pub use reachability::{CertificateStatus, ServiceNetwork};
+pub use resource_quota::{Measure, QuotaScope, ReplicaQuota, ScopeProperty};
 pub use selector::{LABEL_SERVICE, LabelSelector};
 pub use user::{AccessTokenSpec, ConsoleSession, Logouts, UserRef, UserSpec};
 pub use volume::{ClusterVolume, VolumeStatus};

@@ -36,6 +36,8 @@ pub struct Behavior {
     pub interruptions_count_as_failures: bool,
     /// The deadline of a job begins again when the job is resumed.
     pub resume_restarts_deadline: bool,
+    /// ResourceQuotas and LimitRanges decide on each replica when it is due. Otherwise they decide on the write of the service.
+    pub limits_bind_replicas: bool,
     /// A job that has ended counts towards no quota.
     pub ended_job_releases_quota: bool,
 }

@@ -40,6 +40,12 @@ pub struct Placement {
     /// When capacity is short, higher priorities are scheduled first and may preempt lower ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: i32,
+    /// The PriorityClass that `priority` is from, which the scope of a ResourceQuota can select.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub priority_class: String,
+    /// Whether a pod affinity was given namespaces, which the scope of a ResourceQuota can select.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub names_other_namespaces: bool,
     /// How node-local data restricts placement.
     #[serde(default, skip_serializing_if = "VolumeRule::is_default")]
     pub volumes: VolumeRule,

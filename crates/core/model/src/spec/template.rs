@@ -10,10 +10,11 @@ use fnv::FnvHasher;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{
-    ContainerPort, ContainerSpec, DataReference, HealthTest, Hooks, Identity, Join, JoinSource, Probes, ProjectedFile,
-    Projection, Protocol, Resources, TokenProjection, ValueSource,
+    ContainerPort, ContainerSpec, DataReference, FileSource, HealthTest, Hooks, Identity, Join, JoinSource, PodField,
+    Probes, ProjectedFile, Projection, Protocol, Resources, TokenProjection, ValueSource,
 };
 use crate::boxed_or_default::static_default;
+use crate::limits::MOUNTED_BYTES_MAX;
 use crate::{BoxedOrDefault, ByteSize, DurationMs, Name, ReplicaId, StaticDefault};
 
 /// The longest default drain: Kubernetes' default grace period, which is all that a request gets there.
@@ -22,6 +23,9 @@ const DRAIN_TIMEOUT_DEFAULT_MAX: DurationMs = DurationMs::secs(30);
 /// The shortest default drain behind a proxy that watches the API. The agent waits 10 s for such a proxy, and 5 s for its connections
 /// to become idle.
 const WATCHED_DRAIN_TIMEOUT_DEFAULT_MIN: DurationMs = DurationMs::secs(15);
+
+/// The maximum size of a config or secret, and so of what one entry of a projected volume stands for.
+const PROJECTED_ENTRY_BYTES: usize = 1 << 20;
 
 /// What each replica of a service runs. Any change replaces the replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -288,17 +292,42 @@ impl ReplicaTemplate {
     /// together with the sidecars before it.
     #[must_use]
     pub fn peak(&self, amount: impl Fn(&Resources) -> u64) -> u64 {
+        self.peak_of_containers(|container| amount(&container.resources))
+    }
+
+    /// Like [`Self::peak`], for any amount of a container.
+    #[must_use]
+    pub fn peak_of_containers(&self, amount: impl Fn(&Container) -> u64) -> u64 {
         let mut running = 0_u64;
         let mut peak = 0;
         for container in &self.init_containers {
-            let total = running.saturating_add(amount(&container.resources));
+            let total = running.saturating_add(amount(container));
             peak = total.max(peak);
             if container.sidecar {
                 running = total;
             }
         }
-        let amounts = self.containers.iter().map(|container| amount(&container.resources));
+        let amounts = self.containers.iter().map(amount);
         amounts.fold(running, u64::saturating_add).max(peak)
+    }
+
+    /// Returns the sizes that the volumes in memory can reach; `None` is unlimited. Their content outlives the limit of the container
+    /// that wrote it.
+    pub fn memory_volume_sizes(&self) -> impl Iterator<Item = Option<u64>> {
+        // A config or secret can grow without a write of the service. Credentials and short fields are not counted.
+        let large = self.projected_files().filter(|file| {
+            file.source.reference().is_some()
+                || matches!(
+                    file.source,
+                    FileSource::Field(PodField::Labels | PodField::Annotation { .. } | PodField::Annotations { .. })
+                )
+        });
+        let projected = (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64;
+        let volumes = self.volumes.iter();
+        volumes
+            .filter(|volume| volume.memory && volume.projection.is_none())
+            .map(|volume| volume.size.map(|size| size.0))
+            .chain([Some(projected)])
     }
 }
 

@@ -52,7 +52,7 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     }
     crate::storage::check_templates(write, input)?;
     let limited = Input {
-        template: &crate::policy::limit_template(write.state(), input)?,
+        template: &crate::policy::with_defaults(write.state(), input),
         ..input.clone()
     };
     let mut translation = Translation::of(&limited, &account.unwrap_or_default());
@@ -220,6 +220,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         sidecars_stop_in_turn: true,
         interruptions_count_as_failures: true,
         resume_restarts_deadline: true,
+        limits_bind_replicas: input.resource.kind != "Pod",
         ended_job_releases_quota: true,
     }
 }

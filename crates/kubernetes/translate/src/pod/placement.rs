@@ -42,7 +42,10 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.node_name(write.state(), pod.text("nodeName"));
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
-        Some(class) => rules.placement.priority = priority::native(class.integer("value").unwrap_or(0)),
+        Some(class) => {
+            rules.placement.priority = priority::native(class.integer("value").unwrap_or(0));
+            rules.placement.priority_class = class.text("metadata.name").to_string();
+        }
         None if name.is_empty() => {}
         None => {
             let why = format!("no PriorityClass with name {name} was found");
@@ -219,6 +222,7 @@ impl Rules<'_> {
 
     fn pod_term(&mut self, path: &str, term: &Value, rule: ServiceAffinityRule) {
         let is_own = |namespace: &Value| namespace.as_str() == Some(self.input.namespace.as_str());
+        self.placement.names_other_namespaces |= term.has("namespaceSelector") || term.has("namespaces");
         if term.has("namespaceSelector") || !term.items("namespaces").iter().all(is_own) {
             if !matches!(rule, ServiceAffinityRule::Weight(_)) {
                 return self.reject(

@@ -6,6 +6,7 @@ mod autoscaler;
 mod budget;
 mod limits;
 mod quota;
+mod usage;
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::admission;
@@ -20,13 +21,13 @@ use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write
 
 pub use autoscaler::usage::record_usage;
 pub(crate) use budget::eviction_blocker;
-pub(crate) use limits::{limit_claim, limit_template, show_defaults};
-pub(crate) use quota::authorize;
+pub(crate) use limits::{LimitRanges, limit_claim, show_defaults, with_defaults};
+pub(crate) use quota::{Quotas, authorize};
 
 /// The kinds that have a replica count.
 const SCALED_KINDS: [&str; 4] = ["Deployment", "StatefulSet", "ReplicaSet", "ReplicationController"];
 
-/// The handler of HorizontalPodAutoscalers, PodDisruptionBudgets and ResourceQuotas.
+/// The handler of HorizontalPodAutoscalers and PodDisruptionBudgets.
 pub(crate) struct Policies;
 
 impl Handler for Policies {
@@ -45,8 +46,7 @@ impl Handler for Policies {
         let mut object = document::render(state, resource, entry)?;
         let status = match resource.kind.as_str() {
             "HorizontalPodAutoscaler" => autoscaler::status(state, &object.value),
-            "PodDisruptionBudget" => budget::status(state, &object.value),
-            _ => quota::status(state, &object.value),
+            _ => budget::status(state, &object.value),
         };
         object.value.set("status", status);
         let keys = services(state, &entry.key.namespace)
@@ -73,19 +73,12 @@ impl Handler for Policies {
             new,
         } = put;
         let mut stored = document::without_status(resource, subresource, new)?;
-        match resource.kind.as_str() {
-            "HorizontalPodAutoscaler" => {
-                autoscaler::warn(write, new);
-                stored.set_or_omit("status", autoscaler::usage::stored(write.state(), &ObjectKey::of(new)));
-            }
-            "ResourceQuota" => {
-                quota::warn(write, new);
-                stored.set_or_omit("status", quota::stored_status(new));
-            }
-            _ => {}
+        if resource.kind == "HorizontalPodAutoscaler" {
+            autoscaler::warn(write, new);
+            stored.set_or_omit("status", autoscaler::usage::stored(write.state(), &ObjectKey::of(new)));
         }
         document::put(write, resource, &stored)?;
-        carry_out(write, resource, old.unwrap_or(new))
+        carry_out(write, old.unwrap_or(new))
     }
 
     fn delete(
@@ -96,15 +89,12 @@ impl Handler for Policies {
         options: &DeleteOptions,
     ) -> Result<(), Status> {
         document::delete(write, resource, old, options)?;
-        carry_out(write, resource, old)
+        carry_out(write, old)
     }
 }
 
 /// Updates the native settings after a change of an object. `former` is that object before, if it existed.
-fn carry_out(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> Result<(), Status> {
-    if resource.kind == "ResourceQuota" {
-        return quota::apply(write, resource, former);
-    }
+fn carry_out(write: &mut Write<'_>, former: &Value) -> Result<(), Status> {
     let ids: Vec<ServiceId> = services(write.state(), &ObjectKey::of(former).namespace)
         .map(|service| service.id)
         .collect();

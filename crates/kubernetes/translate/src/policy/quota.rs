@@ -1,51 +1,187 @@
-//! ResourceQuotas as the native quota of their namespace. That has no limits on requests, which are stored with the document.
+//! ResourceQuotas: their statuses, and their check of the writes through either API. See `docs/kubernetes/policies.md`.
+//!
+//! **Invariant:** a status and a check use the same totals, which are computed from the state. A status that a client writes binds nothing.
+//! Out of scope: the pods of workloads, which the reconciler creates only if they fit.
+
+use std::collections::BTreeSet;
 
 use gantry_auth::verb::UPDATE;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_leader::admission::{policy, resources};
-use gantry_model::resource::{Kind, Resource, ResourceKey, Spec};
-use gantry_model::{ByteSize, MilliCpu, Name};
-use gantry_state::State;
+use gantry_model::object::Service;
+use gantry_model::resource::{FIELD_SETTINGS, Kind};
+use gantry_model::{ApiError, Name};
+use gantry_reconcile::{
+    Refusal, check_specified, limit_ranges, lock_quota, replica_quotas, replicas_max, resource_quotas,
+};
+use gantry_state::{Change, Key, Object as Record, Op, Outcome, State, Table, Transaction};
 use serde_json::{Value, json};
 
-use super::active;
-use crate::input::amount;
-use crate::{ObjectKey, Write, status_of};
+use super::usage::{self, Lister};
+use crate::{Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of};
 
-/// The keys of `spec.hard` that the native quota has.
-const NATIVE_KEYS: [&str; 3] = ["pods", "limits.cpu", "limits.memory"];
+/// The handler of ResourceQuotas.
+pub(crate) struct Quotas(pub Lister);
 
-/// Returns the full form of a key of `spec.hard`; `None` if it is not enforced.
-fn quantity<'a>(quota: &Value, key: &'a str) -> Option<&'a str> {
-    match key {
-        _ if !quota.items("spec.scopes").is_empty() || quota.has("spec.scopeSelector") => None,
-        "count/pods" => Some("pods"),
-        "cpu" => Some("requests.cpu"),
-        "memory" => Some("requests.memory"),
-        _ => (NATIVE_KEYS.contains(&key) || policy::RESERVATION_FIELDS.contains(&key)).then_some(key),
+impl Handler for Quotas {
+    fn sources(&self) -> &'static [Source] {
+        &[
+            Source::Resources(Kind::Generic),
+            Source::Resources(Kind::Config),
+            Source::Resources(Kind::Secret),
+            Source::Resources(Kind::Role),
+            Source::Resources(Kind::RoleBinding),
+            Source::Table(Table::Service),
+            Source::Table(Table::Revision),
+            Source::Table(Table::Replica),
+            Source::Table(Table::Node),
+        ]
+    }
+
+    fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
+        let mut object = document::render(state, resource, entry)?;
+        object.value.remove_at(FIELD_SETTINGS);
+        if !object.value.has("status") {
+            let status = self.status(state, &object.value);
+            object.value.set("status", status);
+        }
+        Some(object)
+    }
+
+    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let counts = |record: Option<&Record>| match record {
+            Some(Record::Replica(replica)) => Some((
+                replica.is_active(),
+                replica.holds_resources(),
+                replica.metadata().version,
+            )),
+            _ => None,
+        };
+        let before = change.before.as_deref();
+        let namespace = match change.after.as_deref().or(before) {
+            Some(Record::Service(service)) => Some(&service.namespace),
+            Some(Record::Replica(replica)) if counts(before) != counts(change.after.as_deref()) => {
+                Some(&replica.namespace)
+            }
+            Some(Record::Resource(stored)) => stored.metadata.namespace.as_ref(),
+            _ => None,
+        };
+        let mut entries = namespace.map_or_else(Vec::new, |name| document::list(after, resource, Some(name.as_str())));
+        if change.after.is_none() {
+            entries.extend(document::entry_of(resource, &change.key));
+        }
+        entries
+    }
+
+    /// A status that a client writes is shown until the collector removes it, as the controller of Kubernetes corrects it.
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        let mut stored = put.new.clone();
+        if put.subresource != "status" || stored["status"] == self.status(write.state(), put.new) {
+            stored.remove_at("status");
+        }
+        let settings = serde_json::to_value(usage::replica_quota(put.new)).map_err(Status::internal)?;
+        stored.set(FIELD_SETTINGS, settings);
+        document::put(write, put.resource, &stored)
     }
 }
 
-fn limit(quota: &Value, wanted: &str) -> Option<u64> {
-    let entries = quota.at("spec.hard").as_object()?.iter();
-    let own = entries.filter(|(key, _)| quantity(quota, key) == Some(wanted));
-    let name = wanted.split_once('.').map_or(wanted, |(_, name)| name);
-    own.filter_map(|(_, value)| amount(name, value)).min()
-}
-
-/// Returns the status to store, from which the native admission reads the limits on requests.
-pub(super) fn stored_status(quota: &Value) -> Value {
-    let fields = policy::RESERVATION_FIELDS.into_iter();
-    fields.filter_map(|field| Some((field, limit(quota, field)?))).collect()
-}
-
-pub(super) fn warn(write: &mut Write<'_>, quota: &Value) {
-    let hard = quota.string_map("spec.hard");
-    for key in hard.keys().filter(|key| quantity(quota, key).is_none()) {
-        write.warn(format!("spec.hard[{key}] is stored, but Gantry does not enforce it"));
+impl Quotas {
+    fn status(&self, state: &State, quota: &Value) -> Value {
+        let mut status = json!({});
+        for (key, hard) in quota.string_map("spec.hard") {
+            if let Some(used) = usage::of(state, quota, &key, self.0) {
+                status["used"][key.as_str()] = used.to_string().into();
+            }
+            status["hard"][key.as_str()] = hard.into();
+        }
+        status
     }
+
+    /// Checks what a transaction stores against the ResourceQuotas and LimitRanges, and makes it conflict with concurrent writes that
+    /// raise the same totals.
+    pub(crate) fn check(&self, state: &State, transaction: &mut Transaction) -> Result<(), ApiError> {
+        let refused =
+            |object: String, refusal: Refusal| ApiError::exhausted(object, refusal.to_string()).hint(refusal.hint());
+        for service in transaction.ops.iter().filter_map(Op::service) {
+            check_service(state, service).map_err(|refusal| refused(service.object(), refusal))?;
+        }
+        let namespaces: BTreeSet<&Name> = transaction
+            .ops
+            .iter()
+            .filter_map(|op| charged_namespace(state, op))
+            .collect();
+        let quotas: Vec<_> = namespaces
+            .into_iter()
+            .flat_map(|name| resource_quotas(state, name))
+            .collect();
+        if quotas.is_empty() {
+            return Ok(());
+        }
+        let mut after = state.clone();
+        let unconditional = Transaction::new(transaction.at, transaction.ops.clone());
+        if let (Outcome::Rejected(failure), _) = after.apply_or_reject(state.revision() + 1, 0, &unconditional) {
+            return Err(ApiError::internal("", failure.to_string()));
+        }
+        for stored in quotas {
+            let quota = document::value_of(ResourceType::named("ResourceQuota"), stored);
+            let namespace = format!("namespace {}", quota.text("metadata.namespace"));
+            if self
+                .is_raised((state, &after), &quota)
+                .map_err(|refusal| refused(namespace, refusal))?
+            {
+                let (unchanged, rewrite) = lock_quota(state, stored);
+                transaction.require.push(unchanged);
+                // The transaction may also change or delete the quota.
+                transaction.ops.insert(0, rewrite);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a total of the quota rises. Fails if it then exceeds its limit.
+    fn is_raised(&self, (before, after): (&State, &State), quota: &Value) -> Result<bool, Refusal> {
+        let mut is_raised = false;
+        for (key, hard) in quota.string_map("spec.hard") {
+            let [used, total] = [before, after].map(|state| usage::of(state, quota, &key, self.0).unwrap_or_default());
+            if total > used && Some(total) > Quantity::parse(&hard) {
+                let amounts = [(total + -used).to_string(), used.to_string(), hard];
+                return Err(Refusal::exceeded(quota.text("metadata.name"), &key, &amounts));
+            }
+            is_raised |= total > used;
+        }
+        Ok(is_raised)
+    }
+}
+
+/// Returns the namespace of an operation that can raise a total.
+fn charged_namespace<'a>(state: &State, op: &'a Op) -> Option<&'a Name> {
+    if let Some(service) = op.service() {
+        return Some(&service.namespace);
+    }
+    let written = op.object()?.as_resource()?;
+    let key = written.key();
+    let generic = key.generic_type.as_ref();
+    let has_amounts =
+        generic.is_some_and(|generic| matches!(generic.kind.as_str(), "services" | "persistentvolumeclaims"));
+    let is_charged = has_amounts || state.get(&Key::Resource(key)).is_none();
+    written.metadata.namespace.as_ref().filter(|_| is_charged)
+}
+
+/// Checks the containers of a service that is admitted as a whole, if the write gives it new ones.
+fn check_service(state: &State, service: &Service) -> Result<(), Refusal> {
+    let spec = &service.spec;
+    let is_known = |stored: &Service| {
+        stored.spec.template == spec.template && replicas_max(state, service) <= replicas_max(state, stored)
+    };
+    if spec.behavior.limits_bind_replicas || service.deleting || state.service(service.id).is_some_and(is_known) {
+        return Ok(());
+    }
+    for range in limit_ranges(state, &service.namespace) {
+        range.check(&spec.template).map_err(Refusal::Spec)?;
+    }
+    let mut quotas = replica_quotas(state, &service.namespace);
+    quotas.try_for_each(|(stored, quota)| check_specified(stored.metadata.name.as_str(), &quota, spec))
 }
 
 /// Checks that the caller may write or delete an object that limits its namespace. Other kinds need nothing.
@@ -56,58 +192,4 @@ pub(crate) fn authorize(write: &Write<'_>, resource: &ResourceType, key: &Object
     let update = Attributes::new(UPDATE, Kind::Namespace.plural(), Scope::Cluster).named(&key.namespace);
     let allowed = Authorizer::new(write.state().rbac()).authorize(write.principal, &update);
     allowed.map_err(|error| status_of(resource, &key.name, &error))
-}
-
-/// Sets each native limit that a quota has, or that `former` had, to the lowest.
-pub(super) fn apply(write: &mut Write<'_>, resource: &ResourceType, former: &Value) -> Result<(), Status> {
-    let namespace = Name::new(former.text("metadata.namespace")).map_err(Status::internal)?;
-    let state = write.state().clone();
-    let quotas = active(&state, "ResourceQuota", namespace.as_str());
-    let lowest = |name: &str, current: Option<u64>| {
-        let limits = quotas.iter().filter_map(|quota| limit(quota, name));
-        limits
-            .min()
-            .or_else(|| current.filter(|_| limit(former, name).is_none()))
-    };
-    let mut settings = state.namespace(&namespace).cloned().unwrap_or_default();
-    let before = settings.quota;
-    settings.quota.replicas = lowest("pods", before.replicas);
-    settings.quota.cpu = lowest("limits.cpu", before.cpu.map(|cpu| cpu.0)).map(MilliCpu);
-    settings.quota.memory = lowest("limits.memory", before.memory.map(|memory| memory.0)).map(ByteSize);
-    if settings.quota == before {
-        return Ok(());
-    }
-    let failed = |error| status_of(resource, former.text("metadata.name"), &error);
-    let spec = Spec::Namespace(settings);
-    let admitted = match state.resource(&ResourceKey::new(Kind::Namespace, "", namespace.as_str())) {
-        Some(stored) => {
-            let metadata = stored.metadata.clone();
-            resources::update(&state, write.env, &Resource { metadata, spec }, 0)
-        }
-        None => resources::create(&state, write.env, &Resource::new(None, namespace.clone(), spec)),
-    };
-    write.add(admitted.map_err(failed)?.transaction)
-}
-
-/// The status has only the limits that are enforced.
-pub(super) fn status(state: &State, quota: &Value) -> Value {
-    let mut status = json!({});
-    let Ok(namespace) = Name::new(quota.text("metadata.namespace")) else {
-        return status;
-    };
-    let usage = policy::quota_usage(state, &namespace);
-    let [reserved_cpu, reserved_memory] = policy::reservation_usage(state, &namespace);
-    for (key, hard) in quota.string_map("spec.hard") {
-        let used = match quantity(quota, &key) {
-            Some("pods") => usage.replicas.unwrap_or(0).to_string(),
-            Some("requests.cpu") => Quantity::from_milli(reserved_cpu).to_string(),
-            Some("requests.memory") => Quantity::from_bytes(reserved_memory).to_string(),
-            Some("limits.cpu") => Quantity::from_milli(usage.cpu.map_or(0, |cpu| cpu.0)).to_string(),
-            Some(_) => Quantity::from_bytes(usage.memory.map_or(0, |memory| memory.0)).to_string(),
-            None => continue,
-        };
-        status["hard"][key.as_str()] = hard.into();
-        status["used"][key.as_str()] = used.into();
-    }
-    status
 }

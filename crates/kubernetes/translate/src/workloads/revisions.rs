@@ -235,6 +235,9 @@ impl View<'_> {
             status::replica_set(active, ready, status::count_available(state, service, is_own)),
         );
         value.set("status.observedGeneration", 1);
+        if self.record.number == service.revision {
+            status::add_replica_failure(value.at_mut("status"), state, service);
+        }
         let keys = replicas().map(|replica| Key::Replica(replica.id));
         let keys = keys.chain([Key::Service(service.id), Key::Status(service.id)]);
         keys.map(|key| state.modified(&key)).max().unwrap_or(0)

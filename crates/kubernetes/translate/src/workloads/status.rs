@@ -55,11 +55,30 @@ pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Va
         "DaemonSet" => daemon_set(progress.counts, progress.available()),
         _ => replica_set(progress.counts.active, progress.counts.ready, progress.available()),
     };
+    if !matches!(kind, "StatefulSet" | "DaemonSet") {
+        add_replica_failure(&mut value, state, service);
+    }
     value.set_or_omit(
         "observedGeneration",
         generation.saturating_sub(i64::from(!progress.is_current())),
     );
     value
+}
+
+/// Adds the condition `ReplicaFailure` to a status while a ResourceQuota or a LimitRange refuses the next pod.
+pub(super) fn add_replica_failure(status: &mut Value, state: &State, service: &Service) {
+    let stored = state.status_of(service.id);
+    if let Some(refused) = stored.and_then(|stored| stored.condition(ConditionKind::CreationRefused)) {
+        let failure = json!({
+            "type": "ReplicaFailure",
+            "status": "True",
+            "lastTransitionTime": format_time(refused.since.0),
+            "reason": "FailedCreate",
+            "message": format!("pods are forbidden: {}", refused.message),
+        });
+        let conditions = [status.items("conditions"), &[failure]].concat();
+        status.set("conditions", conditions);
+    }
 }
 
 /// Iterates over the runs of a cron job; over nothing for another service.

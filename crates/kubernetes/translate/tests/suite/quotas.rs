@@ -1,11 +1,11 @@
-//! ResourceQuotas and LimitRanges. Both differ in that they refuse a workload, not its pods.
+//! ResourceQuotas and LimitRanges.
 
 use gantry_auth::{GROUP_AUTHENTICATED, Principal};
 use gantry_kube_objects::Json;
-use gantry_model::ErrorCode;
+use gantry_model::{ErrorCode, MilliCpu};
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, assert_refused};
+use crate::cluster::{Cluster, assert_refused, condition};
 
 const QUOTA: &str = "ResourceQuota/team";
 const RANGE: &str = "LimitRange/defaults";
@@ -44,18 +44,24 @@ fn a_pod_is_counted_until_it_is_deleted_and_one_that_does_not_fit_is_refused() {
     for (resources, why) in [
         (
             "requests: {cpu: 500m, memory: 1Mi}, limits: {cpu: 1}",
-            "exceeded quota for CPU requests",
+            "exceeded quota: team, requested: cpu=500m, used: cpu=600m, limited: cpu=1",
         ),
         (
             "requests: {cpu: 100m, memory: 1Gi}, limits: {cpu: 1}",
-            "exceeded quota for memory requests",
+            "requested: requests.memory=1Gi",
         ),
         (
             "requests: {cpu: 100m, memory: 1Mi}, limits: {cpu: 2}",
-            "exceeded quota for CPU:",
+            "requested: limits.cpu=2",
         ),
-        ("requests: {cpu: 100m}, limits: {cpu: 1}", "must set memory requests"),
-        ("requests: {cpu: 100m, memory: 1Mi}", "must set a CPU limit"),
+        (
+            "requests: {cpu: 100m}, limits: {cpu: 1}",
+            "must specify requests.memory for: main",
+        ),
+        (
+            "requests: {cpu: 100m, memory: 1Mi}",
+            "must specify limits.cpu for: main",
+        ),
     ] {
         assert_refused(cluster.try_apply("Pod/b", &pod_with(resources)), 403, why);
     }
@@ -70,13 +76,141 @@ fn a_quota_on_requests_needs_no_limits_and_also_holds_for_the_native_api() {
         WEB,
         &format!("spec: {{template: {{{}}}}}", pod_with("requests: {cpu: 500m}")),
     );
-    assert_eq!(cluster.scale_natively("web", 2), Ok(()));
-    assert_eq!(
-        cluster.scale_natively("web", 3).map_err(|error| error.code),
-        Err(ErrorCode::Exhausted)
-    );
-    cluster.delete(QUOTA);
     assert_eq!(cluster.scale_natively("web", 3), Ok(()));
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    cluster.delete(QUOTA);
+    assert_eq!(cluster.pods(), "3 v1 Ready");
+}
+
+#[test]
+fn a_workload_gets_the_pods_that_fit_and_reports_the_others() {
+    for kind in ["ReplicationController", "ReplicaSet", "Deployment"] {
+        let object = format!("{kind}/web");
+        let mut cluster = limited(QUOTA, "spec: {hard: {pods: 2}}");
+        cluster.scale(&object, 3);
+        assert_eq!(cluster.pods(), "2 v1 Ready");
+        assert_eq!(condition(&cluster.get(&object), "ReplicaFailure"), "True FailedCreate");
+        let mut events = cluster.list("Event");
+        events.retain(|event| event.text("reason") == "FailedCreate");
+        assert_eq!(events.len(), 1, "{events:?}");
+        assert!(events[0].text("message").contains("exceeded quota: team"), "{events:?}");
+        cluster.scale(&object, 2);
+        assert_eq!(condition(&cluster.get(&object), "ReplicaFailure"), "");
+    }
+}
+
+#[test]
+fn workloads_that_wait_for_the_same_room_do_not_both_get_it() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 0}}");
+    cluster.scale(WEB, 2);
+    cluster.scale("Deployment/api", 2);
+    cluster.apply(QUOTA, "spec: {hard: {pods: 3}}");
+    assert_eq!(cluster.pods(), "3 v1 Ready");
+    assert_refused(cluster.try_apply("Pod/a", "{}"), 403, "exceeded quota");
+}
+
+#[test]
+fn a_rollout_in_a_full_quota_advances_only_if_pods_may_be_unavailable() {
+    for (unavailable, expected) in [(0, "2 v1 Ready"), (1, "2 v2 Ready")] {
+        let mut cluster = limited(QUOTA, "spec: {hard: {pods: 2}}");
+        let strategy = format!("strategy: {{rollingUpdate: {{maxSurge: 1, maxUnavailable: {unavailable}}}}}");
+        cluster.apply(WEB, &format!("spec: {{replicas: 2, {strategy}}}"));
+        cluster.set_image(WEB, "v2");
+        assert_eq!(cluster.pods(), expected);
+        assert_eq!(
+            condition(&cluster.get(WEB), "ReplicaFailure").is_empty(),
+            unavailable == 1
+        );
+    }
+}
+
+#[test]
+fn a_pod_that_predates_a_quota_is_replaced_without_the_limit_that_a_further_one_needs() {
+    let mut cluster = Cluster::new();
+    cluster.apply(WEB, "{}");
+    cluster.apply(QUOTA, "spec: {hard: {limits.cpu: 1}}");
+    cluster.delete(&format!("Pod/{}", cluster.pod("Ready")));
+    cluster.scale(WEB, 2);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    assert_eq!(condition(&cluster.get(WEB), "ReplicaFailure"), "True FailedCreate");
+}
+
+#[test]
+fn objects_node_ports_and_storage_are_counted() {
+    let class = "gold.storageclass.storage.k8s.io/requests.storage";
+    let hard = json!({
+        "configmaps": 2, "secrets": 1, "resourcequotas": 1, "count/leases.coordination.k8s.io": 1, "services.nodeports": 1, class: "1Gi",
+    });
+    let mut cluster = limited(QUOTA, &json!({"spec": {"hard": hard}}).to_string());
+    for (kind, yaml) in [
+        ("ConfigMap", "{}"),
+        ("Secret", "{}"),
+        ("Lease", "{}"),
+        ("Service", "spec: {type: NodePort, ports: [{port: 80}]}"),
+        ("PersistentVolumeClaim", "spec: {storageClassName: gold}"),
+    ] {
+        cluster.apply(&format!("{kind}/a"), yaml);
+        assert_refused(
+            cluster.try_apply(&format!("{kind}/b"), yaml),
+            403,
+            "exceeded quota: team",
+        );
+    }
+    cluster.apply("PersistentVolumeClaim/b", "{}");
+    assert_refused(cluster.try_apply("ResourceQuota/other", "{}"), 403, "resourcequotas=1");
+    assert_eq!(used(&cluster), cluster.get(QUOTA)["spec"]["hard"]);
+    cluster.delete("Secret/a");
+    assert_eq!(used(&cluster)["secrets"], "0");
+}
+
+#[test]
+fn a_quota_counts_only_the_pods_in_its_scopes() {
+    let class = |operator: &str| {
+        let requirement = json!({"scopeName": "PriorityClass", "operator": operator, "values": ["high"]});
+        format!("scopeSelector: {{matchExpressions: [{requirement}]}}")
+    };
+    let deadline = "spec: {activeDeadlineSeconds: 60}";
+    let burstable = pod_with("requests: {cpu: 100m}");
+    let important = "spec: {priorityClassName: high}";
+    for (scope, inside, outside) in [
+        ("scopes: [Terminating]", deadline, "{}"),
+        ("scopes: [NotTerminating]", "{}", deadline),
+        ("scopes: [BestEffort]", "{}", burstable.as_str()),
+        ("scopes: [NotBestEffort]", burstable.as_str(), "{}"),
+        (class("In").as_str(), important, "{}"),
+        (class("NotIn").as_str(), "{}", important),
+    ] {
+        let mut cluster = limited(QUOTA, &format!("spec: {{hard: {{pods: 1}}, {scope}}}"));
+        cluster.apply("PriorityClass/high", "value: 10");
+        cluster.apply("Pod/a", inside);
+        cluster.apply("Pod/b", outside);
+        assert_eq!(used(&cluster)["pods"], "1", "{scope}");
+        assert_refused(cluster.try_apply("Pod/c", inside), 403, "exceeded quota");
+    }
+}
+
+#[test]
+fn a_status_that_a_client_writes_is_corrected_and_lifts_no_limit() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 0}}");
+    assert_eq!(cluster.try_patch(QUOTA, "status", "status: {hard: {pods: 5}}"), Ok(()));
+    assert_eq!(cluster.get(QUOTA)["status"]["hard"], json!({"pods": "0"}));
+    assert_refused(cluster.try_apply("Pod/a", "{}"), 403, "exceeded quota");
+}
+
+#[test]
+fn a_range_refuses_the_pods_of_a_workload_and_shows_the_default_storage() {
+    let range = "spec: {limits: [{type: Container, max: {cpu: 1, ephemeral-storage: 2Gi}}]}";
+    let mut cluster = limited(RANGE, range);
+    cluster.apply(
+        WEB,
+        &format!("spec: {{template: {{{}}}}}", pod_with("limits: {cpu: 2}")),
+    );
+    assert_eq!(cluster.pods(), "");
+    assert_eq!(condition(&cluster.get(WEB), "ReplicaFailure"), "True FailedCreate");
+    cluster.apply("Pod/a", "{}");
+    let each = json!({"cpu": "1", "ephemeral-storage": "2Gi"});
+    let expected = json!({"limits": each, "requests": each});
+    assert_eq!(cluster.get("Pod/a").items("spec.containers")[0]["resources"], expected);
 }
 
 #[test]
@@ -113,21 +247,22 @@ spec:
 fn a_finished_job_does_not_count() {
     let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}}");
     cluster.apply("Job/first", "{}");
-    assert_refused(cluster.try_apply("Job/second", "{}"), 403, "exceeded quota");
-    cluster.exit(&cluster.pod("Ready"), 0);
     cluster.apply("Job/second", "{}");
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.exit(&cluster.pod("Ready"), 0);
+    assert_eq!(cluster.pods(), "1 v1 Ready, 1 v1 Succeeded");
     assert_eq!(used(&cluster)["pods"], "1");
 }
 
 #[test]
 fn a_quota_that_is_deleted_with_its_owner_is_lifted() {
-    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1, services: 1}}");
-    cluster.assert_warned("spec.hard[services] is stored, but Gantry does not enforce it");
+    let mut cluster = limited(QUOTA, "spec: {hard: {pods: 1}}");
     let owned = cluster.create_owner();
     cluster.apply(QUOTA, &owned);
-    assert_refused(cluster.try_apply(WEB, "spec: {replicas: 2}"), 403, "exceeded quota");
-    cluster.delete("ConfigMap/owner");
     cluster.scale(WEB, 2);
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.delete("ConfigMap/owner");
+    assert_eq!(cluster.pods(), "2 v1 Ready");
     assert_eq!(cluster.find(QUOTA), None);
 }
 
@@ -225,4 +360,22 @@ fn a_changed_quota_applies_to_the_next_write() {
     );
     cluster.delete(QUOTA);
     assert_eq!(cluster.find(QUOTA), None);
+}
+
+#[test]
+fn a_compose_service_gets_the_defaults_and_must_fit_as_a_whole() {
+    let mut cluster = limited(QUOTA, "spec: {hard: {limits.cpu: 1}}");
+    cluster.apply(RANGE, "spec: {limits: [{type: Container, max: {cpu: 500m}}]}");
+    let too_large = cluster
+        .apply_natively("web", Some(MilliCpu(600)))
+        .expect_err("it exceeds the range");
+    assert!(
+        too_large.reason.contains("maximum cpu usage per Container"),
+        "{too_large}"
+    );
+    assert_eq!(cluster.apply_natively("web", None), Ok(()));
+    assert_eq!(used(&cluster)["limits.cpu"], "500m");
+    assert_eq!(cluster.scale_natively("web", 2), Ok(()));
+    let refused = cluster.scale_natively("web", 3).map_err(|error| error.code);
+    assert_eq!(refused, Err(ErrorCode::Exhausted));
 }

@@ -14,11 +14,11 @@ use gantry_model::resource::{
 };
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{ApiError, Name, ObjectKind, ObjectRef};
+use gantry_reconcile::live_specs;
 use gantry_state::{Key, NewEvent, Object, Op, State, Table, Transaction};
 
 use super::pod_security::violations;
 use super::{new_violations, writes_by_namespace};
-use crate::admission::services::live_specs;
 use crate::admission::{Decision, resources};
 
 /// Maximum length of the value of [`ANNOTATION_PRIVILEGED_FOR`], which can contain a path.

@@ -25,7 +25,7 @@ use pod_security::violations;
 
 use super::unchanged;
 pub use level::{is_privileged, raise_levels, raised_for, reset_level};
-pub use quota::{RESERVATION_FIELDS, quota_usage, reservation_usage};
+pub use quota::quota_usage;
 pub use tags::{check_tag_changes, privileged_tags};
 pub use termination::is_terminating;
 
@@ -108,12 +108,6 @@ pub fn check_write(state: &State, transaction: &mut Transaction, has_host_access
         let key = namespace_key(namespace);
         if rewrites_settings && written_level.is_none() {
             rewritten.extend(state.resource(&key).cloned().map(Op::put));
-        }
-        for increased in quota::check_reservations(state, namespace, &writes.services)? {
-            transaction
-                .require
-                .push(unchanged(state, Key::Resource(increased.key())));
-            rewritten.push(Op::put(increased.clone()));
         }
         if settings.is_some() || !has_host_access {
             transaction.require.push(unchanged(state, Key::Resource(key)));

@@ -4,10 +4,10 @@ use gantry_model::Name;
 use gantry_model::object::{Node, Service, VolumeRecord};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{Delivery, HostPattern, MountKind, ServiceSpec, VOLUME_SLOT};
+use gantry_reconcile::live_specs;
 use gantry_state::{Claimant, Source, State};
 
 use crate::admission::leftovers;
-use crate::admission::services::live_specs;
 
 /// Returns a volume's name on the node; `None` for an anonymous volume.
 pub(super) fn volume_name(namespace: &Name, key: Option<&Name>, node_name: Option<&str>) -> Option<String> {

@@ -289,6 +289,9 @@ impl<'a> Checker<'a> {
         let Placement {
             // `reserved` checks it.
             priority: _,
+            // Only quotas read these.
+            priority_class: _,
+            names_other_namespaces: _,
             // These choose among nodes and preempt nothing.
             constraints: _,
             preferences: _,

@@ -2,17 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::limits::MOUNTED_BYTES_MAX;
 use gantry_model::object::{DataRecord, Service};
 use gantry_model::phase::Desired;
-use gantry_model::resource::{Kind, Quota, Resource, Spec, entries_size};
-use gantry_model::spec::{FileSource, Mode, PodField, ReplicaTemplate, Resources, ServiceSpec};
+use gantry_model::resource::{Kind, Quota, Resource, entries_size};
+use gantry_model::spec::{Resources, ServiceSpec};
 use gantry_model::{ApiError, ByteSize, Cause, DataId, ErrorCode, MilliCpu, Name, ServiceId};
-use gantry_reconcile::resource_quotas;
+use gantry_reconcile::{peak_total, replicas_max, sum_over_services};
 use gantry_state::{Claimant, Key, Op, State};
-use serde_json::Value;
 
-use crate::admission::services::live_specs;
 use crate::admission::{data, resources};
 
 /// Maximum total size of the stored versions of a namespace's configs and secrets, which every server keeps in memory.
@@ -21,15 +18,6 @@ const DATA_BYTES_MAX: u64 = 64 << 20;
 /// What a version counts for besides its content and labels.
 const DATA_OVERHEAD_BYTES: usize = 1024;
 
-/// The fields in the `status` of a stored ResourceQuota that limit the reservations of CPU, in thousandths, and of memory, in bytes.
-pub const RESERVATION_FIELDS: [&str; 2] = ["requests.cpu", "requests.memory"];
-
-/// The quantities that [`RESERVATION_FIELDS`] limit.
-const RESERVATIONS: [Quantity; 2] = [Quantity::ReservedCpu, Quantity::ReservedMemory];
-
-/// The maximum size of a config or secret, and so of what one entry of a projected volume stands for.
-const PROJECTED_ENTRY_BYTES: usize = 1 << 20;
-
 /// A quantity that a quota limits.
 #[derive(Clone, Copy)]
 enum Quantity {
@@ -37,8 +25,6 @@ enum Quantity {
     Replicas,
     Cpu,
     Memory,
-    ReservedCpu,
-    ReservedMemory,
 }
 
 /// Returns the totals of a namespace, as its quota counts them.
@@ -51,30 +37,6 @@ pub fn quota_usage(state: &State, namespace: &Name) -> Quota {
         cpu: total(Quantity::Cpu).map(MilliCpu),
         memory: total(Quantity::Memory).map(ByteSize),
     }
-}
-
-/// Returns the totals of a namespace that [`RESERVATION_FIELDS`] limit.
-#[must_use]
-pub fn reservation_usage(state: &State, namespace: &Name) -> [u64; 2] {
-    RESERVATIONS.map(|quantity| quantity.total(state, state.services_in(namespace)))
-}
-
-/// Checks the written services against the limits of ResourceQuotas on reservations. Returns the quotas whose totals they increase.
-pub(super) fn check_reservations<'a>(
-    state: &'a State,
-    namespace: &Name,
-    written: &[&Service],
-) -> Result<Vec<&'a Resource>, ApiError> {
-    let mut increased = Vec::new();
-    for quota in resource_quotas(state, namespace).take_while(|_| !written.is_empty()) {
-        let Spec::Generic(generic) = &quota.spec else { continue };
-        let document: Value = serde_json::from_slice(&generic.body.0).unwrap_or_default();
-        let limits = RESERVATION_FIELDS.map(|field| document["status"][field].as_u64());
-        if check_limits(state, namespace, RESERVATIONS.into_iter().zip(limits), written)? {
-            increased.push(quota);
-        }
-    }
-    Ok(increased)
 }
 
 /// Checks the written services against the quota, and returns whether they increase a total that it limits.
@@ -152,7 +114,7 @@ fn check_stopping(
     let starts_replicas = |service: &Service| {
         let stored = state.service(service.id);
         let same_revision = stored.filter(|stored| stored.revision == service.revision);
-        replicas(state, service) > same_revision.map_or(0, |stored| replicas(state, stored))
+        replicas_max(state, service) > same_revision.map_or(0, |stored| replicas_max(state, stored))
     };
     if !written.values().copied().any(starts_replicas) {
         return Ok(());
@@ -238,16 +200,11 @@ fn require_limit(state: &State, service: &Service, quantity: Quantity) -> Result
         let volumes = quantity.volume_sizes(spec).filter(Option::is_none).count();
         (count + volumes) as u64
     };
-    let unlimited = |service: &Service| peak(state, service, per_replica);
+    let unlimited = |service: &Service| peak_total(state, service, per_replica);
     if unlimited(service) <= state.service(service.id).map_or(0, unlimited) {
         return Ok(());
     }
     let name = quantity.name();
-    if matches!(quantity, Quantity::ReservedCpu | Quantity::ReservedMemory) {
-        let reason = format!("must set {name} because its namespace has a quota for them");
-        return Err(ApiError::about(ErrorCode::Exhausted, service.reference(), reason)
-            .caused_by(Cause::ReservationRequired).hint("set resources.requests, or deploy.resources.reservations, for every container, and scale up after the rollout has completed"));
-    }
     if per_replica(&service.spec) == 0 {
         let reason = format!("cannot scale up under a {name} quota while a revision without a {name} limit is in use");
         return Err(ApiError::about(ErrorCode::Exhausted, service.reference(), reason)
@@ -266,16 +223,14 @@ impl Quantity {
             Self::Replicas => "replicas",
             Self::Cpu => "CPU",
             Self::Memory => "memory",
-            Self::ReservedCpu => "CPU requests",
-            Self::ReservedMemory => "memory requests",
         }
     }
 
     fn format(self, amount: u64) -> String {
         match self {
             Self::Services | Self::Replicas => amount.to_string(),
-            Self::Cpu | Self::ReservedCpu => MilliCpu(amount).to_string(),
-            Self::Memory | Self::ReservedMemory => ByteSize(amount).to_string(),
+            Self::Cpu => MilliCpu(amount).to_string(),
+            Self::Memory => ByteSize(amount).to_string(),
         }
     }
 
@@ -283,8 +238,6 @@ impl Quantity {
     fn bounds(self, resources: &Resources) -> Option<(u64, u64)> {
         match self {
             Self::Services | Self::Replicas => None,
-            Self::ReservedCpu => Some((resources.cpu_reservation.0, resources.cpu_reservation.0)),
-            Self::ReservedMemory => Some((resources.memory_reservation.0, resources.memory_reservation.0)),
             Self::Cpu => Some((resources.cpu_limit.map_or(0, |cpu| cpu.0), resources.cpu_reservation.0)),
             Self::Memory => Some((
                 resources.memory_limit.map_or(0, |size| size.0),
@@ -293,16 +246,8 @@ impl Quantity {
         }
     }
 
-    /// A cron job counts as one run, or as its unfinished runs if they amount to more.
     fn total<'a>(self, state: &State, services: impl Iterator<Item = &'a Service>) -> u64 {
-        let mut amounts: BTreeMap<ServiceId, (u64, u64)> = BTreeMap::new();
-        for service in services {
-            let (own, runs) = amounts.entry(service.owner.unwrap_or(service.id)).or_default();
-            let sum = if service.owner.is_some() { runs } else { own };
-            *sum = sum.saturating_add(self.amount(state, service));
-        }
-        let amounts = amounts.into_values().map(|(own, runs)| own.max(runs));
-        amounts.fold(0, u64::saturating_add)
+        sum_over_services(services, |service| self.amount(state, service))
     }
 
     fn amount(self, state: &State, service: &Service) -> u64 {
@@ -312,10 +257,8 @@ impl Quantity {
                 let is_kept = !service.deleting || !service.metadata.finalizers.is_empty();
                 u64::from(is_kept && service.owner.is_none())
             }
-            Self::Replicas => peak(state, service, |_| 1),
-            Self::Cpu | Self::Memory | Self::ReservedCpu | Self::ReservedMemory => {
-                peak(state, service, |spec| self.per_replica(spec))
-            }
+            Self::Replicas => peak_total(state, service, |_| 1),
+            Self::Cpu | Self::Memory => peak_total(state, service, |spec| self.per_replica(spec)),
         }
     }
 
@@ -330,7 +273,7 @@ impl Quantity {
                 total = total.saturating_add(match self {
                     Self::Services => 0,
                     Self::Replicas => 1,
-                    Self::Cpu | Self::Memory | Self::ReservedCpu | Self::ReservedMemory => state
+                    Self::Cpu | Self::Memory => state
                         .revision_of(service.id, replica.revision)
                         .map_or(0, |revision| self.per_replica(&revision.spec)),
                 });
@@ -350,82 +293,9 @@ impl Quantity {
             .fold(spec.template.peak(amount), u64::saturating_add)
     }
 
-    /// Returns the sizes of the shared volumes that use this quantity. Their content outlives the limit of the container that wrote it.
+    /// Returns the sizes of the shared volumes that use this quantity.
     fn volume_sizes(self, spec: &ServiceSpec) -> impl Iterator<Item = Option<u64>> {
-        let volumes = spec.template.volumes.iter();
-        volumes
-            .filter(|volume| volume.memory && volume.projection.is_none())
-            .map(|volume| volume.size.map(|size| size.0))
-            .chain([Some(projected_bytes(&spec.template))])
-            .filter(move |_| matches!(self, Self::Memory))
+        let sizes = spec.template.memory_volume_sizes();
+        sizes.filter(move |_| matches!(self, Self::Memory))
     }
-}
-
-/// Returns the size that the projected volumes of a replica can reach, since a config or secret can grow without a write of the service.
-/// The node enforces the maximum. Credentials and short fields are not counted.
-fn projected_bytes(template: &ReplicaTemplate) -> u64 {
-    let large = template.projected_files().filter(|file| {
-        file.source.reference().is_some()
-            || matches!(
-                file.source,
-                FileSource::Field(PodField::Labels | PodField::Annotation { .. } | PodField::Annotations { .. })
-            )
-    });
-    (large.count() * PROJECTED_ENTRY_BYTES).min(MOUNTED_BYTES_MAX) as u64
-}
-
-/// Returns whether the service has ended, and is a run of a cron job or a job that then releases its quota. Restarting or scaling it afterwards can reopen it.
-fn is_finished_run(service: &Service) -> bool {
-    let ended = service.job.ended.as_ref();
-    (service.owner.is_some() || service.spec.behavior.ended_job_releases_quota)
-        && service.job.revision == service.revision
-        && ended.is_some_and(|end| end.at >= service.updated_at)
-}
-
-/// Returns the largest total of `per_replica` that the service can reach without another write. A rollout can stay on an earlier
-/// revision indefinitely, and an automatic rollback restores one at the current replica count.
-fn peak(state: &State, service: &Service, per_replica: impl Fn(&ServiceSpec) -> u64) -> u64 {
-    if service.deleting || is_finished_run(service) {
-        return 0;
-    }
-    let current = replicas(state, service);
-    // With one revision, the replicas need not be read. An adoption adds a revision without a rollout.
-    if service.rollout.is_none() && state.revisions_of(service.id).nth(1).is_none() {
-        return current.saturating_mul(per_replica(&service.spec));
-    }
-    let total = |spec: &ServiceSpec| current.max(autoscale_max(spec)).saturating_mul(per_replica(spec));
-    live_specs(state, service).into_iter().map(total).max().unwrap_or(0)
-}
-
-/// Returns the largest number of replicas that the service may want at once.
-fn replicas(state: &State, service: &Service) -> u64 {
-    if service.deleting || is_finished_run(service) {
-        return 0;
-    }
-    let desired = match service.spec.mode {
-        Mode::Replicated { replicas } => replicas,
-        // A parallelism of 0 is unlimited.
-        Mode::ReplicatedJob {
-            completions,
-            parallelism: 0,
-        } => completions,
-        Mode::ReplicatedJob {
-            completions,
-            parallelism,
-        } => completions.min(parallelism),
-        Mode::Global | Mode::GlobalJob => return state.nodes().count() as u64,
-    };
-    u64::from(desired).max(autoscale_max(&service.spec))
-}
-
-/// Returns the largest number of replicas that the autoscaler may choose, or 0 without one.
-fn autoscale_max(spec: &ServiceSpec) -> u64 {
-    let maximums = spec.autoscale.iter().flat_map(|autoscale| {
-        autoscale
-            .schedule
-            .iter()
-            .map(|bounds| bounds.max)
-            .chain([autoscale.max])
-    });
-    u64::from(maximums.max().unwrap_or(0))
 }

@@ -107,6 +107,7 @@ impl Cluster {
             policy::raise_levels(&self.state, &self.env, &mut decision).map_err(denied)?;
         }
         policy::check_write(&self.state, &mut decision.transaction, has_host_access).map_err(denied)?;
+        operations::check_limits(&self.state, &mut decision.transaction).map_err(denied)?;
         self.warnings = warnings;
         self.commit(&decision.transaction);
         self.settle();

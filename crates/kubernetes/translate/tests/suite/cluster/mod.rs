@@ -19,7 +19,7 @@ use gantry_leader::volumes::renaming;
 use gantry_leader::{Clocks, Controller, MetricSample, NodeInfo, Report, VolatileState, register, report};
 use gantry_model::object::{ClusterConfig, ClusterRecord, ImageRecord, NodeFacts, Replica, RootCertificate, TagRecord};
 use gantry_model::phase::{Desired, Exit, Observed, Phase};
-use gantry_model::spec::Usage;
+use gantry_model::spec::{ServiceSpec, Usage};
 use gantry_model::version::VersionRange;
 use gantry_model::{ApiError, ByteSize, DurationMs, MilliCpu, Name, NodeId, Timestamp};
 use gantry_state::{Object, Op, Outcome, State, Transaction};
@@ -195,8 +195,25 @@ impl Cluster {
     pub fn scale_natively(&mut self, name: &str, replicas: u32) -> Result<(), ApiError> {
         let [namespace, name] = ["default", name].map(|text| Name::new(text).expect("a valid name"));
         let service = self.state.service_named(&namespace, &name).expect("the service exists");
-        let mut transaction = admission::scale(&self.state, &self.env, service, replicas)?.transaction;
+        let decision = admission::scale(&self.state, &self.env, service, replicas)?;
+        self.commit_natively(decision.transaction)
+    }
+
+    /// Applies a Compose service that runs `app:v1`.
+    pub fn apply_natively(&mut self, name: &str, cpu_limit: Option<MilliCpu>) -> Result<(), ApiError> {
+        let [namespace, name] = ["default", name].map(|text| Name::new(text).expect("a valid name"));
+        let mut spec = ServiceSpec::default();
+        let container = spec.template.first_mut();
+        container.spec.image = "app:v1".to_string();
+        container.resources.cpu_limit = cpu_limit;
+        let application = admission::application_of(&self.state, &namespace, &name, &spec);
+        let decision = admission::apply(&self.state, &self.env, &application, false)?;
+        self.commit_natively(decision.transaction)
+    }
+
+    fn commit_natively(&mut self, mut transaction: Transaction) -> Result<(), ApiError> {
         policy::check_write(&self.state, &mut transaction, true)?;
+        gantry_kube_translate::operations::check_limits(&self.state, &mut transaction)?;
         self.commit(&transaction);
         self.settle();
         Ok(())

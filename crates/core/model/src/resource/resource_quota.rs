@@ -1,0 +1,137 @@
+//! What a ResourceQuota allows the replicas of its namespace. Out of scope: the counts of other objects, which the Kubernetes API checks.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::compute::{CPU, MEMORY, Setting, format_amount};
+use crate::spec::{ReplicaTemplate, ServiceSpec};
+
+/// The limits of a ResourceQuota on replicas.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaQuota {
+    /// The maximum of each total, in the units of [`Setting::of`].
+    pub hard: Vec<(Measure, u64)>,
+    /// Only the replicas that match all of these count.
+    pub scopes: Vec<QuotaScope>,
+}
+
+/// A total over replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Measure {
+    /// Their number.
+    Count,
+    /// Their requests or limits of the resource with this name.
+    Compute(Setting, String),
+}
+
+/// A condition on a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QuotaScope {
+    /// What is tested.
+    pub property: ScopeProperty,
+    /// The result that matches.
+    pub holds: bool,
+}
+
+/// A property of a replica that a quota can select by.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ScopeProperty {
+    /// It has a deadline.
+    Terminating,
+    /// It has no request or limit of CPU or memory.
+    BestEffort,
+    /// It has one of these priority classes or, if none is listed, any.
+    PriorityClass(Vec<String>),
+    /// One of its affinities names other namespaces.
+    CrossNamespaceAffinity,
+}
+
+impl ReplicaQuota {
+    /// Returns whether the replicas of a spec count.
+    #[must_use]
+    pub fn applies_to(&self, spec: &ServiceSpec) -> bool {
+        self.scopes
+            .iter()
+            .all(|scope| scope.property.is_true_of(spec) == scope.holds)
+    }
+}
+
+impl ScopeProperty {
+    fn is_true_of(&self, spec: &ServiceSpec) -> bool {
+        match self {
+            Self::Terminating => spec.job.replica_deadline.is_some(),
+            Self::BestEffort => spec.template.all().all(|container| {
+                let is_unset = |setting: Setting| setting.of(container, CPU) == 0 && setting.of(container, MEMORY) == 0;
+                is_unset(Setting::Request) && is_unset(Setting::Limit)
+            }),
+            Self::PriorityClass(names) if names.is_empty() => !spec.placement.priority_class.is_empty(),
+            Self::PriorityClass(names) => names.contains(&spec.placement.priority_class),
+            Self::CrossNamespaceAffinity => spec.placement.names_other_namespaces,
+        }
+    }
+}
+
+impl Measure {
+    /// Returns what one replica adds to the total.
+    #[must_use]
+    pub fn of(&self, template: &ReplicaTemplate) -> u64 {
+        let Self::Compute(setting, resource) = self else {
+            return 1;
+        };
+        let containers = setting.of_replica(template, resource);
+        match self.is_memory_limit() {
+            true => template
+                .memory_volume_sizes()
+                .flatten()
+                .fold(containers, u64::saturating_add),
+            false => containers,
+        }
+    }
+
+    /// Returns the names of the containers that must have the setting and lack it, and of the volumes in memory that need a size.
+    #[must_use]
+    pub fn unspecified<'a>(&self, template: &'a ReplicaTemplate) -> Vec<&'a str> {
+        let (setting, resource) = match self {
+            Self::Compute(setting, resource) if resource == CPU || resource == MEMORY => (setting, resource),
+            Self::Compute(..) | Self::Count => return Vec::new(),
+        };
+        let containers = template.all().filter(|container| setting.of(container, resource) == 0);
+        let mut names: Vec<&str> = containers.map(|container| container.name.as_str()).collect();
+        if self.is_memory_limit() {
+            let volumes = template.volumes.iter();
+            let unlimited =
+                volumes.filter(|volume| volume.memory && volume.projection.is_none() && volume.size.is_none());
+            names.extend(unlimited.map(|volume| volume.name.as_str()));
+        }
+        names
+    }
+
+    /// Formats a total as a quantity of Kubernetes.
+    #[must_use]
+    pub fn format(&self, amount: u64) -> String {
+        match self {
+            Self::Count => amount.to_string(),
+            Self::Compute(_, resource) => format_amount(resource, amount),
+        }
+    }
+
+    fn is_memory_limit(&self) -> bool {
+        matches!(self, Self::Compute(Setting::Limit, resource) if resource == MEMORY)
+    }
+}
+
+/// The key in a ResourceQuota, such as `pods` or `requests.cpu`.
+impl fmt::Display for Measure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Count => formatter.write_str("pods"),
+            Self::Compute(Setting::Request, resource) => write!(formatter, "requests.{resource}"),
+            Self::Compute(Setting::Limit, resource) => write!(formatter, "limits.{resource}"),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! What each key of a ResourceQuota counts. Source: "Resource Quotas" in the Kubernetes documentation.
+
+use gantry_kube_objects::defaults::STORAGE_CLASS;
+use gantry_kube_objects::quantity::Quantity;
+use gantry_kube_objects::types::Access;
+use gantry_kube_objects::{Json, ResourceType};
+use gantry_model::Name;
+use gantry_model::resource::{
+    GenericType, Kind, Measure, QuotaScope, ReplicaQuota, ResourceKey, ScopeProperty, Setting,
+};
+use gantry_reconcile::quota_usage;
+use gantry_state::State;
+use serde_json::Value;
+
+use crate::input::amount;
+use crate::{Entry, document};
+
+/// Lists the objects of a built-in type, including those that are views.
+pub(crate) type Lister = fn(&State, &ResourceType, Option<&str>) -> Vec<Entry>;
+
+/// The keys that count objects without the prefix `count/`, apart from pods and claims.
+const COUNTED: [&str; 5] = [
+    "configmaps",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "services",
+];
+
+/// Separates the name of a StorageClass from a key that counts only its claims.
+const CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
+
+/// The only scope of claims. All others are of pods.
+const CLAIM_SCOPE: &str = "VolumeAttributesClass";
+
+/// Returns the total for a key of `spec.hard`; `None` if nothing has such an amount.
+pub(super) fn of(state: &State, quota: &Value, key: &str, list: Lister) -> Option<Quantity> {
+    let namespace = quota.text("metadata.namespace");
+    if let Some(measure) = measure(key) {
+        let used = match scopes(quota).iter().any(|scope| scope.text("scopeName") == CLAIM_SCOPE) {
+            true => 0,
+            false => quota_usage(state, &Name::new(namespace).ok()?, &replica_quota(quota), &measure),
+        };
+        return Quantity::parse(&measure.format(used));
+    }
+    let (class, key) = key
+        .split_once(CLASS_INFIX)
+        .map_or((None, key), |(class, key)| (Some(class), key));
+    let total = match key {
+        "requests.storage" => {
+            let claims = claims(state, quota, class);
+            let sizes = claims
+                .iter()
+                .filter_map(|claim| Quantity::from_json(claim.at("spec.resources.requests.storage")));
+            return Some(sizes.fold(Quantity::default(), |sum, size| sum + size));
+        }
+        "persistentvolumeclaims" | "count/persistentvolumeclaims" => claims(state, quota, class).len(),
+        _ if !scopes(quota).is_empty() => 0,
+        "services.loadbalancers" => {
+            let services = document::read_all(state, "Service", Some(namespace));
+            services
+                .iter()
+                .filter(|service| service.text("spec.type") == "LoadBalancer")
+                .count()
+        }
+        "services.nodeports" => document::read_all(state, "Service", Some(namespace))
+            .iter()
+            .map(node_ports)
+            .sum(),
+        _ if COUNTED.contains(&key) => count(state, namespace, key, list),
+        _ => count(state, namespace, key.strip_prefix("count/")?, list),
+    };
+    Quantity::parse(&total.to_string())
+}
+
+/// Returns the limits of a quota on replicas.
+pub(super) fn replica_quota(quota: &Value) -> ReplicaQuota {
+    let Some(scopes) = scopes(quota).iter().map(replica_scope).collect() else {
+        return ReplicaQuota::default();
+    };
+    let entries = quota.at("spec.hard").as_object().into_iter().flatten();
+    let hard = entries.filter_map(|(key, quantity)| {
+        let measure = measure(key)?;
+        let hard = match &measure {
+            Measure::Count => amount("pods", quantity),
+            Measure::Compute(_, resource) => amount(resource, quantity),
+        };
+        Some((measure, hard?))
+    });
+    ReplicaQuota {
+        hard: hard.collect(),
+        scopes,
+    }
+}
+
+/// Returns the total over replicas that a key stands for, if it does.
+fn measure(key: &str) -> Option<Measure> {
+    let (setting, resource) = match key {
+        "pods" | "count/pods" => return Some(Measure::Count),
+        "requests.storage" => return None,
+        _ if key.contains(CLASS_INFIX) => return None,
+        "cpu" | "memory" | "ephemeral-storage" => (Setting::Request, key),
+        "limits.cpu" | "limits.memory" | "limits.ephemeral-storage" => (Setting::Limit, key.strip_prefix("limits.")?),
+        _ if key.starts_with("hugepages-") => (Setting::Request, key),
+        _ => (Setting::Request, key.strip_prefix("requests.")?),
+    };
+    Some(Measure::Compute(setting, resource.to_string()))
+}
+
+/// Returns `spec.scopes` and `spec.scopeSelector` as requirements of the latter.
+fn scopes(quota: &Value) -> Vec<Value> {
+    let plain = quota.items("spec.scopes").iter();
+    let plain = plain.map(|name| serde_json::json!({"scopeName": name, "operator": "Exists"}));
+    let selected = quota.items("spec.scopeSelector.matchExpressions").iter();
+    plain.chain(selected.cloned()).collect()
+}
+
+/// Returns `None` for a scope that no pod is in.
+fn replica_scope(scope: &Value) -> Option<QuotaScope> {
+    let name = scope.text("scopeName");
+    let property = match name.trim_start_matches("Not") {
+        "Terminating" => ScopeProperty::Terminating,
+        "BestEffort" => ScopeProperty::BestEffort,
+        "PriorityClass" => ScopeProperty::PriorityClass(scope.strings("values")),
+        "CrossNamespacePodAffinity" => ScopeProperty::CrossNamespaceAffinity,
+        _ => return None,
+    };
+    let holds = name.starts_with("Not") == is_negated(scope);
+    Some(QuotaScope { property, holds })
+}
+
+fn is_negated(scope: &Value) -> bool {
+    matches!(scope.text("operator"), "NotIn" | "DoesNotExist")
+}
+
+/// Returns the claims that a quota counts, of one class or of all.
+fn claims(state: &State, quota: &Value, class: Option<&str>) -> Vec<Value> {
+    let scopes = scopes(quota);
+    let mut claims = document::read_all(state, "PersistentVolumeClaim", Some(quota.text("metadata.namespace")));
+    claims.retain(|claim| {
+        let annotated = claim.at("metadata.annotations")[STORAGE_CLASS].as_str();
+        let own_class = annotated.unwrap_or_else(|| claim.text("spec.storageClassName"));
+        let attributes = claim.at("spec.volumeAttributesClassName");
+        let is_in_scope = |scope: &Value| {
+            let values = scope.items("values");
+            let is_listed = !attributes.is_null() && (values.is_empty() || values.contains(attributes));
+            scope.text("scopeName") == CLAIM_SCOPE && is_listed != is_negated(scope)
+        };
+        class.is_none_or(|class| class == own_class) && scopes.iter().all(is_in_scope)
+    });
+    claims
+}
+
+fn node_ports(service: &Value) -> usize {
+    let ports = service.items("spec.ports");
+    let allocates = service.at("spec.allocateLoadBalancerNodePorts").as_bool() != Some(false);
+    match service.text("spec.type") {
+        "NodePort" => ports.len(),
+        "LoadBalancer" => ports.iter().filter(|port| allocates || port.has("nodePort")).count(),
+        _ => 0,
+    }
+}
+
+/// Counts the objects of a resource such as `secrets` or `widgets.example.com`.
+fn count(state: &State, namespace: &str, resource: &str, list: Lister) -> usize {
+    let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+    let generic = GenericType {
+        group: group.into(),
+        kind: plural.into(),
+    };
+    match document::built_in_type(&generic) {
+        Some(built_in) if !built_in.is_namespaced || built_in.access != Access::ReadWrite => 0,
+        // The cluster's own events must not keep anything from being written.
+        Some(built_in) if built_in.kind == "Event" => document::list(state, built_in, Some(namespace)).len(),
+        Some(built_in) => list(state, built_in, Some(namespace)).len(),
+        None => {
+            let first = ResourceKey::new(Kind::Generic, namespace, "").with_type(Some(generic));
+            let keys = state.resources_from(first.clone()).map(|(key, _)| key);
+            keys.take_while(|key| key.namespace == first.namespace && key.generic_type == first.generic_type)
+                .count()
+        }
+    }
+}

@@ -1,7 +1,8 @@
 //! Executes a command in a container and forwards its streams.
 //!
 //! A dedicated thread owns the runtime's exec session, because waiting for it blocks. The streams are served
-//! asynchronously. If the caller disconnects without detaching, the command and all its descendants are killed.
+//! asynchronously. If the caller disconnects without detaching, the command and all its descendants are killed, unless it was
+//! started to survive that.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -57,7 +58,10 @@ pub(super) async fn open(
             reason: "has no running container".to_string(),
             ..error
         })?;
-    let size = start.size;
+    let options = Options {
+        size: start.size,
+        survives_disconnect: start.survives_disconnect,
+    };
     let is_detached = start.detached;
     let cancel = service.shutdown.child_token();
     let session = if is_detached {
@@ -70,7 +74,7 @@ pub(super) async fn open(
     let send = |output| drop(sender.try_send(Ok(ExecOutput { output: Some(output) })));
     match session {
         Session::Running(started, exit) => {
-            task::spawn(serve(started, exit, size, input, sender, cancel));
+            task::spawn(serve(started, exit, options, input, sender, cancel));
         }
         Session::Detached => send(exec_output::Output::ExitCode(0)),
         Session::CannotRun { code, reason } => {
@@ -105,6 +109,12 @@ fn spec(start: ExecStart) -> ExecSpec {
         stdin: start.stdin,
         privileged: start.privileged,
     }
+}
+
+/// How the streams of a command are served.
+struct Options {
+    size: Option<TerminalSize>,
+    survives_disconnect: bool,
 }
 
 struct Started {
@@ -177,7 +187,7 @@ fn exec_failure(id: ReplicaId, error: HandleError) -> Result<Session, ApiError> 
 async fn serve(
     started: Started,
     mut exit: ExitReceiver,
-    size: Option<TerminalSize>,
+    options: Options,
     input: Streaming<ExecInput>,
     sender: Sender<ExecOutput>,
     cancel: CancellationToken,
@@ -191,10 +201,11 @@ async fn serve(
             return drop(sender.send(Err(from_error(&error))).await);
         }
     };
-    resize(terminal.as_ref(), size);
+    let has_terminal = terminal.is_some();
+    resize(terminal.as_ref(), options.size);
     let mut pumping = Box::pin(outputs.forward(&sender, output_message).fuse());
     let mut feeding = Box::pin(forward_input(input, started.pid, stdin, terminal).fuse());
-    loop {
+    let is_detached = loop {
         tokio::select! {
             result = &mut exit => {
                 drop(feeding);
@@ -205,17 +216,24 @@ async fn serve(
             }
             input_end = &mut feeding => match input_end {
                 InputEnd::Eof => {}
-                InputEnd::Detached => break,
-                InputEnd::Disconnected => return,
+                InputEnd::Detached => break true,
+                InputEnd::Disconnected => break false,
             },
             () = &mut pumping => {}
-            () = sender.closed() => return,
+            () = sender.closed() => break false,
         }
+    };
+    if !is_detached && !options.survives_disconnect {
+        return;
     }
     kill_guard.disarm();
+    drop(feeding);
     drop(pumping);
     drop(sender);
-    outputs.discard().await;
+    // Closing a terminal hangs up on its processes.
+    if is_detached || !has_terminal {
+        outputs.discard().await;
+    }
 }
 
 /// Returns the input and the outputs of a command, and its terminal if it has one.

@@ -2,6 +2,10 @@
 //!
 //! **Invariant:** a credential holds no permissions. The user and its groups are looked up in the given state every time.
 
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use gantry_auth::Principal;
 use gantry_kube_translate::accounts::{self, AccountToken, Creator, Holder};
 use gantry_model::object::Role;
@@ -11,10 +15,13 @@ use gantry_pki::{AccessSecret, Peer};
 use gantry_rpc::status::{self, Rejection};
 use gantry_state::State;
 use hyper::HeaderMap;
-use hyper::header::AUTHORIZATION;
+use hyper::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use tonic::Status;
 
 use crate::console_session::SessionToken;
+
+/// Precedes a token in a WebSocket subprotocol, as in kube-apiserver. A browser can set no header on that request.
+pub const BEARER_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// What a caller presented. It has not been checked against the state.
 #[derive(Debug, Clone)]
@@ -45,8 +52,8 @@ impl Credential {
         if let Some(peer) = peer {
             return Ok(Self::Certificate(peer.clone()));
         }
-        let header = headers.get(AUTHORIZATION).ok_or_else(status::no_certificate)?;
-        let header = header.to_str().unwrap_or_default();
+        let header = authorization(headers).ok_or_else(status::no_certificate)?;
+        let header: &str = &header;
         let signed = || {
             let (_, token) = header
                 .split_once(' ')
@@ -127,6 +134,18 @@ impl Credential {
             }
         }
     }
+}
+
+/// Returns the header `Authorization`, or its equivalent from a WebSocket subprotocol.
+fn authorization(headers: &HeaderMap) -> Option<Cow<'_, str>> {
+    if let Some(header) = headers.get(AUTHORIZATION) {
+        return Some(header.to_str().unwrap_or_default().into());
+    }
+    let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter();
+    let mut offers = lists.flat_map(|list| list.to_str().unwrap_or_default().split(','));
+    let encoded = offers.find_map(|offer| offer.trim().strip_prefix(BEARER_PROTOCOL))?;
+    let token = BASE64_URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
+    Some(format!("Bearer {}", String::from_utf8_lossy(&token)).into())
 }
 
 /// Returns the principal of a certificate's subject, or `None` if it is revoked, a recovery has lost it, or its user does not exist.

@@ -126,7 +126,8 @@ impl Writer {
         }
     }
 
-    async fn send(&self, frame: Bytes) {
+    /// Sends bytes that belong to no stream.
+    pub async fn send(&self, frame: Bytes) {
         drop(self.outgoing.send(frame).await);
     }
 }

@@ -23,15 +23,25 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::channels::{Connection, Event, Framing, Writer};
-use super::upgrade::{Protocols, Sessions};
+use super::protocol::{Encoding, Protocol, Protocols};
+use super::upgrade::Sessions;
 use super::{Denied, Pod, QUEUE_MAX, agent_failure};
 
 const PROTOCOLS: Protocols = Protocols {
     websocket: &[
-        ("v5.channel.k8s.io", Framing::Channels),
-        ("v4.channel.k8s.io", Framing::Channels),
+        Protocol::messages("v5.channel.k8s.io", Encoding::Binary, 5),
+        Protocol::messages("v4.channel.k8s.io", Encoding::Binary, 4),
+        Protocol::messages("v4.base64.channel.k8s.io", Encoding::Base64Channel, 4),
+        Protocol::messages("channel.k8s.io", Encoding::Binary, 1),
+        Protocol::messages("base64.channel.k8s.io", Encoding::Base64Channel, 1),
+        Protocol::messages("", Encoding::Binary, 1),
     ],
-    spdy: "v4.channel.k8s.io",
+    spdy: &[
+        Protocol::spdy("v4.channel.k8s.io", 4),
+        Protocol::spdy("v3.channel.k8s.io", 3),
+        Protocol::spdy("v2.channel.k8s.io", 2),
+        Protocol::spdy("channel.k8s.io", 1),
+    ],
 };
 
 /// How long a SPDY client may take to open its streams, as in the kubelet.
@@ -88,26 +98,35 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
             command: query.all("command").map(String::from).collect(),
             stdin,
             tty,
+            survives_disconnect: true,
             ..ExecStart::default()
         }),
     };
+    let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
+    let protocol = upgrade.protocol;
+    let has_resize = protocol.framing == Framing::Channels || protocol.version >= 3;
     let wanted = [
         (Purpose::Stdin, stdin),
         (Purpose::Stdout, stdout),
         (Purpose::Stderr, stderr && !tty),
         (Purpose::Error, true),
-        (Purpose::Resize, tty),
+        (Purpose::Resize, tty && has_resize),
     ];
     let wanted = wanted
         .into_iter()
         .filter_map(|(purpose, is_set)| is_set.then_some(purpose));
     let wanted = wanted.collect();
     let channel = entrance.channel;
-    let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
-    Ok(upgrade.start(move |connection| run(connection, wanted, (channel, start), denied)))
+    Ok(upgrade.start(move |connection| run(connection, protocol, wanted, (channel, start), denied)))
 }
 
-async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start): (Channel, Start), denied: Denied) {
+async fn run(
+    mut connection: Connection,
+    protocol: Protocol,
+    wanted: Vec<Purpose>,
+    (channel, start): (Channel, Start),
+    denied: Denied,
+) {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, open_streams(&mut connection, &wanted)).await;
     let Ok(Some(streams)) = opened else { return };
     let writer = connection.writer.clone();
@@ -122,8 +141,13 @@ async fn run(mut connection: Connection, wanted: Vec<Purpose>, (channel, start):
         exit = relaying => exit.map_err(|status| agent_failure(to_error(&status, "agent"))),
         () = forward_input(&mut connection, &streams, inputs) => return,
     };
-    if let Some(error) = streams.get(&Purpose::Error) {
-        writer.write(*error, final_status(outcome).to_string().as_bytes()).await;
+    let status = final_status(outcome);
+    let report = match protocol.version {
+        4.. => status.to_string(),
+        _ => status.text("message").to_string(),
+    };
+    if let Some(error) = streams.get(&Purpose::Error).filter(|_| !report.is_empty()) {
+        writer.write(*error, report.as_bytes()).await;
     }
     for stream in streams.values() {
         writer.end(*stream).await;

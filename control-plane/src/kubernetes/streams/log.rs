@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::extract::Request as HttpRequest;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
@@ -19,12 +20,23 @@ use gantry_state::State;
 use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
 
-use super::channels::CHUNK_BYTES;
+use super::channels::{CHUNK_BYTES, Connection};
+use super::protocol::{Encoding, Protocol, Protocols};
+use super::upgrade::{Sessions, WEBSOCKET, asks_for};
 use super::{Denied, Pod, agent_failure};
 use crate::context::Context;
 use crate::kubernetes::response::unserved_type;
 use crate::operations::logs::open_log;
 use crate::watch_engine::ResponseStream;
+
+const PROTOCOLS: Protocols = Protocols {
+    websocket: &[
+        Protocol::messages("binary.k8s.io", Encoding::Binary, 1),
+        Protocol::messages("base64.binary.k8s.io", Encoding::Base64, 1),
+        Protocol::messages("", Encoding::Binary, 1),
+    ],
+    spdy: &[],
+};
 
 /// A container can write this many milliseconds before its reported start. It is less than the delay before a restart.
 const START_MARGIN_MS: u64 = 500;
@@ -43,7 +55,7 @@ struct Options {
 }
 
 /// Returns the log, which is read as the client reads it.
-pub async fn serve(pod: &Pod<'_>, denied: Denied) -> Result<Response, Status> {
+pub async fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpRequest) -> Result<Response, Status> {
     let options = Options::of(pod)?;
     let container = pod.container()?.text("name");
     let context = &pod.request.context;
@@ -84,6 +96,10 @@ pub async fn serve(pod: &Pod<'_>, denied: Denied) -> Result<Response, Status> {
         room: options.limit_bytes,
         failure: None,
     };
+    if asks_for(http.headers(), WEBSOCKET) {
+        let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
+        return Ok(upgrade.start(move |connection| log.send_messages(connection)));
+    }
     let body = Body::from_stream(stream::try_unfold(log, Log::next_chunk));
     Ok(([(CONTENT_TYPE, "text/plain")], body).into_response())
 }
@@ -182,6 +198,23 @@ struct Log {
 }
 
 impl Log {
+    /// Sends the log over a WebSocket, until it ends or the client disconnects.
+    async fn send_messages(mut self, mut connection: Connection) {
+        let writer = connection.writer.clone();
+        let sending = async move {
+            // Clients in browsers wait for a first message.
+            writer.send(Bytes::new()).await;
+            while let Ok(Some((chunk, rest))) = self.next_chunk().await {
+                writer.send(chunk).await;
+                self = rest;
+            }
+        };
+        tokio::select! {
+            () = sending => {}
+            () = async { while connection.next().await.is_some() {} } => {}
+        }
+    }
+
     async fn next_chunk(mut self) -> Result<Option<(Bytes, Self)>, ApiError> {
         if let Some(error) = self.failure.take() {
             // The connection discards what it has not yet sent.

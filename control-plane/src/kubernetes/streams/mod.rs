@@ -7,6 +7,7 @@ mod channels;
 mod command;
 mod log;
 mod port_forward;
+mod protocol;
 mod spdy;
 mod upgrade;
 
@@ -46,7 +47,7 @@ pub async fn serve(
     let pod = Pod::of(request).await?;
     pod.admit().await?;
     match request.target.subresource.as_str() {
-        "log" => log::serve(&pod, denied).await,
+        "log" => log::serve(&pod, sessions, denied, http).await,
         "portforward" => port_forward::serve(&pod, sessions, denied, http),
         _ => command::serve(&pod, sessions, denied, http),
     }

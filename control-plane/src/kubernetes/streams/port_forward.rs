@@ -19,15 +19,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::channels::{Connection, Event, Framing, Writer};
-use super::upgrade::{Protocols, Sessions};
+use super::protocol::{Encoding, Protocol, Protocols};
+use super::upgrade::Sessions;
 use super::{Denied, Entrance, Pod, QUEUE_MAX};
 
 const PROTOCOLS: Protocols = Protocols {
     websocket: &[
-        ("SPDY/3.1+portforward.k8s.io", Framing::Spdy),
-        ("v4.channel.k8s.io", Framing::Channels),
+        Protocol::spdy("SPDY/3.1+portforward.k8s.io", 1),
+        Protocol::messages("v4.channel.k8s.io", Encoding::Binary, 4),
+        Protocol::messages("v4.base64.channel.k8s.io", Encoding::Base64Channel, 4),
+        Protocol::messages("", Encoding::Binary, 4),
     ],
-    spdy: "portforward.k8s.io",
+    spdy: &[Protocol::spdy("portforward.k8s.io", 1)],
 };
 
 /// Connections of one session. Channels can number twice as many streams, and an agent accepts this many per namespace.
@@ -63,7 +66,7 @@ pub fn serve(pod: &Pod<'_>, sessions: &Sessions, denied: Denied, http: HttpReque
     let upgrade = sessions.negotiate(http, &PROTOCOLS)?;
     let listed = pod.request.query.all("ports").flat_map(|list| list.split(','));
     let ports: Option<Vec<u16>> = listed.map(|port| port.parse().ok().filter(|port| *port > 0)).collect();
-    let ports = match upgrade.framing {
+    let ports = match upgrade.protocol.framing {
         Framing::Spdy => Some(Vec::new()),
         Framing::Channels => ports.filter(|ports| (1..CONNECTIONS_MAX).contains(&ports.len())),
     };

@@ -26,7 +26,8 @@ use tokio_util::io::{InspectReader, ReaderStream};
 use tokio_util::sync::CancellationToken;
 
 use super::QUEUE_MAX;
-use super::channels::{CHUNK_BYTES, Connection, Framing};
+use super::channels::{CHUNK_BYTES, Connection};
+use super::protocol::{Encoding, Protocol, Protocols};
 use crate::current_call::Call;
 use crate::kubernetes::response::retryable;
 
@@ -46,23 +47,17 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long one direction may continue after the other has ended. Closing a socket with unread data discards what it has not sent.
 const LINGER: Duration = Duration::from_secs(5);
 
+/// The name of WebSocket in the header `Upgrade`.
+pub const WEBSOCKET: &str = "websocket";
 const SPDY: &str = "SPDY/3.1";
 const SPDY_PROTOCOL: &str = "x-stream-protocol-version";
 
 /// Limits the upgraded connections.
 pub struct Sessions(Arc<Semaphore>);
 
-/// The protocols of a subresource.
-pub struct Protocols {
-    /// Those on a WebSocket, with their framing.
-    pub websocket: &'static [(&'static str, Framing)],
-    /// That on SPDY.
-    pub spdy: &'static str,
-}
-
 /// A request that can be upgraded.
 pub struct Upgrade {
-    pub framing: Framing,
+    pub protocol: Protocol,
     is_websocket: bool,
     response: Response,
     upgraded: OnUpgrade,
@@ -81,52 +76,61 @@ impl Sessions {
         let required = || Status::bad_request("Upgrade request required");
         let upgraded = http.extensions_mut().remove::<OnUpgrade>().ok_or_else(required)?;
         let headers = http.headers();
-        let asks_for =
-            |name: &str| listed(headers, UPGRADE.as_str()).any(|protocol| protocol.eq_ignore_ascii_case(name));
-        let is_websocket = asks_for("websocket");
-        let (framing, response) = match headers.get(SEC_WEBSOCKET_KEY) {
+        let is_websocket = asks_for(headers, WEBSOCKET);
+        let (protocol, response) = match headers.get(SEC_WEBSOCKET_KEY) {
             Some(key) if is_websocket => {
-                let (protocol, framing) = select(headers, SEC_WEBSOCKET_PROTOCOL.as_str(), protocols.websocket)?;
+                let protocol = select(headers, SEC_WEBSOCKET_PROTOCOL.as_str(), protocols.websocket)?;
                 let accept = [(SEC_WEBSOCKET_ACCEPT, derive_accept_key(key.as_bytes()))];
-                let chosen = [(UPGRADE, "websocket"), (SEC_WEBSOCKET_PROTOCOL, protocol)];
-                (framing, (accept, chosen).into_response())
+                let chosen = (!protocol.name.is_empty()).then_some([(SEC_WEBSOCKET_PROTOCOL, protocol.name)]);
+                (protocol, (accept, chosen, [(UPGRADE, WEBSOCKET)]).into_response())
             }
-            _ if !is_websocket && asks_for(SPDY) => {
-                let (protocol, framing) = select(headers, SPDY_PROTOCOL, &[(protocols.spdy, Framing::Spdy)])?;
-                (framing, [("upgrade", SPDY), (SPDY_PROTOCOL, protocol)].into_response())
+            _ if !is_websocket && asks_for(headers, SPDY) => {
+                let protocol = select(headers, SPDY_PROTOCOL, protocols.spdy)?;
+                (
+                    protocol,
+                    [("upgrade", SPDY), (SPDY_PROTOCOL, protocol.name)].into_response(),
+                )
             }
             _ => return Err(required()),
         };
-        let permit = self.0.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("this server already has {SESSIONS_MAX} exec, attach and port-forward sessions");
-            retryable(Status::new(429, "TooManyRequests", message))
-        })?;
         Ok(Upgrade {
-            framing,
+            protocol,
             is_websocket,
             response,
             upgraded,
-            permit,
+            permit: self.admit()?,
+        })
+    }
+
+    /// Counts an upgraded connection until the permit is dropped.
+    pub fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
+        self.0.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("this server already has {SESSIONS_MAX} exec, attach and port-forward sessions");
+            retryable(Status::new(429, "TooManyRequests", message))
         })
     }
 }
 
+/// Returns whether a request asks for an upgrade to this protocol.
+pub fn asks_for(headers: &HeaderMap, name: &str) -> bool {
+    listed(headers, UPGRADE.as_str()).any(|protocol| protocol.eq_ignore_ascii_case(name))
+}
+
 /// Iterates over the comma-separated values of a header.
-fn listed<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
+pub fn listed<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
     let values = headers.get_all(name).into_iter();
     values
         .flat_map(|value| value.to_str().unwrap_or_default().split(','))
         .map(str::trim)
 }
 
-fn select(
-    headers: &HeaderMap,
-    name: &str,
-    supported: &[(&'static str, Framing)],
-) -> Result<(&'static str, Framing), Status> {
-    let found = listed(headers, name).find_map(|offered| supported.iter().find(|(own, _)| *own == offered));
+fn select(headers: &HeaderMap, name: &str, supported: &[Protocol]) -> Result<Protocol, Status> {
+    let implied = (!headers.contains_key(name)).then_some("");
+    let mut offers = listed(headers, name).chain(implied);
+    let found = offers.find_map(|offered| supported.iter().find(|own| own.name == offered));
     found.copied().ok_or_else(|| {
-        let names: Vec<&str> = supported.iter().map(|(own, _)| *own).collect();
+        let names = supported.iter().map(|own| own.name);
+        let names: Vec<&str> = names.filter(|own| !own.is_empty()).collect();
         Status::bad_request(format!("the header {name} must offer {}", names.join(" or ")))
     })
 }
@@ -138,7 +142,7 @@ impl Upgrade {
         F: Future<Output = ()> + Send + 'static,
     {
         let Self {
-            framing,
+            protocol,
             is_websocket,
             response,
             upgraded,
@@ -149,9 +153,9 @@ impl Upgrade {
             let Ok(socket) = upgraded.await else { return };
             let (received, incoming) = mpsc::channel(1);
             let (outgoing, to_send) = mpsc::channel(QUEUE_MAX);
-            let running = task::spawn(session(Connection::new(framing, incoming, outgoing)));
+            let running = task::spawn(session(Connection::new(protocol.framing, incoming, outgoing)));
             match is_websocket {
-                true => transfer_messages(TokioIo::new(socket), memory, received, to_send).await,
+                true => transfer_messages(TokioIo::new(socket), protocol.encoding, memory, received, to_send).await,
                 false => transfer_bytes(TokioIo::new(socket), received, to_send).await,
             }
             running.abort();
@@ -164,6 +168,7 @@ impl Upgrade {
 /// `memory` grows to the largest message so far, because the read buffer does. The session ends if that does not fit.
 async fn transfer_messages(
     socket: TokioIo<Upgraded>,
+    encoding: Encoding,
     mut memory: Reservation,
     received: mpsc::Sender<Bytes>,
     mut to_send: mpsc::Receiver<Bytes>,
@@ -188,15 +193,18 @@ async fn transfer_messages(
         while let Some(Ok(message)) = stream.next().await {
             if message.is_binary() || message.is_text() {
                 message_bytes.store(0, Ordering::Relaxed);
+                let Some(bytes) = encoding.decode(message.into_data()) else {
+                    return;
+                };
                 // What arrives after the session has ended is discarded.
-                drop(received.send(message.into_data()).await);
+                drop(received.send(bytes).await);
             }
         }
     };
     let writing = async move {
         loop {
             let message = match tokio::time::timeout(HEARTBEAT_INTERVAL, to_send.recv()).await {
-                Ok(Some(bytes)) => Message::Binary(bytes),
+                Ok(Some(bytes)) => encoding.encode(bytes),
                 Ok(None) => return sink.send(Message::Close(Some(normal_closure()))).await,
                 Err(_) => Message::Pong(Bytes::new()),
             };

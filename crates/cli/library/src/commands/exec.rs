@@ -81,6 +81,7 @@ pub async fn run(global: &Global, args: ExecArgs) -> Outcome {
         container: args.container,
         privileged: args.privileged,
         detached: args.detach,
+        survives_disconnect: false,
     };
     attach::exec(global, standalone, start, keys).await
 }

@@ -86,6 +86,7 @@ pub async fn run(global: &Global, files: &ManifestArgs, mut args: ExecArgs) -> O
         container: selected.container,
         privileged: args.privileged,
         detached: args.detach,
+        survives_disconnect: false,
     };
     terminal::require_stdin(start.tty && start.stdin && !start.detached)?;
     attach::exec(global, None, start, DetachKeys::parse(DEFAULT_DETACH_KEYS)?).await

@@ -308,6 +308,7 @@ impl Agent {
                 probes: Arc::new(probes),
             },
             node: node_info.name.clone(),
+            address: gantry_model::system_ports::host_of(&node_info.address).parse().ok(),
             shutdown,
         };
         Ok(Self {

@@ -45,6 +45,7 @@ mod peer;
 mod recovery;
 mod registry;
 mod renewal;
+mod replica_connection;
 mod restore;
 mod retries;
 mod reverse_tunnel;

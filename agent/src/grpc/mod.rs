@@ -95,6 +95,8 @@ pub(crate) struct NodeService {
     pub(crate) usage: Arc<Recorder>,
     /// The node name.
     pub(crate) node: String,
+    /// The address that the node advertises.
+    pub(crate) address: Option<std::net::IpAddr>,
     /// Cancels streams that would otherwise never finish.
     pub(crate) shutdown: CancellationToken,
 }

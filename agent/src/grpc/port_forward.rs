@@ -56,7 +56,8 @@ pub(super) async fn open(
         let reason = format!("its namespace already has {CONNECTIONS_MAX} forwarded connections on this node");
         ApiError::exhausted(object.as_str(), reason).hint("close some, or publish the port")
     })?;
-    let mut socket = connect(service, item, port, &object).await?;
+    let addresses = addresses(service, item, start.skips_loopback);
+    let mut socket = connect(service, item, (addresses, port), &object).await?;
     let (sender, responses) = mpsc::channel(STREAM_BUFFER);
     let shutdown = service.shutdown.clone();
     task::spawn(async move {
@@ -77,17 +78,25 @@ pub(super) async fn open(
     Ok(ReceiverStream::new(responses))
 }
 
-/// Tries the loopback addresses, as the kubelet does, and then the replica's own.
+/// Returns the loopback addresses, which the kubelet forwards to, and then the replica's own.
+fn addresses(service: &NodeService, item: &ReplicaAssignment, skips_loopback: bool) -> Vec<IpAddr> {
+    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+    let own = match item.spec.host_network {
+        true => service.address.filter(|_| skips_loopback),
+        false => (!item.spec.networks.is_empty()).then_some(IpAddr::V4(item.address)),
+    };
+    loopback.into_iter().filter(|_| !skips_loopback).chain(own).collect()
+}
+
+/// Tries the addresses in order.
 async fn connect(
     service: &NodeService,
     item: &ReplicaAssignment,
-    port: u16,
+    (addresses, port): (Vec<IpAddr>, u16),
     object: &str,
 ) -> Result<TcpStream, ApiError> {
-    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
-    let own = (!item.spec.networks.is_empty()).then_some(IpAddr::V4(item.address));
     let mut first_error = None;
-    for address in loopback.into_iter().chain(own) {
+    for address in addresses {
         let create: fn() -> io::Result<TcpSocket> = match address {
             IpAddr::V4(_) => TcpSocket::new_v4,
             IpAddr::V6(_) => TcpSocket::new_v6,

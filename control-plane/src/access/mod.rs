@@ -49,7 +49,7 @@ use crate::recovery::lost_nodes;
 use grant::{Admission, Grant, OpenCall};
 pub use http::{HttpCall, Refusal, token_holder};
 use identity::Identity;
-pub use identity::{Credential, audit_name, certified};
+pub use identity::{BEARER_PROTOCOL, Credential, audit_name, certified};
 pub use requests::{Impersonation, Requirement};
 pub use scrape::{authorize_agent_scrape, authorize_scrape};
 pub use table::Audit;

@@ -17,6 +17,7 @@ mod input;
 mod metrics;
 mod permissions;
 mod progress;
+mod proxy;
 mod read;
 mod request;
 mod response;
@@ -166,6 +167,7 @@ impl Api {
             (_, "log", Verb::Get) | (_, "attach" | "exec" | "portforward", Verb::Get | Verb::Create) => {
                 streams::serve(request, &self.sessions, admitted.until_denied(), http).await
             }
+            (_, "proxy", _) => proxy::serve(request, &self.sessions, admitted.until_denied(), http).await,
             (Access::Read, "", Verb::Get | Verb::List) => metrics::serve(request).await,
             (_, "eviction", Verb::Create) => delete::evict(request, http.into_body()).await,
 

@@ -36,6 +36,7 @@ fn of_target(target: &Target, query: &Query) -> (Requirement, Audit) {
         ("attach" | "exec" | "portforward", _) => (verb::CREATE, Audit::Before),
         ("token", Verb::Create) => (verb::CREATE, Audit::Before),
         (_, Verb::Get | Verb::List | Verb::Watch) => (target.verb.as_str(), Audit::Read),
+        ("proxy", _) => (target.verb.as_str(), Audit::Before),
         _ if review.is_some() => (target.verb.as_str(), Audit::Read),
         _ => (target.verb.as_str(), Audit::Write),
     };

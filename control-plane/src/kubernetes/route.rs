@@ -3,10 +3,14 @@
 use gantry_auth::verb;
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_kube_translate::ObjectKey;
+use gantry_rpc::http::split_proxy_path;
 use hyper::Method;
 use percent_encoding::percent_decode_str;
 
 use super::response::{method_not_allowed, no_such_path};
+
+/// A proxy authorizes all methods without an effect as this one.
+static GET: Method = Method::GET;
 
 /// What a request does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +79,11 @@ impl Verb {
 impl Target {
     /// Returns `None` for a path that can only be that of a discovery or OpenAPI document.
     pub fn parse(method: &Method, path: &str, query: &Query) -> Result<Option<Self>, Status> {
+        let (path, method) = match split_proxy_path(path) {
+            Some((own, _)) if method.is_safe() => (own, &GET),
+            Some((own, _)) => (own, method),
+            None => (path, method),
+        };
         let segments: Vec<String> = path
             .trim_matches('/')
             .split('/')
@@ -239,6 +248,8 @@ mod tests {
             ("GET /api/v1/namespaces/a/pods%2Flog/b", "404"),
             ("GET /api/v1/namespaces//pods", "404"),
             ("PUT /api/v1/nodes", "405"),
+            ("HEAD /api/v1/nodes/a:80/proxy", "get|||nodes|a:80|proxy"),
+            ("PUT /api/v1/namespaces/a/pods/b/proxy//c%2F/", "update||a|pods|b|proxy"),
         ] {
             assert_eq!(parse(line), expected, "{line}");
         }

@@ -25,14 +25,14 @@ use gantry_state::State;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
-pub use self::upgrade::Sessions;
+pub use self::upgrade::{Sessions, listed};
 use super::admission::Admission;
 use super::request::Request;
 use super::response::cluster_error;
 use crate::operations::exec::{enter, node_of};
 
 /// Completes when the caller loses access or the server stops.
-type Denied = BoxFuture<'static, ApiError>;
+pub type Denied = BoxFuture<'static, ApiError>;
 
 /// Messages that wait in one direction of a stream.
 const QUEUE_MAX: usize = 8;

@@ -150,6 +150,7 @@ impl Session {
             replica: self.entrance.replica.clone(),
             namespace: String::new(),
             port: port.into(),
+            skips_loopback: false,
         });
         let messages = stream::iter([start]).chain(ReceiverStream::new(input));
         let messages = messages.map(|input| PortForwardInput { input: Some(input) });

@@ -105,7 +105,8 @@ impl Sessions {
     /// Counts an upgraded connection until the permit is dropped.
     pub fn admit(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("this server already has {SESSIONS_MAX} exec, attach and port-forward sessions");
+            let message =
+                format!("this server already has {SESSIONS_MAX} sessions of exec, attach, port-forward and proxies");
             retryable(Status::new(429, "TooManyRequests", message))
         })
     }

@@ -181,6 +181,7 @@ async fn forward(
         replica: replica.id.to_string(),
         namespace: replica.namespace.to_string(),
         port: port.into(),
+        skips_loopback: true,
     };
     let (writer, written) = tokio::io::duplex(BUFFER_BYTES);
     let data =

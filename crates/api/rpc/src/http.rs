@@ -18,6 +18,9 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
     ("cache-control", "no-store"),
 ];
 
+/// The prefix under which an agent's own port serves the paths of the kubelet, for the node proxy of servers.
+pub const KUBELET_PREFIX: &str = "/kubelet";
+
 /// Adds the headers that keep a browser from running, embedding or storing a response, unless its handler has set them.
 pub fn add_security_headers(headers: &mut HeaderMap) {
     for (name, value) in SECURITY_HEADERS {
@@ -44,6 +47,20 @@ where
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(readyz))
+}
+
+/// Splits the path of a request for the subresource `proxy` of a pod, Service or node after that word. The second part is empty or
+/// starts with a slash.
+#[must_use]
+pub fn split_proxy_path(path: &str) -> Option<(&str, &str)> {
+    let segments: Vec<&str> = path.strip_prefix("/api/v1/")?.splitn(6, '/').collect();
+    let count = match segments.as_slice() {
+        ["namespaces", _, "pods" | "services", _, "proxy", ..] => 5,
+        ["nodes", _, "proxy", ..] => 3,
+        _ => return None,
+    };
+    let length: usize = segments[..count].iter().map(|segment| segment.len() + 1).sum();
+    Some(path.split_at("/api/v1".len() + length))
 }
 
 /// Returns whether a request is for the plain HTTP paths. gRPC reports its errors with status 200, which a load balancer would take

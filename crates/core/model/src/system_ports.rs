@@ -12,6 +12,8 @@ pub const VXLAN_PORT: u16 = 7602;
 pub const WIREGUARD_PORTS: [u16; 2] = [7603, 7604];
 /// Default TCP port on which a server serves only the Kubernetes API, for pods.
 pub const POD_PORT: u16 = pod_port(SERVER_PORT);
+/// Default TCP port on which an agent serves the kubelet's metrics. It is not a control port: containers may connect to it.
+pub const KUBELET_PORT: u16 = 10250;
 
 /// Returns the port for pods of the server with this port. It is the first that follows the other ports of a default installation.
 #[must_use]

@@ -83,8 +83,9 @@ fn entries(resource: &ResourceType) -> Vec<Value> {
     main.set_or_omit("categories", resource.categories.clone());
     let subresources = resource.subresources.iter().map(|name| {
         let (api_version, kind, verbs) = subresource(name);
+        let suffix = if name == "proxy" { "ProxyOptions" } else { "" };
+        let kind = format!("{}{suffix}", kind.unwrap_or(&resource.kind));
         let name = format!("{}/{name}", resource.plural);
-        let kind = kind.unwrap_or(&resource.kind);
         let mut entry = json!({"name": name, "singularName": "", "namespaced": resource.is_namespaced, "kind": kind, "verbs": verbs});
         let (group, version) = split_api_version(api_version.unwrap_or_default());
         entry.set_or_omit("group", group);
@@ -120,6 +121,7 @@ pub(crate) fn subresource(name: &str) -> (Option<&'static str>, Option<&'static 
         "attach" => (None, Some("PodAttachOptions"), &["create", "get"]),
         "exec" => (None, Some("PodExecOptions"), &["create", "get"]),
         "portforward" => (None, Some("PodPortForwardOptions"), &["create", "get"]),
+        "proxy" => (None, None, &["create", "delete", "get", "patch", "update"]),
         "log" => (None, None, &["get"]),
         "finalize" => (None, None, &["update"]),
         "eviction" => (Some("policy/v1"), Some("Eviction"), &["create"]),

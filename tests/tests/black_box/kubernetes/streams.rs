@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use gantry_tests::{CommandOutput, Kubernetes};
+use gantry_tests::{CommandOutput, Kubernetes, until};
 
 /// The settings with which kubectl uses WebSockets, and those with which it uses SPDY.
 const TRANSPORTS: [[&str; 2]; 2] = [
@@ -62,7 +62,7 @@ fn logs_and_metrics_are_those_of_one_container_and_run() {
         kubectl exec app -c web -- echo alive";
     assert_eq!(shell(&cluster, &[], followers).ok(), "alive\n");
 
-    let usage = cluster.kubectl(&["top", "pod", "--containers"]).ok();
+    let usage = cluster.kubectl(&["top", "pod", "app", "--containers"]).ok();
     let has = |container: &str| usage.contains(container);
     assert!(has("web") && has("flaky") && !has("prepare"), "{usage}");
     assert!(cluster.kubectl(&["top", "node"]).ok().contains("h2"));
@@ -83,6 +83,7 @@ fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
         assert!(run("kubectl cp -c web app:/www/index.html copy >&2; cat copy").ok() == page());
         assert_forwards(&cluster, transport);
     }
+    assert_proxies(&cluster);
     let script = "echo 'echo ran; cat; exit 3' | kubectl run once -iq --rm --restart=Never --image busybox:1 -- sh";
     let once = shell(&cluster, &[], script);
     assert_eq!((once.out.as_str(), once.code), ("ran\n", 3), "{}", once.err);
@@ -101,6 +102,29 @@ fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
         let refusal = shell(&cluster, &[&viewer], &format!("kubectl {command}")).fails_with(1);
         assert!(refusal.contains("cannot create resource"), "{refusal}");
     }
+}
+
+fn assert_proxies(cluster: &Kubernetes) {
+    for name in [
+        "pods/site",
+        "pods/http:site:8080",
+        "services/site:http",
+        "services/site:80",
+    ] {
+        let proxy = format!("/api/v1/namespaces/default/{name}/proxy");
+        let page = until("the page", || {
+            let output = cluster.kubectl(&["get", "--raw", &proxy]);
+            if output.code == 0 {
+                Ok(output.out)
+            } else {
+                Err(output.err)
+            }
+        });
+        assert_eq!(page, format!("<a href={proxy}/next>next</a>\n"));
+    }
+    // This pod listens only on its loopback interface.
+    let private = cluster.kubectl(&["get", "--raw", "/api/v1/namespaces/default/pods/app:80/proxy/"]);
+    assert!(private.fails_with(1).contains("connection refused"));
 }
 
 fn assert_forwards(cluster: &Kubernetes, transport: &[&str]) {

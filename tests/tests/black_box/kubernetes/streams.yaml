@@ -15,3 +15,21 @@ spec:
       command: [sh, -c, "[ -e /runs/1 ] || { touch /runs/1; echo first; echo failed; exit 1; }; echo second; exec sh"]
       stdin: true
       volumeMounts: [{ name: runs, mountPath: /runs }]
+---
+apiVersion: v1
+kind: Pod
+metadata: { name: site, labels: { app: site } }
+spec:
+  terminationGracePeriodSeconds: 0
+  containers:
+    - name: web
+      image: busybox:1
+      command: [sh, -c, "echo '<a href=/next>next</a>' > /www/index.html; exec httpd -f -p 8080 -h /www"]
+      ports: [{ name: web, containerPort: 8080 }]
+---
+apiVersion: v1
+kind: Service
+metadata: { name: site }
+spec:
+  selector: { app: site }
+  ports: [{ name: http, port: 80, targetPort: web }]

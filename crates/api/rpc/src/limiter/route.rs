@@ -7,7 +7,7 @@ use hyper::Method;
 use hyper::http::request::Parts;
 
 use super::Class;
-use crate::http::{is_grpc, is_registry};
+use crate::http::{is_grpc, is_registry, split_proxy_path};
 use crate::limits::{
     DOCUMENT_BYTES_MAX, MANIFEST_BYTES_MAX, RELAY_BYTES, REQUEST_BYTES, REQUEST_BYTES_MAX, RESPONSE_TIMEOUT,
     SMALL_MESSAGE_BYTES_MAX,
@@ -146,10 +146,19 @@ impl Route {
     fn kubernetes(mut self, path: &str) -> Self {
         self.protocol = Protocol::Kubernetes;
         self.message_bytes_max = DOCUMENT_BYTES_MAX;
+        if split_proxy_path(path).is_some() {
+            self.input = Input::Upload;
+            self.response_timeout = None;
+            return self.with_output(Output::Relayed);
+        }
         // Logs and sessions are what remains of the subresources, because a client can percent-encode their names.
         let segments: Vec<&str> = path.trim_matches('/').splitn(8, '/').collect();
         match segments.as_slice() {
-            ["api", .., "status" | "eviction" | "token"] => self,
+            [
+                "api",
+                ..,
+                "status" | "eviction" | "token" | "resize" | "ephemeralcontainers",
+            ] => self,
             ["api", _, _, _, _, _, _] => self.with_output(Output::Relayed),
             _ => self,
         }

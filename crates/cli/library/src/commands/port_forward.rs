@@ -87,7 +87,8 @@ pub async fn run(global: &Global, args: &PortForwardArgs) -> Outcome {
                 Ok(socket) => {
                     let namespace = namespace.clone();
                     let replica = replica.clone();
-                    open.push(serve(global, socket, PortForwardStart { replica, namespace, port: port.into() }));
+                    let start = PortForwardStart { replica, namespace, port: port.into(), skips_loopback: false };
+                    open.push(serve(global, socket, start));
                     Ok(())
                 }
                 Err(error) => {

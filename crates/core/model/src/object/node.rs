@@ -120,6 +120,9 @@ pub struct NodeFacts {
     /// The port on which its agent listens, unless that is the default. It may differ from the port in the node's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_port: Option<u16>,
+    /// The port on which its agent serves the kubelet's metrics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubelet_port: Option<u16>,
     /// Whether the agent stops exclusive replicas when the node loses its lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fences: bool,

@@ -53,7 +53,7 @@ use gantry_proto::api::upgrade_server::UpgradeServer;
 use gantry_proto::internal::node_agent_server::NodeAgentServer;
 use gantry_proto::internal::recovery_server::RecoveryServer;
 use gantry_rpc::task::{self, JoinSetExt};
-use gantry_rpc::{Channels, Credentials, ServeOptions, ServerPool, WithLimits};
+use gantry_rpc::{Channels, Credentials, PodListener, ServeOptions, ServerPool, WithLimits};
 use gantry_upgrade::Upgrader;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -138,6 +138,7 @@ struct Agent {
     token: String,
     node_info: NodeInfo,
     socket: LocalSocket,
+    kubelet: TcpListener,
     pressure: pressure::Monitor,
     upgrader: Upgrader,
 }
@@ -182,11 +183,13 @@ impl Agent {
         member: Member,
         shutdown: CancellationToken,
     ) -> Result<Self, ApiError> {
-        let node_info = NodeInfo {
+        let kubelet = metrics::kubelet::listen(config.listen.ip()).await?;
+        let mut node_info = NodeInfo {
             name,
             address: identity::advertised(&config, &member.servers)?,
             facts: capacity::gather(&config)?,
         };
+        node_info.facts.kubelet_port = kubelet.local_addr().ok().map(|address| address.port());
         tracing::info!(node = %member.id, name = node_info.name, address = node_info.address, "starting agent");
         let credentials = Credentials::new(member.identity)?;
         membership::load_revocations(&disk, credentials.revocations());
@@ -317,6 +320,7 @@ impl Agent {
             token: config.join.map(|join| join.token).unwrap_or_default(),
             node_info,
             socket,
+            kubelet,
             pressure,
             upgrader,
         })
@@ -442,9 +446,16 @@ impl Agent {
             containers: service.containers.clone(),
             credentials: credentials.clone(),
             data_dir: service.diagnostics.data_dir.clone(),
+            servers: service.diagnostics.servers.clone(),
+            node: service.node.clone(),
         };
+        let (own_paths, kubelet_paths) = metrics::paths(sources);
         let options = ServeOptions {
-            paths: metrics::health::paths(shared).merge(metrics::paths(sources, service.diagnostics.servers.clone())),
+            paths: metrics::health::paths(shared).merge(own_paths),
+            pods: Some(PodListener {
+                listener: self.kubelet,
+                paths: kubelet_paths,
+            }),
             accounts: Some(Box::new(metrics::health::Peers(Arc::clone(shared)))),
             tunnel_requests: Some(session.tunnel_requests()),
             ..ServeOptions::default()

@@ -1,5 +1,6 @@
 //! `gantry.api.v1.Enrollment`: issues certificates to callers with a join token or a valid certificate.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use gantry_auth::{Principal, resource, verb};
@@ -8,8 +9,10 @@ use gantry_leader::admission::resources::require_user;
 use gantry_leader::admission::{Decision, unchanged};
 use gantry_leader::is_valid_name;
 use gantry_model::audit::{AuditOutcome, AuditRecord};
+use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::event::EventKind;
 use gantry_model::object::{ClusterRecord, IdentityRecord, Role, TokenRecord};
+use gantry_model::system_ports::host_of;
 use gantry_model::{ApiError, ErrorCode, NodeId, ObjectRef};
 use gantry_pki::{CaDigest, CertificateAuthority, Peer, RetrySecret, Subject, Token, Validity};
 use gantry_proto::Convert;
@@ -28,6 +31,8 @@ use crate::identities::audit_target;
 #[derive(Clone)]
 pub struct EnrollmentService {
     context: Arc<Context>,
+    /// The names and addresses by which clients reach this server.
+    hosts: Vec<String>,
 }
 
 /// A request that presents a join token.
@@ -88,7 +93,28 @@ impl EnrollmentService {
     /// Creates the service.
     #[must_use]
     pub const fn new(context: Arc<Context>) -> Self {
-        Self { context }
+        Self {
+            context,
+            hosts: Vec::new(),
+        }
+    }
+
+    /// Sets the names and addresses by which clients reach this server.
+    #[must_use]
+    pub fn with_hosts(self, hosts: Vec<String>) -> Self {
+        Self { hosts, ..self }
+    }
+
+    /// Returns the addresses for the certificate of a caller that has connected from `source`. An agent gets that one, which Prometheus
+    /// verifies on the kubelet's port. It gets none with which it could pose as the API, unless it is on the machine of a server.
+    fn proven_hosts(&self, role: Role, source: &str) -> Vec<String> {
+        let members = self.context.raft.members();
+        let is_server = members.servers.iter().any(|server| host_of(&server.address) == source);
+        let is_shared = source.parse::<IpAddr>().ok().is_none_or(|address| {
+            address.is_loopback() || address == API_ADDRESS || self.hosts.iter().any(|host| host == source)
+        });
+        let is_proven = role == Role::Agent && (is_server || !is_shared);
+        is_proven.then(|| source.to_string()).into_iter().collect()
     }
 
     /// `audit` describes the call, and names the token once that is verified.
@@ -99,6 +125,7 @@ impl EnrollmentService {
         let record = self.verify(&state, &token)?;
         audit.user = format!("system:bootstrap:{}", record.role);
         audit.credential = token.id.to_string();
+        let hosts = self.proven_hosts(record.role, &audit.source);
         let join = Join {
             audit,
             token: &token,
@@ -112,7 +139,7 @@ impl EnrollmentService {
             if node.is_none() && state.recovery().is_none() {
                 return Err(revoked(subject.role, &subject.id));
             }
-            let reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+            let reply = self.sign(cluster, subject.clone(), &hosts, &request.csr_der)?;
             self.record(&subject, Some(&Join { name: "", ..join }), &reply).await?;
             tracing::info!(id = subject.id, token = %token.id, "replaced an agent's invalid certificate");
             return Ok(reply);
@@ -126,7 +153,7 @@ impl EnrollmentService {
             role: record.role,
             id: earlier_id.unwrap_or_else(|| self.generate_id(record.role)),
         };
-        let mut reply = self.sign(cluster, subject.clone(), &[], &request.csr_der)?;
+        let mut reply = self.sign(cluster, subject.clone(), &hosts, &request.csr_der)?;
         let policy = (subject.role == Role::Server).then(|| cluster.key_policy());
         reply.key_policy = policy.map(|policy| KeyPolicy {
             generation: policy.generation,
@@ -324,15 +351,20 @@ fn returning_agent(cluster: &ClusterRecord, token: &TokenRecord, request: &Enrol
     })
 }
 
+/// Returns the IP address of the caller, or an empty string.
+fn source_of<T>(request: &Request<T>) -> String {
+    let caller = request.extensions().get::<Caller>();
+    let source = caller.map(|caller| caller.remote.ip().to_canonical().to_string());
+    source.unwrap_or_default()
+}
+
 #[tonic::async_trait]
 impl Enrollment for EnrollmentService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollReply>, Status> {
-        let caller = request.extensions().get::<Caller>();
-        let source = caller.map(|caller| caller.remote.ip().to_canonical().to_string());
         let mut audit = AuditRecord {
             at: self.context.env.now(),
             user: Principal::anonymous().name,
-            source: source.unwrap_or_default(),
+            source: source_of(&request),
             method: "gantry.api.v1.Enrollment/Enroll".to_string(),
             verb: verb::CREATE.to_string(),
             resource: resource::IDENTITIES.to_string(),
@@ -356,7 +388,8 @@ impl Enrollment for EnrollmentService {
             role: peer.role,
             id: peer.id.clone(),
         };
-        self.certify(subject, &[], &request.get_ref().csr_der)
+        let hosts = self.proven_hosts(peer.role, &source_of(&request));
+        self.certify(subject, &hosts, &request.get_ref().csr_der)
             .await
             .map(Response::new)
             .map_err(|error| from_error(&error))

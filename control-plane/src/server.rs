@@ -147,9 +147,11 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
         local_keys,
         upgrade,
         udp_heartbeats.clone(),
-        manifests(&context, kubernetes.clone(), &config),
+        (manifests(&context, kubernetes.clone(), &config), &config),
     );
     let console = crate::console::paths(&context, config.console, &api);
+    let (scraped, discovery) = metrics::paths(&context, credentials.clone(), config.data_dir.clone());
+    let for_pods = crate::http::paths(&context).merge(kubernetes).merge(scraped);
     let serving = task::spawn(gantry_rpc::serve_with_options(
         listener,
         credentials.clone(),
@@ -161,12 +163,9 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             accounts: Some(Box::new(ServerAccounts(context.clone()))),
             pods: Some(PodListener {
                 listener: pod_listener,
-                paths: crate::http::paths(&context).merge(kubernetes.clone()),
+                paths: for_pods.clone(),
             }),
-            paths: crate::http::paths(&context)
-                .merge(console)
-                .merge(kubernetes)
-                .merge(metrics::paths(&context, credentials.clone(), config.data_dir.clone())),
+            paths: for_pods.merge(console).merge(discovery),
         },
         stop.clone(),
     ));
@@ -243,9 +242,9 @@ fn routes(
     local_keys: Arc<LocalKeys>,
     upgrade: UpgradeService,
     udp_heartbeats: Arc<UdpHeartbeats>,
-    manifests: ManifestsService,
+    (manifests, config): (ManifestsService, &ServerConfig),
 ) -> Routes {
-    let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()));
+    let enrollment = EnrollmentServer::new(EnrollmentService::new(context.clone()).with_hosts(config.hosts()));
     let sessions = SessionService::new(context.clone(), udp_heartbeats);
     let services = Routes::new(enrollment)
         .add_service(ClusterServer::new(ClusterService::new(context.clone())).with_limits())

@@ -6,6 +6,7 @@
 mod containers;
 pub(crate) mod health;
 mod ingress;
+pub(crate) mod kubelet;
 mod tokens;
 
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use gantry_ingress::Report;
+use gantry_rpc::http::KUBELET_PREFIX;
 use gantry_rpc::{Credentials, ServerPool};
 use gantry_telemetry::{Refusal, Scrape, Visibility, describe_process};
 use hyper::HeaderMap;
@@ -40,6 +42,10 @@ pub(crate) struct Sources {
     pub(crate) containers: Containers,
     pub(crate) credentials: Credentials,
     pub(crate) data_dir: PathBuf,
+    /// They authorize the callers.
+    pub(crate) servers: ServerPool,
+    /// The name of the node.
+    pub(crate) node: String,
 }
 
 #[derive(Clone)]
@@ -49,17 +55,20 @@ struct Exporter {
     scrapes: Arc<Semaphore>,
 }
 
-/// Returns the path, whose callers `servers` authorize.
-pub(crate) fn paths(sources: Sources, servers: ServerPool) -> Router {
-    Router::new().route("/metrics", get(metrics)).with_state(Exporter {
+/// Returns the paths for the agent's own port, and those for the kubelet's.
+pub(crate) fn paths(sources: Sources) -> (Router, Router) {
+    let exporter = Exporter {
+        tokens: Arc::new(TokenCache::new(sources.servers.clone())),
         sources: Arc::new(sources),
-        tokens: Arc::new(TokenCache::new(servers)),
         scrapes: Arc::new(Semaphore::new(SCRAPES_MAX)),
-    })
+    };
+    let kubelet = kubelet::paths(&exporter);
+    let own = Router::new().route("/metrics", get(metrics)).with_state(exporter);
+    (own.nest(KUBELET_PREFIX, kubelet.clone()), kubelet)
 }
 
 async fn metrics(State(exporter): State<Exporter>, headers: HeaderMap) -> Result<Response, Refusal> {
-    let visibility = exporter.tokens.authorize(&headers).await?;
+    let visibility = exporter.tokens.authorize(&headers, &[]).await?;
     let permit = exporter.scrapes.acquire_owned().await;
     let sources = exporter.sources;
     let report = tokio::time::timeout(INGRESS_TIMEOUT, sources.shared.ingress.report("")).await;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use gantry_env::{Env, System};
 use gantry_model::{DurationMs, Timestamp};
-use gantry_pki::AccessSecret;
 use gantry_proto::internal::session_client::SessionClient;
 use gantry_proto::internal::{AuthorizeScrapeReply, AuthorizeScrapeRequest};
 use gantry_rpc::task;
@@ -16,6 +15,7 @@ use gantry_rpc::{Idempotency, ServerPool};
 use gantry_telemetry::{Refusal, Visibility};
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
+use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tonic::transport::Channel;
 
@@ -34,11 +34,16 @@ const REVIEWS_MAX: usize = 4;
 /// Maximum number of remembered tokens. Others are reviewed on every scrape.
 const TOKENS_MAX: usize = 1024;
 
+/// A longer token is not sent to a server. That of a pod has about 1 KiB.
+const TOKEN_BYTES_MAX: usize = 16 << 10;
+
+/// The digest of a token, and the resources that it was reviewed for.
+type Key = ([u8; 32], &'static [&'static str]);
+
 /// The tokens that servers have accepted.
 pub(super) struct TokenCache {
     servers: ServerPool,
-    /// By the ID and the digest of the token.
-    grants: Mutex<HashMap<String, Grant>>,
+    grants: Mutex<HashMap<Key, Grant>>,
     refreshes: Arc<Semaphore>,
     first_reviews: Arc<Semaphore>,
 }
@@ -61,12 +66,21 @@ impl TokenCache {
         }
     }
 
-    /// Returns what the token of a request may read.
-    pub(super) async fn authorize(self: &Arc<Self>, headers: &HeaderMap) -> Result<Visibility, Refusal> {
+    /// Returns what the token of a request may read. It must allow getting one of the Kubernetes `resources` of this node or, without
+    /// any, Gantry's metrics.
+    pub(super) async fn authorize(
+        self: &Arc<Self>,
+        headers: &HeaderMap,
+        resources: &'static [&'static str],
+    ) -> Result<Visibility, Refusal> {
         let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let secret = header.and_then(AccessSecret::from_authorization);
-        let secret = secret.ok_or_else(Refusal::unauthenticated)?;
-        let key = format!("{}.{}", secret.id(), secret.sha256());
+        let secret = match header.and_then(|header| header.split_once(' ')) {
+            Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") && token.len() <= TOKEN_BYTES_MAX => {
+                token.trim().to_string()
+            }
+            _ => return Err(Refusal::unauthenticated()),
+        };
+        let key: Key = (Sha256::digest(&secret).into(), resources);
         let now = System.now();
         let monotonic = System.monotonic();
         let known = self.grants().get(&key).cloned();
@@ -86,8 +100,8 @@ impl TokenCache {
     async fn review(
         self: &Arc<Self>,
         permits: &Arc<Semaphore>,
-        key: String,
-        secret: AccessSecret,
+        key: Key,
+        token: String,
     ) -> Result<Visibility, Refusal> {
         let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
             return Err(unavailable("too many tokens are being verified"));
@@ -95,9 +109,11 @@ impl TokenCache {
         let cache = Arc::clone(self);
         let task = task::spawn(async move {
             let _permit = permit;
-            let token = secret.to_string();
             let call = |channel: Channel| {
-                let request = AuthorizeScrapeRequest { token: token.clone() };
+                let request = AuthorizeScrapeRequest {
+                    token: token.clone(),
+                    resources: key.1.iter().map(ToString::to_string).collect(),
+                };
                 async move { SessionClient::new(channel).authorize_scrape(request).await }
             };
             match cache.servers.call(Idempotency::Idempotent, call).await {
@@ -111,7 +127,7 @@ impl TokenCache {
         task.await.unwrap_or_else(|_| Err(unavailable("the agent is stopping")))
     }
 
-    fn remember(&self, key: String, reply: AuthorizeScrapeReply) -> Result<Visibility, Refusal> {
+    fn remember(&self, key: Key, reply: AuthorizeScrapeReply) -> Result<Visibility, Refusal> {
         let now = System.now();
         let monotonic = System.monotonic();
         let mut grants = self.grants();
@@ -124,7 +140,7 @@ impl TokenCache {
         Ok(grant.visibility)
     }
 
-    fn grants(&self) -> MutexGuard<'_, HashMap<String, Grant>> {
+    fn grants(&self) -> MutexGuard<'_, HashMap<Key, Grant>> {
         self.grants.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -17,9 +17,9 @@ use gantry_proto::api::{EnrollReply, EnrollRequest, RenewRequest};
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, Assignments, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply,
-    AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, LocateImageReply,
-    LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage, Status as StatusItem,
-    SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
+    AuthorizeScrapeRequest, Heartbeat, Holder, IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply,
+    LocateImageReply, LocateImageRequest, PingReply, PingRequest, RecordImagesRequest, Renewed, ServerMessage,
+    Status as StatusItem, SyncImageNamesReply, SyncImageNamesRequest, Welcome, agent_message, server_message,
 };
 use gantry_rpc::{Credentials, WithLimits};
 use tokio::net::TcpListener;
@@ -315,6 +315,10 @@ impl Session for Server {
         _: Request<AuthorizeScrapeRequest>,
     ) -> Result<Response<AuthorizeScrapeReply>, Status> {
         Ok(Response::new(AuthorizeScrapeReply::default()))
+    }
+
+    async fn list_pods(&self, _: Request<gantry_proto::api::Empty>) -> Result<Response<ListPodsReply>, Status> {
+        Err(Status::unimplemented("this server renders no pods"))
     }
 
     async fn issue_pod_token(&self, _: Request<IssuePodTokenRequest>) -> Result<Response<IssuePodTokenReply>, Status> {

@@ -15,11 +15,12 @@ use gantry_model::phase::{Phase, RunState};
 use gantry_model::{Name, NodeId, ReplicaId};
 use gantry_proto::api::engine_client::EngineClient;
 use gantry_proto::api::{ContainerStats, StatsContainersRequest};
-use gantry_rpc::Remote;
+use gantry_rpc::{REPLY_BYTES_MAX, Remote};
 use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::format::Format;
+use super::proxy::call_kubelet;
 use super::request::Request;
 use super::response;
 use super::route::Verb;
@@ -35,6 +36,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 struct Subject {
     metadata: Value,
     node: NodeId,
+    /// Those of a pod.
     containers: Vec<Container>,
 }
 
@@ -52,7 +54,7 @@ struct Usage {
     memory_bytes: u64,
 }
 
-/// The usage on one node, by container id.
+/// The usage on one node, by container id. That of the whole node has an empty key.
 type Measured = BTreeMap<String, Usage>;
 
 /// Returns the metrics of one pod or node, or a list.
@@ -100,9 +102,7 @@ fn select(request: &Request, state: &State) -> Result<Vec<Subject>, Status> {
             let replica = replica_named(state, &entry.key.namespace, &entry.key.name)?;
             (replica.node?, running(state, replica))
         } else {
-            let node = *nodes.get(entry.key.name.as_str())?;
-            let replicas = state.replicas_on(node);
-            (node, replicas.flat_map(|replica| running(state, replica)).collect())
+            (*nodes.get(entry.key.name.as_str())?, Vec::new())
         };
         (!is_pod || !containers.is_empty()).then_some(Subject {
             metadata,
@@ -149,19 +149,45 @@ async fn measure(request: &Request, state: &State, subjects: &[Subject]) -> BTre
 }
 
 async fn measure_node(request: &Request, node: &Node, containers: Vec<String>) -> Option<(NodeId, Measured)> {
+    let sampling = async {
+        match containers.is_empty() {
+            true => sample_node(&request.context, node)
+                .await
+                .map_err(|status| status.message),
+            false => {
+                let sampled = sample(&request.context, node, containers).await;
+                sampled.map_err(|status| status.message().to_string())
+            }
+        }
+    };
     let reason = match node.status {
         NodeStatus::Down => "the node is down".to_string(),
-        // Without names, an agent measures its standalone containers.
-        NodeStatus::Ready if containers.is_empty() => return Some((node.id, Measured::new())),
-        NodeStatus::Ready => match tokio::time::timeout(NODE_TIMEOUT, sample(&request.context, node, containers)).await
-        {
+        NodeStatus::Ready => match tokio::time::timeout(NODE_TIMEOUT, sampling).await {
             Ok(Ok(measured)) => return Some((node.id, measured)),
-            Ok(Err(status)) => status.message().to_string(),
+            Ok(Err(reason)) => reason,
             Err(_) => "the node does not respond".to_string(),
         },
     };
     request.warn([format!("metrics from node {} are missing: {reason}", node.name)]);
     None
+}
+
+/// Measures the whole machine.
+async fn sample_node(context: &Context, node: &Node) -> Result<Measured, Status> {
+    let response = call_kubelet(context, (node.id, &node.address), "GET", "/stats/summary").await?;
+    let body = axum::body::to_bytes(response.into_body(), REPLY_BYTES_MAX).await;
+    let summary: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+    let number = |path| {
+        summary
+            .at(path)
+            .as_u64()
+            .ok_or_else(|| Status::internal("its summary is incomplete"))
+    };
+    let usage = Usage {
+        nanocores: number("node.cpu.usageNanoCores")?,
+        memory_bytes: number("node.memory.workingSetBytes")?,
+    };
+    Ok(Measured::from([(String::new(), usage)]))
 }
 
 async fn sample(context: &Context, node: &Node, containers: Vec<String>) -> Result<Measured, tonic::Status> {
@@ -204,11 +230,7 @@ fn render(resource: &ResourceType, subject: Subject, measured: &Measured, now_ms
         let containers = used.map(|(name, usage)| json!({"name": name, "usage": usage.to_json()}));
         object.set("containers", containers.collect::<Value>());
     } else {
-        let total = used.fold(Usage::default(), |total, (_, usage)| Usage {
-            nanocores: total.nanocores.saturating_add(usage.nanocores),
-            memory_bytes: total.memory_bytes.saturating_add(usage.memory_bytes),
-        });
-        object.set("usage", total.to_json());
+        object.set("usage", measured.get("").copied().unwrap_or_default().to_json());
     }
     object
 }

@@ -42,18 +42,22 @@ struct Exporter {
     responses: Arc<Semaphore>,
 }
 
-/// Returns the paths, which authorize their callers.
-pub fn paths(context: &Arc<Context>, credentials: Credentials, data_dir: PathBuf) -> Router {
-    Router::new()
-        .route("/metrics", get(metrics))
+/// Returns the paths, which authorize their callers: `/metrics`, which pods reach too, and those of the service discovery.
+pub fn paths(context: &Arc<Context>, credentials: Credentials, data_dir: PathBuf) -> (Router, Router) {
+    let exporter = Exporter {
+        context: context.clone(),
+        credentials,
+        data_dir,
+        responses: Arc::new(Semaphore::new(RESPONSES_MAX)),
+    };
+    let discovery = Router::new()
         .route("/discovery/servers", get(servers))
         .route("/discovery/nodes", get(nodes))
-        .with_state(Exporter {
-            context: context.clone(),
-            credentials,
-            data_dir,
-            responses: Arc::new(Semaphore::new(RESPONSES_MAX)),
-        })
+        .with_state(exporter.clone());
+    (
+        Router::new().route("/metrics", get(metrics)).with_state(exporter),
+        discovery,
+    )
 }
 
 async fn metrics(

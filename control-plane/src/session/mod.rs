@@ -5,6 +5,7 @@
 mod hello;
 mod open;
 mod origin;
+mod pod_list;
 mod pod_token;
 mod registration;
 mod relay;
@@ -22,8 +23,9 @@ use gantry_model::NodeId;
 use gantry_proto::internal::session_server::{Session, SessionServer};
 use gantry_proto::internal::{
     AgentMessage, AuthorizeFetchReply, AuthorizeFetchRequest, AuthorizeScrapeReply, AuthorizeScrapeRequest,
-    IssuePodTokenReply, IssuePodTokenRequest, LocateImageReply, LocateImageRequest, PingReply, PingRequest,
-    RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server, session_server,
+    IssuePodTokenReply, IssuePodTokenRequest, ListPodsReply, LocateImageReply, LocateImageRequest, PingReply,
+    PingRequest, RecordImagesRequest, ServerMessage, SyncImageNamesReply, SyncImageNamesRequest, relay_server,
+    session_server,
 };
 use gantry_rpc::status::from_error;
 use gantry_rpc::{Caller, WithLimits};
@@ -190,11 +192,16 @@ impl Session for SessionService {
         &self,
         request: Request<AuthorizeScrapeRequest>,
     ) -> Result<Response<AuthorizeScrapeReply>, Status> {
-        agent_id(&request)?;
+        let node = agent_id(&request)?;
         let agent = request.extensions().get::<Caller>().map(|caller| caller.remote);
         let agent = agent.ok_or_else(|| Status::internal("the request has no source address"))?;
-        let reply = authorize_agent_scrape(&self.0.context, &request.get_ref().token, agent);
+        let reply = authorize_agent_scrape(&self.0.context, request.get_ref(), node, agent);
         Ok(Response::new(reply))
+    }
+
+    async fn list_pods(&self, request: Request<gantry_proto::api::Empty>) -> Result<Response<ListPodsReply>, Status> {
+        let reply = pod_list::of_node(&self.0.context, agent_id(&request)?).await;
+        reply.map(Response::new).map_err(|error| from_error(&error))
     }
 
     async fn issue_pod_token(

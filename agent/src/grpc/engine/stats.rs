@@ -18,8 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::super::{NodeService, ResponseStream, STREAM_BUFFER, Target};
 use crate::drivers::handle_error::to_api_error;
-use crate::host::blocking;
 use crate::host::capacity::meminfo_value;
+use crate::host::{blocking, interfaces};
 
 /// Interval between samples of a stats stream.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -105,34 +105,16 @@ fn stats(target: &Target, now: Timestamp) -> Result<ContainerStats, ApiError> {
     stats.block_read = used.io.values().map(|device| device.read_bytes).sum();
     stats.block_write = used.io.values().map(|device| device.write_bytes).sum();
     stats.pids = used.pids.current;
-    let devices = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-    (stats.network_rx, stats.network_tx) = traffic(&devices);
+    for interface in interfaces::of_process(pid) {
+        stats.network_rx += interface.received.bytes;
+        stats.network_tx += interface.sent.bytes;
+    }
     Ok(stats)
 }
 
 fn node_memory() -> u64 {
     let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     meminfo_value(&text, "MemTotal:").unwrap_or_default().0
-}
-
-/// Returns the bytes received and sent on all interfaces except loopback (proc_net_dev(5)).
-fn traffic(devices: &str) -> (u64, u64) {
-    let mut total = (0, 0);
-    for line in devices.lines() {
-        let Some((name, counters)) = line.split_once(':') else {
-            continue;
-        };
-        if name.trim() == "lo" {
-            continue;
-        }
-        let counters: Vec<u64> = counters
-            .split_whitespace()
-            .filter_map(|field| field.parse().ok())
-            .collect();
-        total.0 += counters.first().copied().unwrap_or(0);
-        total.1 += counters.get(8).copied().unwrap_or(0);
-    }
-    total
 }
 
 pub(super) async fn top(service: &NodeService, request: TopContainerRequest) -> Result<TopContainerReply, ApiError> {
@@ -282,12 +264,6 @@ fn terminal(device: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn traffic_excludes_loopback() {
-        let text = "Inter-|   Receive\n face |bytes packets\n    lo: 9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n  eth0: 100 2 0 0 0 0 0 0 7 1 0 0 0 0 0 0\n";
-        assert_eq!(traffic(text), (100, 7));
-    }
 
     #[test]
     fn ps_output_is_filtered_to_the_container() {

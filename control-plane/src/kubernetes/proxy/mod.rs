@@ -16,7 +16,6 @@ use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures::future::Shared;
 use futures::{FutureExt, StreamExt, future, stream};
 use gantry_kube_objects::Status;
-use gantry_kube_objects::webhook::Operation;
 use gantry_rpc::http::split_proxy_path;
 use gantry_rpc::{Caller, task};
 use hyper::header::{
@@ -26,12 +25,10 @@ use hyper::header::{
 use hyper::upgrade::OnUpgrade;
 use hyper::{HeaderMap, Method, StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
 
 pub use self::backend::call_kubelet;
 use self::backend::{Backend, Name, not_reached};
 use self::links::Links;
-use super::admission::Admission;
 use super::request::{Request, cost_of};
 use super::response::{cluster_error, no_such_path};
 use super::streams::{Denied, Sessions, listed};
@@ -74,7 +71,7 @@ pub async fn serve(
         let location = [(LOCATION, format!("{prefix}/{query}"))];
         return Ok((StatusCode::MOVED_PERMANENTLY, location).into_response());
     }
-    let backend = connect(request, path).await?;
+    let backend = connect(request).await?;
     let path = format!("{}{query}", if path.is_empty() { "/" } else { path });
     let (connection, address) = match backend {
         Backend::Connected(connection, address) => (connection, address),
@@ -106,17 +103,12 @@ pub async fn serve(
     rewrite_page(request, &links, response).await
 }
 
-/// Calls the webhooks for connections, and connects to the backend.
-async fn connect(request: &Request, path: &str) -> Result<Backend, Status> {
+async fn connect(request: &Request) -> Result<Backend, Status> {
     let text = &request.target.name;
     let kind = &request.resource().kind;
     let invalid = || Status::bad_request(format!("invalid {} request {text:?}", kind.to_lowercase()));
     let name = Name::parse(text).ok_or_else(invalid)?;
     let state = request.linearizable().await?;
-    if let Some(admission) = Admission::of(request, &state, Operation::Connect, name.object, false) {
-        let options = json!({"kind": format!("{kind}ProxyOptions"), "apiVersion": "v1", "path": path});
-        admission.check(&Value::Null, &options).await?;
-    }
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, Backend::connect(request, &state, &name));
     connecting.await.map_err(not_reached)?
 }

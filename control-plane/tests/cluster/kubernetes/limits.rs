@@ -213,7 +213,7 @@ async fn the_port_for_pods_serves_only_the_kubernetes_api() {
         "/v2/",
         "/ui/",
         "/ui/session",
-        "/metrics",
+        "/discovery/nodes",
     ];
     for path in METHOD_PATHS.iter().chain(&others) {
         for (method, content_type) in [

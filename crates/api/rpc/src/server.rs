@@ -75,7 +75,7 @@ pub struct ServeOptions {
     pub tunnel_requests: Option<broadcast::Receiver<String>>,
 }
 
-/// The listener that the API address of pods leads to.
+/// The listener that pods may connect to: the Kubernetes API of a server, or the kubelet's paths of an agent.
 pub struct PodListener {
     /// The socket.
     pub listener: TcpListener,

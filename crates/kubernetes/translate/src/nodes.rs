@@ -157,7 +157,7 @@ fn status(node: &Node) -> Value {
             {"type": "InternalIP", "address": host.trim_matches(['[', ']'])},
             {"type": "Hostname", "address": node.name},
         ],
-        "daemonEndpoints": {"kubeletEndpoint": {"Port": 0}},
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": facts.kubelet_port.unwrap_or(0)}},
         "nodeInfo": {
             "machineID": "", "systemUUID": "", "bootID": "", "osImage": "", "kubeProxyVersion": "",
             "kernelVersion": facts.kernel,

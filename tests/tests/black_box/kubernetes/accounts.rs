@@ -42,10 +42,14 @@ fn a_pod_has_the_roles_of_its_account_until_it_is_deleted() {
 
     let refusal = inside("/kubectl get pods").fails_with(1);
     assert!(refusal.contains("system:serviceaccount:default:default"), "{refusal}");
+    let refusal = inside("/kubectl get --raw /metrics").fails_with(1);
+    assert!(refusal.contains("Forbidden"), "{refusal}");
     let _ = kubectl("create rolebinding view --clusterrole=view --serviceaccount=default:default").ok();
     assert_eq!(inside("/kubectl get pods -o name").ok().trim(), "pod/client");
+    let metrics = inside("/kubectl get --raw /metrics").ok();
+    assert!(metrics.contains(r#"service="client""#), "{metrics}");
     // The API address leads to no other route of the server.
-    for path in ["/v2/", "/ui/", "/metrics"] {
+    for path in ["/v2/", "/ui/", "/discovery/nodes"] {
         let error = inside(&format!("/kubectl get --raw {path}")).fails_with(1);
         assert!(error.contains("NotFound"), "{path}: {error}");
     }

@@ -66,6 +66,7 @@ fn logs_and_metrics_are_those_of_one_container_and_run() {
     let has = |container: &str| usage.contains(container);
     assert!(has("web") && has("flaky") && !has("prepare"), "{usage}");
     assert!(cluster.kubectl(&["top", "node"]).ok().contains("h2"));
+    assert_scrapes(&cluster);
 
     let script = "kubectl logs app -c flaky --follow & echo 'sleep 1; echo last; exit' | kubectl attach -i app -c flaky >&2; wait";
     assert_eq!(shell(&cluster, &[], script).ok(), "second\nlast\n");
@@ -102,6 +103,24 @@ fn commands_and_connections_carry_all_bytes_and_the_exit_status() {
         let refusal = shell(&cluster, &[&viewer], &format!("kubectl {command}")).fails_with(1);
         assert!(refusal.contains("cannot create resource"), "{refusal}");
     }
+}
+
+/// Scrapes as the Prometheus chart does: with the token of a service account, and verifying the node's address.
+fn assert_scrapes(cluster: &Kubernetes) {
+    let script = r#"kubectl create serviceaccount scraper >&2
+        kubectl create clusterrole scraper --verb get --resource nodes/metrics >&2
+        kubectl create clusterrolebinding scraper --clusterrole scraper --serviceaccount default:scraper >&2
+        kubectl get configmap kube-root-ca.crt -o jsonpath='{.data.ca\.crt}' > ca.crt
+        node=$(kubectl get node h2 -o jsonpath='{.status.addresses[0].address}:{.status.daemonEndpoints.kubeletEndpoint.Port}')
+        token=$(kubectl create token scraper)
+        scrape() { curl -sS --cacert ca.crt -o "$3" -w '%{http_code} ' -H "Authorization: Bearer $1" "https://$node/$2"; }
+        scrape "$token" metrics/cadvisor scraped
+        scrape "$token" stats/summary /dev/null
+        scrape invalid metrics /dev/null
+        grep -c '^container_memory_working_set_bytes{container="flaky".*namespace="default",pod="app"}' scraped"#;
+    assert_eq!(shell(cluster, &[], script).ok(), "200 403 401 1\n");
+    let pods = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/h2/proxy/pods"]).ok();
+    assert!(pods.contains(r#""name":"app""#), "{pods}");
 }
 
 fn assert_proxies(cluster: &Kubernetes) {

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use gantry_model::system_ports::KUBELET_PORT;
 use gantry_netplan::VXLAN_PORT;
 use ipnet::IpNet;
 
@@ -168,6 +169,16 @@ fn wanted(table: &Table, hook: Hook, requirements: &Requirements, managed: &Mana
                 ..Accept::default()
             });
         }
+    }
+    if hook == Hook::Input && requirements.has_pods {
+        let subnets = requirements.subnets.iter().copied();
+        let subnets = subnets.filter(|subnet| table.has_family(Family::of(subnet.addr())));
+        accepts.extend(subnets.map(|subnet| Accept {
+            source: Some(subnet),
+            transport: Some(Transport::Tcp),
+            port: Some(KUBELET_PORT),
+            ..Accept::default()
+        }));
     }
     if hook == Hook::Input {
         let ports = requirements.ingress_ports.iter().copied();

@@ -25,6 +25,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use arc_swap::ArcSwap;
 use gantry_model::Encryption;
+use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
 use gantry_model::spec::Protocol;
 use gantry_model::system_ports::WIREGUARD_PORTS;
@@ -64,6 +65,8 @@ pub(crate) struct Requirements {
     ingress_ports: BTreeSet<u16>,
     /// The UDP ports to which other nodes send.
     tunnel_ports: Vec<u16>,
+    /// Whether the node has a pod, which may scrape the kubelet's port.
+    has_pods: bool,
 }
 
 /// The result of integrating with the host firewall.
@@ -85,6 +88,7 @@ impl Requirements {
             peer: None,
             ingress_ports: BTreeSet::new(),
             tunnel_ports: Vec::new(),
+            has_pods: false,
         }
     }
 
@@ -105,6 +109,7 @@ impl Requirements {
             peer: plan.routes.values().next().copied(),
             ingress_ports: plan.ingress_ports(),
             tunnel_ports: std::iter::once(VXLAN_PORT).chain(wireguard).collect(),
+            has_pods: plan.fixed.contains(&API_ADDRESS),
         }
     }
 }

@@ -107,7 +107,7 @@ fn visibility(state: &State, principal: &Principal, alternatives: &[Attributes])
         return is_allowed.then_some(Visibility::Cluster);
     }
     let allows = |scope: Scope| authorizer.allows(principal, &Attributes::new(verb::GET, resource::METRICS, scope));
-    if allows(Scope::Cluster) {
+    if allows(Scope::Cluster) || authorizer.allows_path(principal, verb::GET, "/metrics") {
         return Some(Visibility::Cluster);
     }
     let bound = authorizer.namespaces(principal).into_iter();

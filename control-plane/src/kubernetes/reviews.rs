@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use axum::body::Body;
 use axum::response::Response;
-use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, Principal, Scope};
+use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, OPEN_PATHS, Principal, Scope};
 use gantry_kube_objects::normalize::normalize;
 use gantry_kube_objects::{FieldError, Json, Status, decode};
-use gantry_model::resource::Rule;
+use gantry_kube_translate::rbac::render_rule;
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
@@ -17,9 +17,6 @@ use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
 use super::response;
 use super::tokens::{self, user_info};
-
-/// The paths other than those of objects that every user may get, with everything below them.
-const OPEN_PATHS: [&str; 7] = ["/api", "/apis", "/healthz", "/livez", "/openapi", "/readyz", "/version"];
 
 /// The verbs, groups, resources and names that a rules review lists before it is marked as incomplete. The role `edit` has some 300.
 const RULE_ITEMS_MAX: usize = 10_000;
@@ -98,15 +95,7 @@ fn access(authorizer: &Authorizer<'_>, principal: &Principal, spec: &Value) -> R
             );
             authorizer.allows(principal, &needed)
         }
-        (true, false) => {
-            let is_below = |root: &&str| {
-                other
-                    .text("path")
-                    .strip_prefix(*root)
-                    .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-            };
-            principal.is_in(GROUP_MASTERS) || (other.text("verb") == "get" && OPEN_PATHS.iter().any(is_below))
-        }
+        (true, false) => authorizer.allows_path(principal, other.text("verb"), other.text("path")),
         _ => {
             let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
             return Err(FieldError::invalid("spec.resourceAttributes", asked, why));
@@ -116,16 +105,18 @@ fn access(authorizer: &Authorizer<'_>, principal: &Principal, spec: &Value) -> R
 }
 
 fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) -> Value {
-    let encode = |rule: &Rule| {
-        let mut encoded = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
-        encoded.set_or_omit("resourceNames", rule.resource_names.clone());
-        encoded
-    };
     let mut rules: Vec<Value> = Vec::new();
+    let mut paths = vec![json!({"verbs": ["get"], "nonResourceURLs": OPEN_PATHS})];
     let mut seen = BTreeSet::new();
     let mut items = 0;
     for rule in authorizer.rules(principal, &Scope::of(namespace)) {
-        let lists = [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names];
+        let lists = [
+            &rule.verbs,
+            &rule.api_groups,
+            &rule.resources,
+            &rule.resource_names,
+            &rule.non_resource_urls,
+        ];
         if !seen.insert(lists) {
             continue;
         }
@@ -133,11 +124,13 @@ fn rules(authorizer: &Authorizer<'_>, principal: &Principal, namespace: &str) ->
         if items > RULE_ITEMS_MAX {
             break;
         }
-        rules.push(encode(rule));
+        match rule.non_resource_urls.is_empty() {
+            true => rules.push(render_rule(rule)),
+            false => paths.push(render_rule(rule)),
+        }
     }
     if principal.is_in(GROUP_MASTERS) {
         rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
     }
-    let paths = json!({"verbs": ["get"], "nonResourceURLs": OPEN_PATHS});
-    json!({"resourceRules": rules, "nonResourceRules": [paths], "incomplete": items > RULE_ITEMS_MAX})
+    json!({"resourceRules": rules, "nonResourceRules": paths, "incomplete": items > RULE_ITEMS_MAX})
 }

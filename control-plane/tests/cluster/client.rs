@@ -257,9 +257,16 @@ pub fn role(namespace: &str, name: &str, verbs: &[&str], resources: &[&str]) -> 
         api_groups: strings(&["gantry"]),
         resources: strings(resources),
         verbs: strings(verbs),
-        resource_names: Vec::new(),
+        ..api::Rule::default()
     };
-    resource(namespace, name, Spec::Role(api::Role { rules: vec![rule] }))
+    resource(
+        namespace,
+        name,
+        Spec::Role(api::Role {
+            rules: vec![rule],
+            aggregates: Vec::new(),
+        }),
+    )
 }
 
 pub fn binding(namespace: &str, name: &str, cluster_role: &str, users: &[&str]) -> Resource {

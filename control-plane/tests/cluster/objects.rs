@@ -46,7 +46,7 @@ async fn user_with(cluster: &Cluster, (group, kind): (&str, &str), verbs: &[&str
         api_groups: strings(&[group]),
         resources: strings(&[kind]),
         verbs: strings(verbs),
-        resource_names: Vec::new(),
+        ..api::Rule::default()
     };
     let binding = api::RoleBinding {
         role_ref: Some(api::role_binding::RoleRef::Role("own".into())),
@@ -56,7 +56,14 @@ async fn user_with(cluster: &Cluster, (group, kind): (&str, &str), verbs: &[&str
     let admin = cluster.admin();
     for written in [
         user("alice"),
-        resource("shop", "own", Spec::Role(api::Role { rules: vec![rule] })),
+        resource(
+            "shop",
+            "own",
+            Spec::Role(api::Role {
+                rules: vec![rule],
+                aggregates: Vec::new(),
+            }),
+        ),
         resource("shop", "own", Spec::RoleBinding(binding)),
     ] {
         admin.create(written).await.expect("created");

@@ -1,8 +1,10 @@
 //! Decides requests against one snapshot of the roles and bindings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gantry_model::resource::{Kind, NAMESPACE_IMAGE_PREFIX, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec};
+use gantry_model::resource::{
+    Kind, LabelSelector, NAMESPACE_IMAGE_PREFIX, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec,
+};
 use gantry_model::{ApiError, Name};
 
 use crate::built_in::aggregation_labels;
@@ -27,7 +29,7 @@ const NAMESPACED: [&str; 10] = [
 #[derive(Debug, Default)]
 pub struct Authorizer<'a> {
     roles: Vec<(Option<&'a Name>, &'a Name, &'a RoleSpec)>,
-    /// The cluster roles that have labels, which can add their rules to built-in roles.
+    /// The cluster roles with their labels, by which other roles aggregate them.
     labeled: Vec<(&'a BTreeMap<String, String>, &'a RoleSpec)>,
     pub(crate) bindings: Vec<(Option<&'a Name>, &'a RoleBindingSpec)>,
 }
@@ -41,7 +43,7 @@ impl<'a> Authorizer<'a> {
             match spec {
                 Spec::Role(role) => {
                     authorizer.roles.push((namespace, &metadata.name, role));
-                    if namespace.is_none() && !metadata.labels.is_empty() {
+                    if namespace.is_none() {
                         authorizer.labeled.push((&metadata.labels, role));
                     }
                 }
@@ -101,7 +103,25 @@ impl<'a> Authorizer<'a> {
         };
         let mut roles = self.roles.iter();
         let &(_, _, role) = roles.find(|(own, name, _)| *own == namespace && *name == reference.name())?;
-        Some(role.rules.iter().collect())
+        Some(self.rules_of(role))
+    }
+
+    /// Returns the rules of a role, followed by those of the cluster roles that it aggregates, directly or through others.
+    #[must_use]
+    pub fn rules_of(&self, role: &'a RoleSpec) -> Vec<&'a Rule> {
+        let mut rules: Vec<&Rule> = role.rules.iter().collect();
+        let mut pending: Vec<&String> = role.aggregates.iter().collect();
+        let mut seen = BTreeSet::new();
+        while let Some(text) = pending.pop() {
+            let selector = LabelSelector::parse(text).unwrap_or(LabelSelector::NOTHING);
+            for (index, &(labels, other)) in self.labeled.iter().enumerate() {
+                if selector.matches(labels) && seen.insert(index) {
+                    rules.extend(&other.rules);
+                    pending.extend(&other.aggregates);
+                }
+            }
+        }
+        rules
     }
 
     /// Returns the rules of a built-in role, followed by those of the cluster roles that are aggregated to it.
@@ -111,7 +131,7 @@ impl<'a> Authorizer<'a> {
         for &(labels, role) in &self.labeled {
             let mut keys = aggregation_labels(name).iter();
             if keys.any(|key| labels.get(*key).is_some_and(|value| value == "true")) {
-                rules.extend(&role.rules);
+                rules.extend(self.rules_of(role));
             }
         }
         Some(rules)

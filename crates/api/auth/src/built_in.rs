@@ -97,7 +97,7 @@ static VIEW: LazyLock<RoleSpec> = LazyLock::new(|| {
         Rule::new(&[GET, LIST, WATCH], &[NODES, IMAGES, NETWORKS, CLUSTER]),
     ];
     rules.extend(in_groups(&[GET, LIST, WATCH], KUBERNETES_READ));
-    RoleSpec { rules }
+    RoleSpec::from(rules)
 });
 
 static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
@@ -121,7 +121,7 @@ static EDIT: LazyLock<RoleSpec> = LazyLock::new(|| {
     ));
     rules.extend(in_groups(&[CREATE], &[("", "pods/eviction serviceaccounts/token")]));
     rules.extend(in_groups(&[IMPERSONATE], &[("", "serviceaccounts")]));
-    RoleSpec { rules }
+    RoleSpec::from(rules)
 });
 
 static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
@@ -141,7 +141,7 @@ static ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
         &[CREATE],
         &[("authorization.k8s.io", "localsubjectaccessreviews")],
     ));
-    RoleSpec { rules }
+    RoleSpec::from(rules)
 });
 
 static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
@@ -149,9 +149,7 @@ static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
         api_groups: vec![WILDCARD.to_string()],
         ..Rule::new(&[WILDCARD], &[WILDCARD])
     };
-    RoleSpec {
-        rules: vec![everything],
-    }
+    RoleSpec::from(vec![everything])
 });
 
 fn in_groups(verbs: &[&str], groups: &[(&str, &str)]) -> Vec<Rule> {

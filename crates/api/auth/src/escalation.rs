@@ -18,6 +18,10 @@ impl Authorizer<'_> {
         match &written.spec {
             Spec::Role(role) => {
                 let escalate = Attributes::of_key(verb::ESCALATE, &written.key());
+                if !role.aggregates.is_empty() {
+                    let allowed = self.authorize(principal, &escalate);
+                    return allowed.map_err(|denial| denial.hint("an aggregated role can get any rules"));
+                }
                 self.check_grant(principal, Some(role.rules.iter().collect()), &escalate)
             }
             Spec::RoleBinding(binding) => {
@@ -71,12 +75,31 @@ impl Authorizer<'_> {
         let Some(role) = role else {
             return Err(denied(principal, exemption).hint("create the role first"));
         };
+        // A binding in a namespace grants no paths.
+        for rule in role.iter().filter(|_| exemption.scope == Scope::Cluster) {
+            self.check_paths(principal, rule)?;
+        }
         let held = self.rules(principal, &exemption.scope);
         let mut granted = role.into_iter().flat_map(|rule| expand(rule, &exemption.scope));
         match granted.find(|permission| !held.iter().any(|rule| permission.is_granted_by(rule))) {
             Some(missing) => Err(denied(principal, &missing).hint("a user can only grant permissions that they have")),
             None => Ok(()),
         }
+    }
+
+    fn check_paths(&self, principal: &Principal, rule: &Rule) -> Result<(), ApiError> {
+        for path in &rule.non_resource_urls {
+            if let Some(method) = rule
+                .verbs
+                .iter()
+                .find(|method| !self.allows_path(principal, method, path))
+            {
+                let reason = format!("permission denied: cannot {method} path {path}");
+                let denial = ApiError::denied(format!("user {}", principal.name), reason);
+                return Err(denial.hint("a user can only grant permissions that they have"));
+            }
+        }
+        Ok(())
     }
 }
 

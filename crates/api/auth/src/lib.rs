@@ -9,6 +9,7 @@ mod authorizer;
 mod built_in;
 mod editors;
 mod escalation;
+mod paths;
 mod principal;
 #[cfg(test)]
 mod tests;
@@ -16,4 +17,5 @@ mod tests;
 pub use attributes::{Attributes, Scope, resource, verb};
 pub use authorizer::Authorizer;
 pub use built_in::built_in_role;
+pub use paths::OPEN_PATHS;
 pub use principal::{GROUP_AUTHENTICATED, GROUP_MASTERS, Principal};

@@ -24,7 +24,7 @@ fn role(namespace: &str, rules: Vec<Rule>) -> Resource {
     Resource::new(
         Name::new(namespace).ok(),
         name("custom"),
-        Spec::Role(RoleSpec { rules }),
+        Spec::Role(RoleSpec::from(rules)),
     )
 }
 

@@ -2,12 +2,16 @@
 //!
 //! **Invariant:** an object is rendered from what the authorizer evaluates. Its document only supplies the submitted spelling.
 
+use std::collections::BTreeSet;
+
 use gantry_auth::Authorizer;
 use gantry_auth::verb::{BIND, ESCALATE};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
-use gantry_model::resource::{BUILT_IN_ROLES, Kind, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject};
-use gantry_state::State;
+use gantry_model::resource::{
+    BUILT_IN_ROLES, Kind, LabelSelector, Resource, RoleBindingSpec, RoleRef, RoleSpec, Rule, Spec, Subject,
+};
+use gantry_state::{Change, Key, State};
 use serde_json::{Value, json};
 
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, status_of, uid};
@@ -54,10 +58,28 @@ impl Handler for Roles {
         ) else {
             return None;
         };
-        if parse_role(&object.value) != *role {
+        if !role.aggregates.is_empty() {
+            let rules = Authorizer::new(state.rbac()).rules_of(role);
+            object.value.set_or_omit("rules", render_rules(rules));
+            let selectable = state.resources_in(Kind::Role, "");
+            let versions = selectable.map(|other| state.modified(&Key::Resource(other.key())));
+            object.version = versions.fold(object.version, u64::max);
+        } else if parse_role(&object.value) != *role {
+            object.value.remove_at("aggregationRule");
             object.value.set("rules", render_rules(&role.rules));
         }
         Some(object)
+    }
+
+    /// A cluster role can be part of the built-in and the aggregated ones.
+    fn affected(&self, _: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
+        let mut entries = Vec::from_iter(document::entry_of(resource, &change.key));
+        if !entries.is_empty() && !resource.is_namespaced {
+            let is_plain = |stored: &Resource| matches!(&stored.spec, Spec::Role(role) if role.aggregates.is_empty());
+            let all = self.list(after, resource, None).into_iter();
+            entries.extend(all.filter(|entry| !document::source(after, entry).is_some_and(is_plain)));
+        }
+        entries
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
@@ -167,25 +189,38 @@ fn check_not_built_in(resource: &ResourceType, key: &ObjectKey) -> Result<(), St
     Ok(())
 }
 
-/// Rules for URLs that are not resources have no native form, and grant nothing.
+/// As in Kubernetes, the selected rules replace those that an aggregated role lists itself.
 fn parse_role(role: &Value) -> RoleSpec {
-    let rules = role.items("rules").iter().filter(|rule| rule.has("resources"));
+    let selectors = role.items("aggregationRule.clusterRoleSelectors").iter();
+    let selectors = selectors.filter_map(|selector| LabelSelector::from_json(selector).ok());
+    let aggregates: Vec<String> = selectors.map(|selector| selector.to_string()).collect();
+    let rules = role.items("rules").iter().filter(|_| aggregates.is_empty());
     let rules = rules.map(|rule| Rule {
         api_groups: rule.strings("apiGroups"),
         resources: rule.strings("resources"),
         verbs: rule.strings("verbs"),
         resource_names: rule.strings("resourceNames"),
+        non_resource_urls: rule.strings("nonResourceURLs"),
     });
-    RoleSpec { rules: rules.collect() }
+    let rules = rules.collect();
+    RoleSpec { rules, aggregates }
+}
+
+/// Returns a rule as a `PolicyRule`.
+#[must_use]
+pub fn render_rule(rule: &Rule) -> Value {
+    let mut value = json!({"verbs": rule.verbs});
+    value.set_or_omit("apiGroups", rule.api_groups.clone());
+    value.set_or_omit("resources", rule.resources.clone());
+    value.set_or_omit("resourceNames", rule.resource_names.clone());
+    value.set_or_omit("nonResourceURLs", rule.non_resource_urls.clone());
+    value
 }
 
 fn render_rules<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Value {
-    let render = |rule: &Rule| {
-        let mut value = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": rule.resources});
-        value.set_or_omit("resourceNames", rule.resource_names.clone());
-        value
-    };
-    rules.into_iter().map(render).collect()
+    let mut seen = BTreeSet::new();
+    let rendered = rules.into_iter().map(render_rule);
+    rendered.filter(|rule| seen.insert(rule.to_string())).collect()
 }
 
 fn parse_role_ref(binding: &Value) -> Option<RoleRef> {

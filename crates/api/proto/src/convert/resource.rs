@@ -299,9 +299,7 @@ mod tests {
             Spec::User(UserSpec {
                 groups: vec![name("dev")],
             }),
-            Spec::Role(RoleSpec {
-                rules: vec![Rule::new(&["get"], &["services"])],
-            }),
+            Spec::Role(RoleSpec::from(vec![Rule::new(&["get"], &["services"])])),
             Spec::RoleBinding(RoleBindingSpec {
                 role: RoleRef::ClusterRole(name("view")),
                 subjects: vec![Subject::User("alice".to_string()), Subject::Group("dev".to_string())],

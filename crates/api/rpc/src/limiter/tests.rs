@@ -203,7 +203,10 @@ async fn a_message_counts_with_its_decoded_size() {
         use gantry_proto::api::{Resource, Role, Rule, WriteRequest, resource::Spec};
         let rules = vec![Rule::default(); rules];
         let resource = Resource {
-            spec: Some(Spec::Role(Role { rules })),
+            spec: Some(Spec::Role(Role {
+                rules,
+                ..Role::default()
+            })),
             ..Resource::default()
         };
         let message = prost::Message::encode_to_vec(&WriteRequest {

@@ -95,8 +95,13 @@ async fn create(global: &Global, client: &Client, args: CreateArgs) -> Outcome {
         resources: args.resources,
         verbs: args.verbs,
         resource_names: args.resource_names,
+        non_resource_urls: Vec::new(),
     }];
-    let role = Resource::new(selected_namespace(global)?, args.name, Spec::Role(RoleSpec { rules }));
+    let role = Resource::new(
+        selected_namespace(global)?,
+        args.name,
+        Spec::Role(RoleSpec::from(rules)),
+    );
     create_and_show(global, client, &role).await
 }
 
@@ -197,6 +202,9 @@ fn to_json(resource: &Resource) -> Value {
     let mut json = json!({ "name": resource.metadata.name, "namespace": namespace_of(resource) });
     if let Spec::Role(role) = &resource.spec {
         json["rules"] = json!(role.rules);
+        if !role.aggregates.is_empty() {
+            json["aggregates"] = json!(role.aggregates);
+        }
     }
     if let Spec::RoleBinding(binding) = &resource.spec {
         let (users, groups) = users_and_groups(binding);

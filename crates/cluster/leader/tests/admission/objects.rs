@@ -231,7 +231,7 @@ fn a_grant_cannot_outlive_its_owner() {
     let mut cluster = Cluster::new();
     let editable = cluster.create(&config("editable", &[]));
     let user = cluster.create(&Resource::new(None, name("alice"), Spec::User(UserSpec::default())));
-    let spec = Spec::Role(RoleSpec { rules: Vec::new() });
+    let spec = Spec::Role(RoleSpec::from(Vec::new()));
     let mut role = Resource::new(Some(name("shop")), name("temporary"), spec);
     role.metadata.owners = vec![reference(&editable)];
     let refused = resources::create(&cluster.state, &cluster.env, &role).expect_err("a config owns it");

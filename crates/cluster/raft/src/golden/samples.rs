@@ -200,7 +200,7 @@ fn resources() -> Vec<Resource> {
         Spec::Network(Default::default()),
     ];
     let namespaced = [
-        Spec::Role(RoleSpec { rules: vec![rule] }),
+        Spec::Role(RoleSpec::from(vec![rule])),
         Spec::RoleBinding(RoleBindingSpec {
             role: RoleRef::Role(name("sample")),
             subjects: vec![Subject::User("alice".to_string())],

@@ -19,6 +19,9 @@ pub const BUILT_IN_ROLES: [&str; 4] = ["admin", "cluster-admin", "edit", "view"]
 pub struct RoleSpec {
     /// The rules.
     pub rules: Vec<Rule>,
+    /// For a cluster role, [label selectors](super::LabelSelector). It also has the rules of the cluster roles that one of them selects.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub aggregates: Vec<String>,
 }
 
 /// Grants every combination of its API groups, resources, verbs and names.
@@ -34,6 +37,9 @@ pub struct Rule {
     /// Restricts the rule to requests for these names; empty means all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resource_names: Vec<String>,
+    /// HTTP paths such as `/metrics`, instead of API groups and resources. A final `*` matches any rest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub non_resource_urls: Vec<String>,
 }
 
 /// Grants a role to subjects, in the binding's namespace or, without one, in the whole cluster.
@@ -66,6 +72,13 @@ pub enum Subject {
     Group(String),
 }
 
+impl From<Vec<Rule>> for RoleSpec {
+    fn from(rules: Vec<Rule>) -> Self {
+        let aggregates = Vec::new();
+        Self { rules, aggregates }
+    }
+}
+
 impl Rule {
     /// Returns a rule for Gantry's own API group and all names.
     #[must_use]
@@ -76,6 +89,7 @@ impl Rule {
             resources: owned(resources),
             verbs: owned(verbs),
             resource_names: Vec::new(),
+            non_resource_urls: Vec::new(),
         }
     }
 }

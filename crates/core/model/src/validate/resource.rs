@@ -88,6 +88,11 @@ impl Resource {
                 if metadata.namespace.is_none() && BUILT_IN_ROLES.contains(&metadata.name.as_str()) {
                     at.key("name").reject("is the name of a built-in role");
                 }
+                let has_paths = role.rules.iter().any(|rule| !rule.non_resource_urls.is_empty());
+                if metadata.namespace.is_some() && (has_paths || !role.aggregates.is_empty()) {
+                    root.key("role")
+                        .reject("only a cluster role can have aggregates or non_resource_urls");
+                }
                 check_role(root.key("role"), role);
             }
             Spec::RoleBinding(binding) => check_binding(root.key("role_binding"), metadata, binding),
@@ -235,8 +240,11 @@ fn check_role(at: Field<'_>, role: &RoleSpec) {
         ];
         let mut combinations = rule.resource_names.len().max(1);
         for (key, items) in required {
-            if items.is_empty() {
+            let is_needed = key == "verbs" || rule.non_resource_urls.is_empty();
+            if items.is_empty() && is_needed {
                 at.key(key).reject("must not be empty");
+            } else if !items.is_empty() && !is_needed {
+                at.key(key).reject("must be empty in a rule with non_resource_urls");
             }
             // The empty API group is the Kubernetes core group.
             at.key(key)
@@ -245,7 +253,17 @@ fn check_role(at: Field<'_>, role: &RoleSpec) {
         }
         at.key("resource_names")
             .list(&rule.resource_names, RULES_MAX, |at, text| at.identifier(text));
-        permissions = permissions.saturating_add(combinations);
+        at.key("non_resource_urls")
+            .list(&rule.non_resource_urls, RULES_MAX, |at, text| {
+                at.length(text.len(), IDENTIFIER_BYTES_MAX)
+            });
+        let paths = rule.non_resource_urls.len().saturating_mul(rule.verbs.len());
+        permissions = permissions.saturating_add(combinations).saturating_add(paths);
+    });
+    at.key("aggregates").list(&role.aggregates, RULES_MAX, |at, selector| {
+        if let Err(error) = crate::resource::LabelSelector::parse(selector) {
+            at.reject(error.reason);
+        }
     });
     if permissions > PERMISSIONS_MAX {
         let reason = format!("{permissions} permissions exceed the limit of {PERMISSIONS_MAX}");
@@ -275,7 +293,7 @@ mod tests {
     }
 
     fn role(rule: Rule) -> Spec {
-        Spec::Role(RoleSpec { rules: vec![rule] })
+        Spec::Role(RoleSpec::from(vec![rule]))
     }
 
     fn binding(role: RoleRef) -> Spec {

@@ -17,6 +17,7 @@ mod node_failures;
 mod placement;
 mod pod_metadata;
 mod quotas;
+mod roles;
 mod safety;
 mod slices;
 mod stateful_sets;

@@ -55,6 +55,12 @@ pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'stat
 
 /// Returns why a replica can be neither released nor adopted.
 fn transfer_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static str> {
+    let has_host_ports = spec.ports.iter().any(|port| port.mode == PortMode::Host);
+    slot_obstacle(namespace, spec).or(has_host_ports.then_some("its successor would need its host ports"))
+}
+
+/// Returns why a replica cannot change its slot.
+pub(crate) fn slot_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static str> {
     let belongs_to_slot = |(kind, name): (LocalKind, String)| match kind {
         LocalKind::Anonymous => !spec.behavior.temporary_anonymous_volumes,
         LocalKind::Bind => spec.is_pinned(),
@@ -64,8 +70,6 @@ fn transfer_obstacle(namespace: &Name, spec: &ServiceSpec) -> Option<&'static st
         Some("its slot must not run twice")
     } else if spec.has_writable_copies() || spec.local_data(namespace).any(belongs_to_slot) {
         Some("its data belongs to its slot")
-    } else if spec.ports.iter().any(|port| port.mode == PortMode::Host) {
-        Some("its successor would need its host ports")
     } else {
         None
     }

@@ -10,7 +10,7 @@
 //!    `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
 //! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
-//!    `stage`, `slot`. For a service: `adoption`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
+//!    `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
 //! `status` (from `tally`, `verdict` and `deadlines`), `convergence`, `explain` and `invariant` report on the result.
@@ -64,6 +64,7 @@ mod progress;
 mod reap;
 mod released;
 mod relocate;
+mod renumber;
 mod replicated;
 mod resource_quotas;
 mod retry;

@@ -1,4 +1,4 @@
-//! Replicated services: slots 1 to n. Scale-in removes the highest slots first.
+//! Replicated services: slots 1 to n. Scale-in removes the highest slots first, after `renumber` has chosen their replicas.
 
 use gantry_model::object::{Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
@@ -16,6 +16,7 @@ pub(crate) fn reconcile_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlo
             slot::reconcile_slot(builder, slot, goal);
         }
     }
+    stateful::replace_rejected(builder);
 }
 
 /// Stops the replicas of slots that are no longer desired and deletes their history, except for records that locate

@@ -48,6 +48,9 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         exposure::release_networks(&mut builder);
         return builder.finish_plan();
     }
+    if crate::renumber::keep_best(&mut builder, &wanted) {
+        return builder.finish_plan();
+    }
     placement_status::stop_for_moves(&mut builder);
     placement_status::evict_pinned_pods(&mut builder);
     match service.spec.mode {

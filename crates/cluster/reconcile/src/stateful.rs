@@ -4,13 +4,18 @@
 //! scaled in before all higher slots are gone. A previously filled slot is refilled immediately: the others depend on
 //! it, whatever the order in which nodes fail.
 
+use gantry_model::explain::Filter;
 use gantry_model::object::{Replica, Service, Slot};
 use gantry_model::spec::StartOrder;
 
+use crate::backoff::BACKOFF_FIRST;
 use crate::builder::PlanBuilder;
 use crate::desired::was_scaled_in;
 use crate::slot::is_terminating;
-use crate::strategy;
+use crate::{overlap, strategy};
+
+/// The scheduler filters that the kubelet also checks when it admits a pod.
+const ADMISSION_FILTERS: [Filter; 4] = [Filter::Cpu, Filter::Memory, Filter::GenericResource, Filter::HostPort];
 
 /// Whether the service's slots start in order.
 pub(crate) fn is_ordered(service: &Service) -> bool {
@@ -31,7 +36,7 @@ pub(crate) fn may_fill(builder: &PlanBuilder<'_>, slot: Slot, slots: &[Slot]) ->
 }
 
 /// Whether a replica of a removed slot may stop: no higher slot has a running replica. Evicted replicas on unreachable
-/// nodes are ignored. A ready replica may also have to wait until those that are to remain are ready.
+/// nodes are ignored. It may also have to wait until those that are to remain are ready, and an unready one until all lower ones are.
 pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     if !is_ordered(builder.service) {
         return true;
@@ -43,12 +48,33 @@ pub(crate) fn may_scale_in(builder: &PlanBuilder<'_>, replica: &Replica) -> bool
             .iter()
             .any(|replica| replica.is_endpoint())
     };
+    let is_lower_unready = |other: &Replica| other.slot < replica.slot && other.is_active() && !other.is_endpoint();
     if spec.behavior.scale_in_waits_for_readiness
-        && replica.is_endpoint()
-        && (1..=spec.mode.slots().unwrap_or(0)).any(is_unready)
+        && ((1..=spec.mode.slots().unwrap_or(0)).any(is_unready)
+            || (!replica.is_endpoint() && builder.replicas().any(is_lower_unready)))
     {
         return false;
     }
     let mut higher = builder.replicas().rev().take_while(|other| other.slot > replica.slot);
     !higher.any(|other| other.is_active() || is_terminating(builder, other))
+}
+
+/// Deletes the replicas that the node of their template has no room for, so that the next plan replaces them. The interval doubles.
+pub(crate) fn replace_rejected(builder: &mut PlanBuilder<'_>) {
+    if !builder.service.spec.behavior.replaces_rejected_replicas {
+        return;
+    }
+    let has_no_room = |replica: &&Replica| {
+        let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
+        overlap::is_unschedulable(replica) && rejections.any(|rejection| ADMISSION_FILTERS.contains(&rejection.filter))
+    };
+    for replica in builder.replicas().filter(has_no_room) {
+        let waited = replica.created_at.since(builder.service.updated_at);
+        let due = replica.created_at.after(waited.max(BACKOFF_FIRST));
+        if due <= builder.view.now {
+            builder.delete_replica(replica);
+        } else {
+            builder.requeue_at(due);
+        }
+    }
 }

@@ -119,7 +119,9 @@ fn pending_reason(state: &State, service: &Service, tally: &Tally<'_>) -> String
     if tally.has_no_node(service) {
         return NO_ELIGIBLE_NODE.to_string();
     }
-    let is_current = |replica: &&&Replica| replica.revision == service.revision && replica.is_active();
+    // An ordered rollout with limits also waits for old replicas.
+    let awaits_old = service.spec.update.limits.is_some() && crate::stateful::is_ordered(service);
+    let is_current = |replica: &&&Replica| (awaits_old || replica.revision == service.revision) && replica.is_active();
     let mut current = tally.replicas.iter().filter(is_current);
     let reason = current.find_map(|replica| {
         let reason = not_serving_reason(replica)?;

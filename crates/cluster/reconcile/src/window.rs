@@ -2,9 +2,9 @@
 //!
 //! Nothing counts as a failure. A revision that never becomes available occupies the window, and the other slots keep serving.
 //!
-//! **Invariant:** if a surge is allowed, an old replica stops before its successor is available only if that cannot run beside it.
+//! **Invariant:** if a surge is allowed, the last available replica stops before its successor is available only if that cannot run beside it.
 
-use gantry_model::explain::Filter;
+use gantry_model::explain::{Filter, WaitReason};
 use gantry_model::object::{Replica, Rollout, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::spec::{Replacement, RolloutLimits, UpdateOrder};
@@ -14,7 +14,7 @@ use crate::desired::was_scaled_in;
 use crate::plan::Goal;
 use crate::progress::is_old_and_alive;
 use crate::resource_quotas::Refusal;
-use crate::{budget, overlap, rollout, strategy, volumes};
+use crate::{budget, overlap, rollout, stateful, strategy, volumes};
 
 /// Scheduler filters that a successor may pass once its predecessor has exited.
 const CONTENDED_FILTERS: [Filter; 4] = [
@@ -62,36 +62,70 @@ pub(crate) fn goals(builder: &mut PlanBuilder<'_>, slots: &[Slot]) -> Option<Vec
         0 => budget::order(builder.budget, UpdateOrder::StopFirst),
         _ => UpdateOrder::StartFirst,
     };
-    // A scale-out must not add replicas of a revision that may be broken.
-    let has = |stage| states.iter().any(|slot_state| slot_state.stage == stage);
+    let stops_first = order == UpdateOrder::StopFirst
+        || builder.is_exclusive()
+        || volumes::has_single_writer(builder.view.state, service);
+    if order == UpdateOrder::StopFirst && withdraw_previews(builder) {
+        return Some(Vec::new());
+    }
     let is_rolling = limits.replacement == Replacement::Rolling;
-    let is_unproven = is_rolling && order == UpdateOrder::StartFirst && has(Stage::Started) && !has(Stage::Updated);
-    let is_unproven = is_unproven && states.iter().any(|slot_state| slot_state.is_available);
+    let share =
+        proportional_share(builder, &states, &limits).filter(|_| is_rolling && order == UpdateOrder::StartFirst);
     if is_rolling {
-        start_next(builder, &mut states, &limits, order);
+        match stops_first {
+            true => start_stopping_first(builder, &mut states, &limits),
+            false => start_surging(builder, &mut states, &limits),
+        }
         release_capacity(builder, &states, &limits);
     }
-    let goal = |state: &SlotState| {
-        let is_held = is_held(&limits, state.slot);
+    let order = if shows_failed_pull(builder) {
+        UpdateOrder::StartFirst
+    } else {
+        order
+    };
+    Some(goals_of(builder, &states, (stored, &limits), order, share))
+}
+
+/// Returns the goal of each slot. `share` limits the slots with the new revision, as far as they are filled for the first time.
+fn goals_of(
+    builder: &PlanBuilder<'_>,
+    states: &[SlotState],
+    (stored, limits): (&Rollout, &RolloutLimits),
+    order: UpdateOrder,
+    share: Option<usize>,
+) -> Vec<(Slot, Goal)> {
+    let is_rolling = limits.replacement == Replacement::Rolling;
+    let is_stuck = builder.gate.is_some() || count(states, Stage::Started) > 0;
+    let follows_template = is_rolling && !is_stuck && builder.service.spec.template.identity.has_stable_names();
+    let mut new_left = share.map_or(usize::MAX, |share| share.saturating_sub(count_new(states)));
+    let mut goal = |state: &SlotState| {
+        let is_held = is_held(limits, state.slot);
         let is_empty = || !builder.slot(state.slot).iter().any(|replica| replica.is_active());
+        let new = Goal {
+            revision: stored.to,
+            replacing: Some(order),
+        };
         match state.stage {
-            Stage::Fresh if (is_held || is_unproven) && builder.is_runnable(stored.from) => Goal {
+            Stage::Fresh if (is_held || new_left == 0) && builder.is_runnable(stored.from) => Goal {
                 revision: stored.from,
                 replacing: None,
             },
+            Stage::Fresh => {
+                new_left = new_left.saturating_sub(1);
+                new
+            }
             Stage::Waiting if limits.replacement == Replacement::OnDelete && !is_held && !is_empty() => {
                 rollout::on_delete_goal(builder, state.slot)
             }
+            // Stopping the replica that halts an ordered rollout is how a user continues it.
+            Stage::Waiting if follows_template && !is_held && is_empty() => new,
             Stage::Waiting if is_held || is_rolling || !is_empty() => rollout::keep(builder, state.slot, stored),
-            Stage::Fresh | Stage::Waiting | Stage::Started | Stage::Updated => Goal {
-                revision: stored.to,
-                replacing: Some(order),
-            },
+            Stage::Waiting | Stage::Started | Stage::Updated => new,
         }
     };
     let mut goals: Vec<(Slot, Goal)> = states.iter().map(|state| (state.slot, goal(state))).collect();
     rollout::replace_obsolete(builder, &mut goals);
-    Some(goals)
+    goals
 }
 
 fn is_held(limits: &RolloutLimits, slot: Slot) -> bool {
@@ -153,37 +187,55 @@ fn retire(builder: &mut PlanBuilder<'_>, old: &Replica) {
     builder.retire(old, StopReason::new(StopCause::Replaced, message), Disposition::Stop);
 }
 
-/// Starts as many waiting slots as the limits allow: unavailable ones first, and those of a stateful service from the highest down.
-fn start_next(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &RolloutLimits, order: UpdateOrder) {
-    let service = builder.service;
-    let size = states.len();
-    let stops_first = order == UpdateOrder::StopFirst
-        || builder.is_exclusive()
-        || volumes::has_single_writer(builder.view.state, service);
-    if stops_first && builder.gate.is_some() {
-        return;
-    }
-    let width = if stops_first {
-        limits.unavailable(size)
-    } else {
-        limits.surge(size)
-    }
-    .max(1);
-    let free = width.saturating_sub(
-        states
-            .iter()
-            .filter(|slot_state| slot_state.stage == Stage::Started)
-            .count(),
-    );
-    let mut spare = width.saturating_sub(states.iter().filter(|slot_state| !slot_state.is_available).count());
-    let is_next = |slot_state: &&mut SlotState| slot_state.stage == Stage::Waiting && !is_held(limits, slot_state.slot);
+fn count(states: &[SlotState], stage: Stage) -> usize {
+    states.iter().filter(|state| state.stage == stage).count()
+}
+
+fn count_new(states: &[SlotState]) -> usize {
+    count(states, Stage::Started) + count(states, Stage::Updated)
+}
+
+fn count_unavailable(states: &[SlotState]) -> usize {
+    states.iter().filter(|state| !state.is_available).count()
+}
+
+/// Returns how many slots have the new revision after a scale-out that keeps the ratio of old and new replicas, as that of a Deployment
+/// does; `None` unless there are both.
+fn proportional_share(builder: &PlanBuilder<'_>, states: &[SlotState], limits: &RolloutLimits) -> Option<usize> {
+    let is_old = |replica: &&Replica| replica.is_active() && replica.revision != builder.service.revision;
+    let old = builder.replicas().filter(is_old).count();
+    let new = count_new(states);
+    let allowed = states.len() + limits.surge(states.len());
+    (old > 0 && new > 0).then(|| (2 * new * allowed + old + new) / (2 * (old + new)))
+}
+
+/// Returns the slots that are next: unavailable ones first, and those of a stateful service from the highest down.
+fn waiting<'a>(
+    builder: &PlanBuilder<'_>,
+    states: &'a mut [SlotState],
+    limits: &RolloutLimits,
+) -> Vec<&'a mut SlotState> {
+    let is_next = |state: &&mut SlotState| state.stage == Stage::Waiting && !is_held(limits, state.slot);
     let mut waiting: Vec<&mut SlotState> = states.iter_mut().filter(is_next).collect();
-    if service.spec.stateful.is_some() {
+    if builder.service.spec.stateful.is_some() {
         waiting.reverse();
     }
-    waiting.sort_by_key(|slot_state| slot_state.is_available);
-    for state in waiting.into_iter().take(free) {
-        if stops_first && state.is_available {
+    waiting.sort_by_key(|state| state.is_available);
+    waiting
+}
+
+/// Starts as many waiting slots as may be unavailable. An ordered service halts while any slot is, as a StatefulSet does.
+fn start_stopping_first(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &RolloutLimits) {
+    let unavailable = count_unavailable(states);
+    let is_gated = builder.gate.is_some() && !shows_failed_pull(builder);
+    if is_gated || (unavailable > 0 && stateful::is_ordered(builder.service)) {
+        return;
+    }
+    let width = limits.unavailable(states.len()).max(1);
+    let free = width.saturating_sub(count(states, Stage::Started));
+    let mut spare = width.saturating_sub(unavailable);
+    for state in waiting(builder, states, limits).into_iter().take(free) {
+        if state.is_available {
             let Some(left) = spare.checked_sub(1) else { return };
             spare = left;
         }
@@ -191,11 +243,75 @@ fn start_next(builder: &PlanBuilder<'_>, states: &mut [SlotState], limits: &Roll
     }
 }
 
+/// Starts as many waiting slots as the limits allow: beside their old replicas up to the surge, and then in place of them.
+fn start_surging(builder: &mut PlanBuilder<'_>, states: &mut [SlotState], limits: &RolloutLimits) {
+    let size = states.len();
+    let surge = limits.surge(size).max(1);
+    let tolerated = limits.unavailable(size).min(size.saturating_sub(1));
+    let started = states.iter().filter(|state| state.stage == Stage::Started);
+    let mut doubled = started.filter_map(|state| serving_old(builder, state.slot)).count();
+    let free = (surge + tolerated).saturating_sub(count(states, Stage::Started));
+    let mut spare = tolerated.saturating_sub(count_unavailable(states));
+    for state in waiting(builder, states, limits).into_iter().take(free) {
+        match serving_old(builder, state.slot) {
+            None => {}
+            Some(_) if doubled < surge => doubled += 1,
+            Some(old) if spare > 0 && builder.may_disrupt(old, budget::Disruption::Update) => {
+                retire(builder, old);
+                state.is_available = false;
+                spare -= 1;
+            }
+            Some(_) => continue,
+        }
+        state.stage = Stage::Started;
+    }
+}
+
+fn serving_old<'a>(builder: &PlanBuilder<'a>, slot: Slot) -> Option<&'a Replica> {
+    let mut replicas = builder.slot(slot).iter().copied();
+    replicas.find(|replica| replica.revision != builder.service.revision && budget::serves(builder.view.state, replica))
+}
+
+/// Whether a rollout that would stop old replicas first creates new ones beside them, only to show why their image is missing.
+fn shows_failed_pull(builder: &PlanBuilder<'_>) -> bool {
+    let service = builder.service;
+    service.spec.image_pull.pending
+        && (service.pull.attempts > 0 || service.pull.failed)
+        && builder.gate.is_some()
+        && !service.spec.template.identity.has_stable_names()
+        && !builder.is_exclusive()
+        && !volumes::has_single_writer(builder.view.state, service)
+}
+
+/// Deletes the replicas of [`shows_failed_pull`] once that no longer holds, so that none runs beside its predecessor. Returns whether
+/// there are any.
+fn withdraw_previews(builder: &mut PlanBuilder<'_>) -> bool {
+    if shows_failed_pull(builder) {
+        return false;
+    }
+    let to = builder.service.revision;
+    let is_preview = |replica: &&Replica| {
+        let reason = replica.explanation.as_deref().and_then(|why| why.reason.as_ref());
+        let is_old = |other: &&Replica| other.revision != to && other.is_active();
+        replica.revision == to
+            && replica.is_active()
+            && replica.node.is_none()
+            && matches!(reason, Some(WaitReason::Image(_)))
+            && builder.slot(replica.slot).iter().any(is_old)
+    };
+    let previews: Vec<&Replica> = builder.replicas().filter(is_preview).collect();
+    for replica in &previews {
+        builder.delete_replica(replica);
+    }
+    !previews.is_empty()
+}
+
 /// Stops old replicas whose successors do not fit beside them, as far as the limit of unavailable slots allows.
 fn release_capacity(builder: &mut PlanBuilder<'_>, states: &[SlotState], limits: &RolloutLimits) {
     let to = builder.service.revision;
-    let unavailable = states.iter().filter(|slot_state| !slot_state.is_available).count();
-    let mut spare = limits.unavailable(states.len()).saturating_sub(unavailable);
+    let mut spare = limits
+        .unavailable(states.len())
+        .saturating_sub(count_unavailable(states));
     let is_blocked = |replica: &&Replica| {
         let mut rejections = replica.explanation.iter().flat_map(|why| &why.rejections);
         replica.revision == to

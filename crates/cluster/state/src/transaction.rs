@@ -123,7 +123,7 @@ pub enum Op {
         /// The metadata. Its version is set when it is applied.
         metadata: Box<ReplicaMetadata>,
     },
-    /// Moves a replica to another service of its namespace, without touching its containers. Ignored if that service does not exist.
+    /// Moves a replica to another slot or service of its namespace, without touching its containers. Ignored if that service does not exist.
     Transfer {
         /// The replica.
         replica: ReplicaId,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use gantry_model::Timestamp;
 use gantry_model::resource::LABEL_SERVICE;
-use gantry_model::spec::{Mode, Rebalance, ServiceSpec};
+use gantry_model::spec::{Amount, Mode, Rebalance, Replacement, RolloutLimits, ServiceSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::rng::Rng;
@@ -367,7 +367,8 @@ fn add_frontends(steps: &mut Vec<Step>, seed: u64) {
 }
 
 /// In an eighth of the runs, adds the service `pool`, whose replicas are relabeled while it is updated and its nodes are drained. The
-/// label `role` decides which frontend they are behind, and `app` whether `pool` releases or adopts them. Uses a separate RNG.
+/// label `role` decides which frontend they are behind, and `app` whether `pool` releases or adopts them. In half of
+/// these runs it has the rollout limits of a Deployment, and is also scaled. Uses a separate RNG.
 fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
     if seed % 8 != 3 {
         return;
@@ -376,8 +377,18 @@ fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
     let label = |key: &str, value: &str| BTreeMap::from([(key.to_string(), value.to_string())]);
     let mut add = |at: u64, action| steps.push(Step { at, action });
     let service = || "pool".to_string();
+    let has_limits = seed % 16 == 11;
     for version in 0..3 {
         let mut spec = specs::plain(Mode::Replicated { replicas: 3 });
+        if has_limits {
+            spec.update.limits = Some(RolloutLimits {
+                replacement: Replacement::Rolling,
+                max_surge: Amount::Count(1),
+                max_unavailable: Amount::Count(1),
+                partition: 0,
+            });
+            spec.rollback = spec.update.clone();
+        }
         spec.template.labels = label("app", "pool");
         spec.template.labels.extend(label("role", "standby"));
         spec.template.labels.extend(label("version", &version.to_string()));
@@ -430,6 +441,13 @@ fn add_relabeling(steps: &mut Vec<Step>, seed: u64) {
         rng.between(8_000, FAULT_PHASE_MS),
         ScriptAction::Availability { node, to },
     );
+    for replicas in [6, 2, 5, 3].into_iter().filter(|_| has_limits) {
+        let service = service();
+        add(
+            rng.between(8_000, FAULT_PHASE_MS),
+            ScriptAction::Scale { service, replicas },
+        );
+    }
 }
 
 /// In a third of the runs, adds taints, devices, service affinities, and networks that change between revisions. Uses a

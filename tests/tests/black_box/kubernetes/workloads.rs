@@ -1,5 +1,5 @@
 //! Workloads through kubectl: rollouts, jobs, placement and the statuses of pods. The expectations are those of Kubernetes 1.34, except
-//! for the differences in `docs/kubernetes/workloads.md`.
+//! for the differences in `docs/kubernetes/differences.md`.
 
 use gantry_tests::{CommandOutput, Kubernetes, until};
 use serde_json::{Value, json};
@@ -69,7 +69,8 @@ fn a_stuck_deployment_keeps_its_old_pods(cluster: &Kubernetes) {
     assert_eq!(kubectl(cluster, counts).trim(), "ready=3,updated=1");
 
     kubectl(cluster, "scale deployment web --replicas=5");
-    until_shown(cluster, counts, "ready=5,updated=2");
+    // 25 % of five pods allow two more, and one that is unavailable.
+    until_shown(cluster, counts, "ready=4,updated=3");
 
     kubectl(
         cluster,

@@ -12,8 +12,13 @@ use crate::strategy::config_of;
 pub(super) fn check(step: &Step<'_>) -> Option<String> {
     let rollout = step.service.rollout.as_deref().filter(|rollout| rollout.is_running())?;
     let lost = &step.serving(step.before) - &step.serving(step.after);
-    let is_replaced =
-        |replica: &&&Replica| lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced);
+    let is_replaced = |replica: &&&Replica| {
+        let was_there = step
+            .before
+            .replica(replica.id)
+            .is_some_and(|was| was.slot == replica.slot);
+        was_there && lost.contains(&replica.slot) && replica.desired_reason.is(StopCause::Replaced)
+    };
     let taken: BTreeSet<Slot> = step
         .changed
         .iter()

@@ -1,4 +1,4 @@
-//! A replica's node and address never change. Its slot and revision change only together with its service.
+//! A replica's node and address never change. Its revision changes only together with its service, and its slot only by a transfer.
 
 use gantry_model::object::Replica;
 
@@ -10,7 +10,8 @@ pub(super) fn check(before: &Replica, after: &Replica, findings: &mut Findings) 
     let same_address = before.address.is_none() || after.address == before.address;
     findings.require(same_address, after, "address changed");
     if after.service == before.service {
-        findings.require(after.slot == before.slot, after, "slot changed");
+        let is_transferred = after.metadata().version != before.metadata().version;
+        findings.require(after.slot == before.slot || is_transferred, after, "slot changed");
         findings.require(after.revision == before.revision, after, "revision changed");
     }
 }

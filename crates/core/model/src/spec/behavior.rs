@@ -24,8 +24,10 @@ pub struct Behavior {
     pub evicts_pinned_replicas: bool,
     /// Rollout limits without a surge stop each replica before its successor starts, whatever the budgets allow.
     pub zero_surge_stops_first: bool,
-    /// In an ordered scale-in, a ready replica stays while one that is to remain is not ready, which may preserve a quorum.
+    /// An ordered scale-in halts while a replica that is to remain is not ready, which may preserve a quorum.
     pub scale_in_waits_for_readiness: bool,
+    /// The template names a node. A replica that this node has no room for is replaced, at growing intervals.
+    pub replaces_rejected_replicas: bool,
     /// A pull is retried if the image is missing or access is denied, since the image or its secret may be created later.
     pub retries_rejected_pulls: bool,
     /// A container that fails to start is restarted on its node. Otherwise the replica is placed again.

@@ -215,6 +215,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         evicts_pinned_replicas: true,
         zero_surge_stops_first: true,
         scale_in_waits_for_readiness: true,
+        replaces_rejected_replicas: input.resource.kind == "StatefulSet" && input.template.has("spec.nodeName"),
         retries_rejected_pulls: true,
         retries_starts_in_place: true,
         sidecars_stop_in_turn: true,

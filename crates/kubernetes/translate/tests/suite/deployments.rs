@@ -39,16 +39,43 @@ fn a_rolling_update_replaces_all_pods_and_keeps_the_old_replica_set_empty() {
     assert_eq!(cluster.get(WEB)["status"]["observedGeneration"], 2);
 }
 
-/// Differs: Kubernetes has 8 old and 5 new pods at first, then 11 and 7, and then 3 and 5.
 #[test]
-fn scaling_a_stuck_rollout_adds_no_broken_pods() {
-    let mut cluster = running("spec: {replicas: 10, strategy: {rollingUpdate: {maxSurge: 3, maxUnavailable: 2}}}");
+fn a_stuck_rollout_is_scaled_proportionally() {
+    for (replicas, pods) in [
+        (30, "13 broken Running, 20 v1 Ready"),
+        (15, "7 broken Running, 11 v1 Ready"),
+        (5, "5 broken Running, 3 v1 Ready"),
+    ] {
+        let mut cluster = running("spec: {replicas: 10, strategy: {rollingUpdate: {maxSurge: 3, maxUnavailable: 2}}}");
+        cluster.set_image(WEB, "broken");
+        assert_eq!(cluster.pods(), "5 broken Running, 8 v1 Ready");
+        cluster.scale(WEB, replicas);
+        assert_eq!(cluster.pods(), pods);
+    }
+}
+
+#[test]
+fn a_stuck_rollout_that_was_scaled_can_be_undone_paused_and_resumed() {
+    let mut cluster = running("spec: {replicas: 3}");
     cluster.set_image(WEB, "broken");
-    assert_eq!(cluster.pods(), "3 broken Running, 10 v1 Ready");
-    cluster.scale(WEB, 15);
-    assert_eq!(cluster.pods(), "3 broken Running, 15 v1 Ready");
     cluster.scale(WEB, 5);
-    assert_eq!(cluster.pods(), "3 broken Running, 5 v1 Ready");
+    assert_eq!(cluster.pods(), "3 broken Running, 4 v1 Ready");
+    cluster.set_image(WEB, "v1");
+    assert_eq!(replica_sets(&cluster), ["2 app:broken 0", "3 app:v1 5"]);
+    cluster.apply(WEB, "spec: {paused: true}");
+    cluster.set_image(WEB, "v2");
+    cluster.scale(WEB, 2);
+    assert_eq!(cluster.pods(), "2 v1 Ready");
+    cluster.apply(WEB, "spec: {paused: false}");
+    assert_eq!(cluster.pods(), "2 v2 Ready");
+}
+
+/// Differs: Kubernetes stops both old pods.
+#[test]
+fn with_a_surge_the_last_available_pod_stays() {
+    let mut cluster = running("spec: {replicas: 2, strategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 100%}}}");
+    cluster.set_image(WEB, "broken");
+    assert_eq!(cluster.pods(), "2 broken Running, 1 v1 Ready");
 }
 
 #[test]
@@ -118,21 +145,22 @@ fn an_old_pod_stays_until_its_successor_has_been_ready_for_min_ready_seconds() {
     assert_eq!(cluster.get(WEB)["status"]["availableReplicas"], 2);
 }
 
-/// Differs: Kubernetes deletes the unready pod, whichever it is.
 #[test]
-fn a_scale_in_never_stops_a_ready_pod_in_favor_of_an_unready_one() {
-    let mut outcomes = Vec::new();
-    for index in 0..2 {
-        let mut cluster = running("spec: {replicas: 2}");
-        let pod = cluster.names("Pod").remove(index);
-        cluster.set_ready(&pod, false);
+fn a_scale_in_removes_unready_pods_and_then_those_of_the_lowest_cost() {
+    for first in 0..3 {
+        let mut cluster = running("spec: {replicas: 3}");
+        let mut pods = cluster.names("Pod");
+        pods.rotate_left(first);
+        for (pod, cost) in pods.iter().zip([9, -1, 5]) {
+            let patch = format!("metadata: {{annotations: {{controller.kubernetes.io/pod-deletion-cost: '{cost}'}}}}");
+            cluster.apply(&format!("Pod/{pod}"), &patch);
+        }
+        cluster.set_ready(&pods[0], false);
+        cluster.scale(WEB, 2);
+        assert_eq!(cluster.pods(), "2 v1 Ready");
         cluster.scale(WEB, 1);
-        outcomes.push(cluster.pods());
-        cluster.set_ready(&pod, true);
-        assert_eq!(cluster.pods(), "1 v1 Ready");
+        assert_eq!(cluster.names("Pod"), pods[2..]);
     }
-    outcomes.sort();
-    assert_eq!(outcomes, ["1 v1 Ready", "1 v1 Ready, 1 v1 Running"]);
 }
 
 #[test]

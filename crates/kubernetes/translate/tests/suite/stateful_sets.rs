@@ -108,15 +108,54 @@ fn in_a_stuck_rollout_a_deleted_pod_returns_with_the_old_template() {
     }
 }
 
-/// Differs: Kubernetes replaces it only under `Parallel`.
 #[test]
-fn a_corrected_template_replaces_a_stuck_pod() {
-    for policy in ["OrderedReady", "Parallel"] {
+fn a_corrected_template_replaces_a_stuck_pod_only_under_parallel_or_once_that_is_deleted() {
+    for (policy, pods) in [
+        ("OrderedReady", "1 broken Running, 1 v1 Ready"),
+        ("Parallel", "2 v2 Ready"),
+    ] {
         let mut cluster = running(&format!("spec: {{replicas: 2, podManagementPolicy: {policy}}}"));
         cluster.set_image(DB, "broken");
         cluster.set_image(DB, "v2");
+        assert_eq!(cluster.pods(), pods, "{policy}");
+        cluster.delete("Pod/db-1");
         assert_eq!(cluster.pods(), "2 v2 Ready", "{policy}");
     }
+}
+
+#[test]
+fn an_unready_pod_halts_an_ordered_update() {
+    let mut cluster = running("spec: {replicas: 3}");
+    cluster.set_ready("db-1", false);
+    cluster.set_image(DB, "v2");
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready, db-1 v1 Running, db-2 v1 Ready");
+    cluster.set_ready("db-1", true);
+    assert_eq!(cluster.pods(), "3 v2 Ready");
+}
+
+#[test]
+fn an_ordered_scale_in_waits_while_several_pods_are_unready() {
+    let mut cluster = running("spec: {replicas: 2}");
+    cluster.set_ready("db-0", false);
+    cluster.set_ready("db-1", false);
+    cluster.scale(DB, 0);
+    assert_eq!(cluster.pods(), "2 v1 Running");
+    cluster.set_ready("db-1", true);
+    assert_eq!(cluster.pods(), "");
+}
+
+#[test]
+fn a_pod_that_its_named_node_has_no_room_for_is_recreated() {
+    let mut cluster = Cluster::new();
+    let pod = "{nodeName: n1, containers: [{name: main, resources: {requests: {cpu: 3}}}]}";
+    cluster.apply("Pod/filler", &format!("spec: {pod}"));
+    cluster.apply(DB, &format!("spec: {{template: {{spec: {pod}}}}}"));
+    let first = cluster.get("Pod/db-0")["metadata"]["uid"].take();
+    cluster.wait(6);
+    assert_ne!(cluster.get("Pod/db-0")["metadata"]["uid"], first);
+    cluster.delete("Pod/filler");
+    cluster.wait(2);
+    assert_eq!(cluster.named_pods(), "db-0 v1 Ready");
 }
 
 /// Differs: in Kubernetes, `currentRevision` stays the old one.

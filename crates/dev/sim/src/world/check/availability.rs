@@ -27,7 +27,10 @@ impl Checker {
         // The batch size is based on the initial slot count, because a node may be removed before the first
         // replacement.
         let batch = self.batches.entry(id).or_default();
-        *batch = config.batch(slots.len()).max(*batch);
+        let limit = config
+            .limits
+            .map(|limits| limits.surge(slots.len()) + limits.unavailable(slots.len()));
+        *batch = limit.unwrap_or_else(|| config.batch(slots.len())).max(*batch);
         let Some(retired) = self.retired.get_mut(&id) else {
             return;
         };

@@ -177,6 +177,10 @@ impl Checker {
         if before.service != after.service {
             self.check_transfer(now, before, after);
         }
+        if before.slot != after.slot {
+            // The slots that a rollout has taken out of service have other numbers now.
+            self.retired.remove(&after.service);
+        }
         if before.desired < Desired::Drain && bugs::drains(after) {
             self.drained_at.insert(after.id, index);
         }

@@ -4,7 +4,7 @@ use gantry_auth::resource::SERVICES;
 use gantry_auth::verb::DELETE;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_translate::{Write, reconfigure};
-use gantry_leader::admission::{Decision, replicas};
+use gantry_leader::admission::{Decision, owners, replicas};
 use gantry_model::object::{MapDiff, Replica, ReplicaExtra, ReplicaMetadata};
 use gantry_model::resource::{LABEL_SERVICE, ObjectMeta};
 use gantry_model::{ApiError, Uid};
@@ -103,7 +103,7 @@ fn own_metadata(state: &State, replica: &Replica, requested: &ObjectMeta) -> Res
     let service = state.service(replica.service);
     let revision = state.revision_of(replica.service, replica.revision);
     let (service, revision) = service.zip(revision).ok_or_else(|| not_found(requested))?;
-    if service.metadata.single_replica.is_some() && !replicas::is_released(service) {
+    if service.metadata.single_replica.is_some() && !owners::is_released(service) {
         let error = ApiError::invalid(replica.object(), "has the metadata of a stored Pod");
         return Err(error.hint("change it through the Kubernetes API"));
     }

@@ -1,6 +1,7 @@
 //! Moves replicas between a service with a selector and services of their own.
 //!
-//! Admission releases a replica in the write that relabels it, so that quotas apply to its successor. The reconciler adopts replicas.
+//! Admission releases a replica in the write that relabels it, so that quotas apply to its successor. The reconciler adopts replicas,
+//! and releases those that outlive a deleted service.
 //!
 //! **Invariant:** a replica keeps its template, so its containers and connections are not touched.
 //! **Invariant:** a replica stays in its slot if that is what keeps it from running twice, or what locates its data.
@@ -18,12 +19,15 @@ use gantry_model::spec::{
     VOLUME_SLOT,
 };
 use gantry_model::{Name, ServiceId, Timestamp};
-use gantry_state::{Key, NewEvent, Object, Op, State};
+use gantry_state::{Key, NewEvent, Object, Op, Precondition, State, Transaction};
 
 use crate::builder::PlanBuilder;
 
 /// Length of the part of a service's name that the service of a released replica keeps, before a hyphen and an id of 13 characters.
 const STEM_LENGTH_MAX: usize = 48;
+
+/// Maximum number of replicas that one plan releases. Each gets two copies of its spec.
+const RELEASES_MAX: usize = 8;
 
 /// The label that the selector of each ReplicaSet of a Deployment also requires.
 const LABEL_TEMPLATE_HASH: &str = "pod-template-hash";
@@ -99,10 +103,7 @@ pub fn release(
         single_replica: Some(single),
         ..RecordMeta::default()
     };
-    let message = format!(
-        "replica {} no longer matches the selector, and is now service {name}",
-        replica.id
-    );
+    let message = format!("replica {} is released, and is now service {name}", replica.id);
     let service = Service {
         networks: networks.collect(),
         metadata: metadata.into(),
@@ -124,6 +125,42 @@ pub fn release(
         },
         Op::Record(NewEvent::new(source.reference(), EventKind::Released, message)),
     ]
+}
+
+/// Whether the deletion of its service releases a replica: because that orphans all of them, or the replica has another owner.
+#[must_use]
+pub fn outlives_service(state: &State, service: &Service, replica: &Replica) -> bool {
+    let mut owners = replica.metadata().owners.iter();
+    let has_owner = service.metadata.selector.is_some() && owners.any(|owner| state.has_uid(owner.uid));
+    let can_leave = || {
+        let revision = state.revision_of(service.id, replica.revision);
+        revision.is_some_and(|revision| release_obstacle(service, &revision.spec).is_none())
+    };
+    (service.metadata.orphans_replicas || has_owner) && replica.is_active() && can_leave()
+}
+
+/// Releases the next replicas that outlive the deleted service. Returns whether there are any.
+pub(crate) fn release_survivors(builder: &mut PlanBuilder<'_>) -> bool {
+    let state = builder.view.state;
+    let service = builder.service;
+    let survivors = builder
+        .replicas()
+        .filter(|replica| outlives_service(state, service, replica));
+    let survivors: Vec<&Replica> = survivors.take(RELEASES_MAX).collect();
+    for replica in &survivors {
+        let single = SingleReplica {
+            labels: replica.metadata().labels.clone(),
+            annotations: replica.metadata().annotations.clone(),
+            is_adoptable: true,
+        };
+        let id = builder.fresh_service_id();
+        let spec: &ServiceSpec = builder.spec_of(replica.revision);
+        builder.require_unchanged_metadata(replica);
+        for op in release(replica, (service, spec), single, id, builder.view.now) {
+            builder.push(op);
+        }
+    }
+    !survivors.is_empty()
 }
 
 /// Returns a spec with the same template, one slot, and none of the settings that concern a whole workload.
@@ -183,13 +220,14 @@ fn accepts(state: &State, workload: &Service, source: &Service, replica: &Replic
         && workload.metadata.selector.is_some()
         && selects_replica(workload, &source.spec, &state.replica_labels(replica))
         && release_obstacle(workload, &source.spec).is_none()
-        && (same_revision(state, workload, source).is_some() || accepts_any_template(&workload.spec, &source.spec))
+        && (same_revision(state, workload, &source.spec).is_some()
+            || accepts_any_template(&workload.spec, &source.spec))
 }
 
-/// Returns the revision of the workload that has the template of `source`, preferably the current one.
-fn same_revision(state: &State, workload: &Service, source: &Service) -> Option<u32> {
+/// Returns the revision of the workload that has the template of `spec`, preferably the current one.
+fn same_revision(state: &State, workload: &Service, spec: &ServiceSpec) -> Option<u32> {
     let revisions = state.revisions_of(workload.id);
-    let same = revisions.filter(|revision| !revision.spec.replaces_replicas(&source.spec));
+    let same = revisions.filter(|revision| !revision.spec.replaces_replicas(spec));
     let numbers = same.map(|revision| revision.number);
     numbers.max_by_key(|number| *number == workload.revision)
 }
@@ -217,45 +255,63 @@ pub(crate) fn adopt(builder: &mut PlanBuilder<'_>) -> bool {
         return false;
     }
     builder.require_unchanged_service();
-    let is_filled = |replica: &&Replica| {
-        replica.is_active() || replica.holds_resources() || replica.observed.phase == Phase::Completed
-    };
-    let mut filled: BTreeSet<Slot> = builder
-        .replicas()
-        .filter(is_filled)
-        .map(|replica| replica.slot)
-        .collect();
-    let mut last_revision = state
-        .revisions_of(workload.id)
-        .last()
-        .map_or(0, |revision| revision.number);
+    builder.edit_service().metadata.has_stale_budgets = true;
+    let replicas: Vec<&Replica> = adopted.iter().map(|(_, replica)| *replica).collect();
+    // The controller may commit only the start of a plan, which must not delete a service that still has its replica.
+    for op in transfer(state, &replicas, workload, builder.view.now).ops {
+        builder.push(op);
+    }
     for (source, replica) in adopted {
-        // A replica beyond the desired count is then scaled in.
-        let free = (1..=u32::MAX).map(Slot::Index).find(|slot| !filled.contains(slot));
-        let slot = free.filter(|_| replica.slot.index().is_some()).unwrap_or(replica.slot);
-        filled.insert(slot);
-        let revision = same_revision(state, workload, source).unwrap_or_else(|| {
-            last_revision += 1;
-            builder.push(Op::put(Object::Revision(RevisionRecord {
-                service: workload.id,
-                number: last_revision,
-                spec: source.spec.clone(),
-                created_at: builder.view.now,
-                cause: format!("adoption of {}", source.name),
-            })));
-            last_revision
-        });
         dissolve(builder, source, replica);
-        builder.push(Op::Transfer {
-            replica: replica.id,
-            service: workload.id,
-            slot,
-            revision,
-        });
         let message = format!("replica {} of {} matches the selector", replica.id, source.name);
         builder.record(EventKind::Adopted, message);
     }
     true
+}
+
+/// Moves replicas of other services to free slots of `workload`, which gets the revisions that it lacks. Those beyond its desired count
+/// cause a scale-in.
+#[must_use]
+pub fn transfer(state: &State, replicas: &[&Replica], workload: &Service, now: Timestamp) -> Transaction {
+    let is_filled = |replica: &&Replica| {
+        replica.is_active() || replica.holds_resources() || replica.observed.phase == Phase::Completed
+    };
+    let filled = state.replicas_of(workload.id).filter(is_filled);
+    let filled: BTreeSet<Slot> = filled.map(|replica| replica.slot).collect();
+    let mut free = (1..=u32::MAX).map(Slot::Index).filter(|slot| !filled.contains(slot));
+    let numbers = state.revisions_of(workload.id).map(|revision| revision.number);
+    let mut last_revision = numbers.max().unwrap_or(0);
+    let mut revisions = BTreeMap::new();
+    let mut transaction = Transaction::new(now, Vec::new());
+    for replica in replicas {
+        let Some(source) = state.revision_of(replica.service, replica.revision) else {
+            continue;
+        };
+        let revision = revisions.entry((source.service, source.number)).or_insert_with(|| {
+            same_revision(state, workload, &source.spec).unwrap_or_else(|| {
+                last_revision += 1;
+                transaction.ops.push(Op::put(Object::Revision(RevisionRecord {
+                    service: workload.id,
+                    number: last_revision,
+                    spec: source.spec.clone(),
+                    created_at: now,
+                    cause: format!("adoption of {}", replica.service_name),
+                })));
+                last_revision
+            })
+        });
+        transaction.require.push(Precondition::MetadataUnchanged {
+            replica: replica.id,
+            version: replica.metadata().version,
+        });
+        transaction.ops.push(Op::Transfer {
+            replica: replica.id,
+            service: workload.id,
+            slot: replica.slot.index().and_then(|_| free.next()).unwrap_or(replica.slot),
+            revision: *revision,
+        });
+    }
+    transaction
 }
 
 /// Deletes the service of an adopted replica, and the object that it was made from. The replica takes over the name and uid of that.

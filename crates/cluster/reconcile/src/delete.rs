@@ -8,7 +8,7 @@ use gantry_model::{DurationMs, ObjectRef};
 use gantry_state::{Key, NewEvent, Op, State};
 
 use crate::builder::{Disposition, PlanBuilder};
-use crate::{cron, depends, drain, exclusive, reap};
+use crate::{adoption, cron, depends, drain, exclusive, reap};
 
 /// Interval between checks of a rollout that a deletion waits for.
 const ROLLOUT_POLL: DurationMs = DurationMs::secs(1);
@@ -19,6 +19,9 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
         cron::delete(builder, &run);
     }
     delete_kubernetes_owner(builder);
+    if adoption::release_survivors(builder) {
+        return;
+    }
     let state = builder.view.state;
     let service = builder.service;
     if depends::deleted_first(state, service).is_some() {

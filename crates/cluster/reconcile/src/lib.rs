@@ -84,7 +84,7 @@ mod verdict;
 mod volumes;
 mod window;
 
-pub use adoption::{adopter, release, release_obstacle, selects_replica};
+pub use adoption::{adopter, outlives_service, release, release_obstacle, selects_replica, transfer};
 pub use autoscale::{
     Load, SCALE_DOWN_WINDOW, SCALE_TOLERANCE_PERMILLE, SCALE_UP_MAX, SCALE_UP_PERIOD, ScaleClocks, ScaleHistory,
     Scaling,

@@ -21,7 +21,7 @@ use crate::{adoption, budget};
 const ANNOTATION_DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// Maximum number of exchanges in one plan, which bounds its size.
-const EXCHANGES_MAX: usize = 128;
+const EXCHANGES_MAX: usize = 64;
 
 /// How much a replica is worth keeping. Earlier fields take precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -73,7 +73,7 @@ impl State {
                 && replica.slot.index().is_some_and(|index| index < slots)
                 && selector.matches(&self.replica_labels(replica)) != matches_template
         };
-        let exceptions = self.relabeled_replicas_of(service.id).filter(differs);
+        let exceptions = self.individual_replicas_of(service.id).filter(differs);
         let exceptions: BTreeSet<Slot> = exceptions.map(|replica| replica.slot).collect();
         let exceptions = u32::try_from(exceptions.len()).unwrap_or(slots);
         if matches_template {
@@ -81,6 +81,12 @@ impl State {
         } else {
             exceptions
         }
+    }
+
+    /// The replicas of a service whose labels are not from one of its templates, because they were relabeled or adopted.
+    pub fn individual_replicas_of(&self, service: ServiceId) -> impl Iterator<Item = &Replica> {
+        let replicas = self.replicas_of(service);
+        replicas.filter(|replica| replica.is_relabeled() || replica.metadata().origin.is_some())
     }
 
     /// Whether the service has shared budgets, and none of them counts this replica.

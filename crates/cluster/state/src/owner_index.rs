@@ -65,8 +65,13 @@ fn ownership(object: &Object) -> Option<(Uid, &[OwnerReference])> {
         Object::Service(service) => Some((Uid(service.id.0), service.metadata.owners.as_slice())),
         Object::Node(node) => Some((Uid(node.id.0), node.metadata.owners.as_slice())),
         Object::Resource(resource) => Some((resource.metadata.uid, resource.metadata.owners.as_slice())),
-        // The dependents of an adopted pod stay with it.
-        Object::Replica(replica) => Some((replica.metadata().origin.as_ref()?.uid, [].as_slice())),
+        Object::Replica(replica) => {
+            let own = replica.metadata();
+            // The dependents of an adopted pod stay with it.
+            let origin = own.origin.as_ref().map(|origin| origin.uid);
+            let uid = origin.or((!own.owners.is_empty()).then_some(Uid(replica.id.0)))?;
+            Some((uid, own.owners.as_slice()))
+        }
         _ => None,
     }
 }
@@ -78,7 +83,7 @@ impl State {
         self.indexes.owners.existing.get(uid.0).is_some()
     }
 
-    /// The services and resources that list this owner.
+    /// The services, resources and replicas that list this owner. A replica does not list its service.
     pub fn owned_by(&self, owner: Uid) -> impl Iterator<Item = &Key> {
         self.indexes.owners.dependents_of(owner)
     }

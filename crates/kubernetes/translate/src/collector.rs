@@ -1,5 +1,6 @@
 //! Completes the deletions that wait for other objects: of namespaces, of CustomResourceDefinitions, of claims, and in the foreground.
 //! It also creates and deletes the claims of StatefulSets, which can be scaled without a write through this API.
+//! It deletes the ReplicaSets and ControllerRevisions that have left a history, and updates the budgets of services that have adopted pods.
 //! It resets the level of a namespace that no longer needs to be privileged.
 //!
 //! **Invariant:** each step has the permissions of an editor, and passes Pod Security and quotas as an editor's write does.
@@ -10,14 +11,14 @@ mod claims;
 use gantry_auth::Principal;
 use gantry_env::Env;
 use gantry_kube_objects::{Json, ResourceType};
-use gantry_leader::admission::{self, DeleteScope, leftovers, policy, resources};
+use gantry_leader::admission::{self, DeleteScope, leftovers, owners, policy, resources};
 use gantry_leader::tasks::garbage;
-use gantry_model::Uid;
 use gantry_model::resource::{Kind, Resource, Spec};
-use gantry_state::{Key, Object, State, Transaction};
+use gantry_model::{ServiceId, Uid};
+use gantry_state::{Key, Object, Op, State, Transaction};
 
 use crate::document::{FINALIZER_CLEANUP, FINALIZER_FOREGROUND};
-use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage};
+use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, namespaces, operations, storage, workloads};
 
 /// The transaction of one pass.
 struct Batch<'a> {
@@ -63,12 +64,24 @@ pub fn collect(state: &State, env: &dyn Env) -> Transaction {
                 batch.add(|write| release(write, deleted, finalizer));
             }
             for key in awaited {
-                batch.add(|write| delete(write, &key));
+                batch.add(|write| {
+                    let removal = owners::disown(write.state(), &key, deleted.metadata.uid, env.now());
+                    match removal.filter(|_| finalizer == FINALIZER_FOREGROUND) {
+                        Some(removal) => write.add(removal).ok(),
+                        None => delete(write, &key),
+                    }
+                });
             }
             if batch.is_full() {
                 return batch.write.finish().0;
             }
         }
+    }
+    for key in workloads::expired_revisions(state) {
+        batch.add(|write| delete(write, &key));
+    }
+    for service in state.services().filter(|service| service.metadata.has_stale_budgets) {
+        batch.add(|write| update_budgets(write, service.id));
     }
     for key in ownerless_settings(state) {
         batch.add(|write| delete(write, key));
@@ -95,6 +108,14 @@ fn reset_quota_statuses(state: &State, batch: &mut Batch<'_>) {
             batch.add(|write| document::put(write, ResourceType::named("ResourceQuota"), &quota).ok());
         }
     }
+}
+
+fn update_budgets(write: &mut Write<'_>, id: ServiceId) -> Option<()> {
+    crate::policy::reconfigure(write, id).ok()?;
+    let mut service = write.state().service(id)?.clone();
+    service.metadata.has_stale_budgets = false;
+    write.depend_on(Key::Service(id));
+    write.add_ops(vec![Op::put(service)]).ok()
 }
 
 /// Iterates over the autoscalers, budgets and endpoints whose owners are all gone.
@@ -182,6 +203,10 @@ fn delete(write: &mut Write<'_>, key: &Key) -> Option<()> {
             let scope = DeleteScope::Named(vec![service.name.clone()]);
             let decision = admission::delete(write.state(), write.env, &service.namespace, &scope).ok()?;
             write.add(decision.transaction).ok()
+        }
+        Object::Replica(replica) => {
+            let service = owners::released_service(write.state(), replica)?.id;
+            delete(write, &Key::Service(service))
         }
         Object::Resource(resource) if resource.metadata.deleted_at.is_none() => delete_resource(write, resource),
         _ => None,

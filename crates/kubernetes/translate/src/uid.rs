@@ -20,13 +20,23 @@ pub fn format(uid: Uid) -> String {
     tagged(uid.0, STORED)
 }
 
-/// Returns the uid of a view of the record `id`. `variant` distinguishes its views, such as `Pod` or `ReplicaSet 3`.
+/// Returns the uid of a view of the record `id`. `variant` distinguishes its views, such as `Pod`.
 #[must_use]
 pub fn of_view(id: u64, variant: &str) -> String {
+    tagged(derive(id, variant), STORED + 1)
+}
+
+/// Like [`of_view`], for a view that keeps its uid when it becomes a stored object.
+#[must_use]
+pub fn of_storable_view(id: u64, variant: &str) -> String {
+    tagged(derive(id, variant), STORED)
+}
+
+fn derive(id: u64, variant: &str) -> u64 {
     let mut hasher = fnv::FnvHasher::default();
     hasher.write(&id.to_le_bytes());
     hasher.write(variant.as_bytes());
-    tagged(hasher.finish(), STORED + 1)
+    hasher.finish()
 }
 
 /// The inverse of [`format()`]; `None` for any other text.

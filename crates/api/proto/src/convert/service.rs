@@ -61,7 +61,8 @@ message! { object::Replica => api::Replica }
 
 message! { object::ReplicaExtra => api::ReplicaExtra }
 message! { object::ReplicaMetadata => api::ReplicaMetadata { labels, conditions } except {
-    annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), origin: None, document: Default::default(), version: 0,
+    annotations: Default::default(), owners: Vec::new(), finalizers: Vec::new(), stop_timeout: None,
+    origin: None, document: Default::default(), version: 0,
 } }
 message! { object::MapDiff => api::MapDiff }
 message! { object::ReplicaCondition => api::ReplicaCondition }

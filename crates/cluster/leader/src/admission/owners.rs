@@ -2,9 +2,9 @@
 //!
 //! Out of scope: who may change owners (`gantry-auth`).
 
-use gantry_model::object::Service;
+use gantry_model::object::{Replica, Service};
 use gantry_model::resource::{Kind, ObjectMeta, OwnerKind, OwnerReference, ResourceKey};
-use gantry_model::{ApiError, Name, NodeId, ServiceId, Uid};
+use gantry_model::{ApiError, Name, NodeId, ServiceId, Timestamp, Uid};
 use gantry_state::{Key, Object, Op, State, Transaction};
 
 use super::{frontends, unchanged};
@@ -148,12 +148,40 @@ fn is_visible(state: &State, namespace: Option<&Name>, owner: &OwnerReference) -
 pub fn orphan_dependents(state: &State, owner: Uid, transaction: &mut Transaction) {
     let dependents = state.owned_by(owner).filter_map(|key| state.get(key));
     // An object may list itself, and its deletion must not be undone.
-    for stored in dependents.filter(|stored| metadata(&stored.object).is_some_and(|own| own.uid != owner)) {
+    for stored in dependents.filter(|stored| metadata(&stored.object).is_none_or(|own| own.uid != owner)) {
         transaction.require.push(unchanged(state, stored.object.key()));
         transaction
             .ops
             .push(retain_owners(&stored.object, |reference| reference.uid != owner));
     }
+}
+
+/// Returns the removal of `owner` from a dependent that another owner keeps; `None` if it has no other.
+#[must_use]
+pub fn disown(state: &State, dependent: &Key, owner: Uid, now: Timestamp) -> Option<Transaction> {
+    let object: &Object = &state.get(dependent)?.object;
+    let remains = |reference: &OwnerReference| reference.uid != owner && state.has_uid(reference.uid);
+    let is_kept = match object {
+        Object::Replica(replica) => {
+            released_service(state, replica).is_none() || replica.metadata().owners.iter().any(remains)
+        }
+        _ => metadata(object)?.owners.iter().any(remains),
+    };
+    let removal = || Transaction::new(now, vec![retain_owners(object, remains)]);
+    is_kept.then(|| removal().requiring(unchanged(state, dependent.clone())))
+}
+
+/// Whether the service is that of a released replica. The labels of any other single replica are those of its stored object.
+#[must_use]
+pub fn is_released(service: &Service) -> bool {
+    service.metadata.single_replica.is_some() && service.kubernetes_owner().is_none()
+}
+
+/// Returns the service that stands for a released replica, and so is deleted with the last owner of the replica.
+#[must_use]
+pub fn released_service<'a>(state: &'a State, replica: &Replica) -> Option<&'a Service> {
+    let service = state.service(replica.service)?;
+    (is_released(service) && (replica.is_active() || service.deleting)).then_some(service)
 }
 
 pub(crate) fn metadata(object: &Object) -> Option<ObjectMeta> {
@@ -175,6 +203,12 @@ pub(crate) fn retain_owners(object: &Object, keep: impl Fn(&OwnerReference) -> b
             }
         }
         Object::Resource(resource) => resource.metadata.owners.retain(keep),
+        Object::Replica(replica) => {
+            let mut metadata = Box::new(replica.metadata().clone());
+            metadata.owners.retain(keep);
+            let replica = replica.id;
+            return Op::SetMetadata { replica, metadata };
+        }
         _ => {}
     }
     Op::Put(Box::new(object))

@@ -45,6 +45,7 @@ pub fn set_metadata(
     };
     let stored = replica.metadata();
     requested.origin.clone_from(&stored.origin);
+    requested.stop_timeout = stored.stop_timeout;
     check(state, replica, &revision.spec, &requested)?;
     check_capacity(state, replica, &requested)?;
     let mut decision = Decision::from(Transaction::new(env.now(), Vec::new()));
@@ -63,7 +64,7 @@ pub fn set_metadata(
             metadata: Box::new(requested),
         });
     }
-    if is_released(service) && replica.is_active() && replica.revision == service.revision {
+    if owners::is_released(service) && replica.is_active() && replica.revision == service.revision {
         let name = (&service.namespace, &service.name);
         owners::edit_metadata(state, name, &mut decision.transaction, |service| {
             service.metadata.single_replica = Some(single);
@@ -72,12 +73,6 @@ pub fn set_metadata(
         release_unless_selected(state, env, replica, (service, &revision.spec), single, &mut decision)?;
     }
     Ok(decision)
-}
-
-/// Whether the service is that of a released replica. The labels of any other single replica are those of its stored object.
-#[must_use]
-pub fn is_released(service: &Service) -> bool {
-    service.metadata.single_replica.is_some() && service.kubernetes_owner().is_none()
 }
 
 fn check(state: &State, replica: &Replica, spec: &ServiceSpec, requested: &ReplicaMetadata) -> Result<(), ApiError> {

@@ -217,7 +217,8 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     let reason = &replica.desired_reason;
     let is_ending = service.deleting || service.suspension == Some(Suspension::Stopped);
     let is_requested = is_ending || reason.is(StopCause::Replaced) || reason.is(StopCause::ScaledIn);
-    let timeout = service.metadata.stop_timeout.filter(|_| is_requested)?;
+    let of_service = service.metadata.stop_timeout.filter(|_| is_requested);
+    let timeout = replica.metadata().stop_timeout.or(of_service)?;
     // Fencing relies on the grace periods of the spec.
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     let fenced = spec.template.long_running().filter(|_| spec.is_leased());

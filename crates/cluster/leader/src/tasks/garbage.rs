@@ -10,7 +10,7 @@ use gantry_model::object::Service;
 use gantry_model::resource::{OwnerReference, ResourceKey};
 use gantry_state::{Key, Object, State, Transaction};
 
-use crate::admission::owners::{metadata, retain_owners};
+use crate::admission::owners::{metadata, released_service, retain_owners};
 use crate::admission::{TransactionBuilder, deletion, policy, resources, unchanged};
 
 /// Maximum number of objects that one transaction of a collector changes.
@@ -102,9 +102,20 @@ pub fn has_settings(key: &ResourceKey) -> bool {
 
 fn collect(state: &State, env: &dyn Env, key: &Key) -> Option<Transaction> {
     let object: &Object = &state.get(key)?.object;
-    let metadata = metadata(object).filter(|metadata| metadata.deleted_at.is_none())?;
     let exists = |owner: &OwnerReference| state.has_uid(owner.uid);
-    if metadata.owners.iter().any(exists) {
+    let is_kept = if let Object::Replica(replica) = object {
+        match released_service(state, replica).filter(|_| !replica.metadata().owners.iter().any(exists)) {
+            Some(service) => {
+                return (!service.deleting)
+                    .then(|| delete_service(state, env, service).requiring(unchanged(state, key.clone())));
+            }
+            None => true,
+        }
+    } else {
+        let metadata = metadata(object).filter(|metadata| metadata.deleted_at.is_none())?;
+        metadata.owners.iter().any(exists)
+    };
+    if is_kept {
         let transaction = Transaction::new(env.now(), vec![retain_owners(object, exists)]);
         return Some(transaction.requiring(unchanged(state, key.clone())));
     }

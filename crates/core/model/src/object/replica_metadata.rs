@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::MapDiff;
 use crate::resource::OwnerReference;
-use crate::{Bytes64, Timestamp};
+use crate::{Bytes64, DurationMs, Timestamp};
 
 /// The part of a replica that clients write. Status reports and the scheduler never change it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,12 +18,15 @@ pub struct ReplicaMetadata {
     /// Annotations.
     #[serde(skip_serializing_if = "MapDiff::is_empty")]
     pub annotations: MapDiff,
-    /// Owners besides its service.
+    /// Owners besides its service. It outlives a service with a selector while one of them exists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<OwnerReference>,
     /// A replica that was stopped keeps its record until this is empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub finalizers: Vec<String>,
+    /// Replaces the grace period of its template, as the request that deleted it has asked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop_timeout: Option<DurationMs>,
     /// Conditions besides those that follow from its status.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<ReplicaCondition>,

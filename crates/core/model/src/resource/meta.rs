@@ -75,6 +75,12 @@ pub struct RecordMeta {
     /// A service with a selector releases the replicas whose labels stop matching it, and adopts matching ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,
+    /// The deletion of the service releases its replicas instead of stopping them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub orphans_replicas: bool,
+    /// The service has adopted a replica since its shared disruption budgets were determined.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_stale_budgets: bool,
     /// Set if the service stands for a single replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub single_replica: Option<SingleReplica>,

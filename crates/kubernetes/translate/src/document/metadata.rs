@@ -162,9 +162,10 @@ pub(crate) fn track_owner(state: &State, namespace: Option<&Name>, owner: &Value
     if state.node(NodeId(uid.0)).is_some() {
         return reference(OwnerKind::Node, name);
     }
-    // The kind of an owner that is gone no longer matters.
+    // The kind of an owner that is gone no longer matters. The view of a revision exists without being stored.
     if !state.has_uid(uid) {
-        return reference(OwnerKind::Service, name);
+        let may_be_view = matches!(owner.text("kind"), "ReplicaSet" | "ControllerRevision");
+        return reference(OwnerKind::Service, name).filter(|_| !may_be_view);
     }
     let namespaces = [namespace.map_or("", Name::as_str), ""];
     let kinds = [

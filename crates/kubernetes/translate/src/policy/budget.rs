@@ -121,7 +121,7 @@ fn selector(budget: &Value) -> LabelSelector {
 
 /// Whether a selector matches the pod template of `spec`, or an active replica of `service` whose labels differ from its template.
 fn selects_any(state: &State, selector: &LabelSelector, service: Option<ServiceId>, spec: &ServiceSpec) -> bool {
-    let mut relabeled = service.into_iter().flat_map(|id| state.relabeled_replicas_of(id));
+    let mut relabeled = service.into_iter().flat_map(|id| state.individual_replicas_of(id));
     let is_selected = |replica: &Replica| replica.is_active() && selector.matches(&state.replica_labels(replica));
     !spec.source.is_empty() && (selector.matches(&spec.template.labels) || relabeled.any(is_selected))
 }

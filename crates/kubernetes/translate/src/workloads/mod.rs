@@ -3,19 +3,23 @@
 //! Each is a document that owns one service. Its pods and revisions are views of that service's replicas and revisions. A service
 //! without such an owner, as from a Compose file or a CronJob, is itself a view.
 
+mod history;
 mod objects;
 mod pod_status;
 pub mod pods;
 pub(crate) mod problems;
+mod replica_sets;
 mod revisions;
 mod service;
 mod spec;
 mod status;
 mod template;
 mod views;
+mod written_status;
 
 use gantry_kube_objects::{ResourceType, Status};
 use gantry_model::object::Service;
+use gantry_model::spec::ServiceSpec;
 use gantry_state::State;
 use serde_json::Value;
 
@@ -24,7 +28,7 @@ use crate::{Entry, ObjectKey, Write, document, uid};
 
 pub use crate::appearance::{object_of, service_of};
 pub(crate) use objects::Workloads;
-pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS};
+pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions};
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
 fn is_orphan(service: &Service) -> bool {
@@ -47,8 +51,12 @@ fn put_document(write: &mut Write<'_>, resource: &ResourceType, subresource: &st
     document::put(write, resource, &document::without_status(resource, subresource, new)?)
 }
 
-/// Returns the name and uid of the view of a revision.
-fn name_and_uid(service: &Service, hash: &str) -> (String, String) {
-    let (_, name, _) = identity(service);
-    (format!("{name}-{hash}"), uid::of_view(service.id.0, hash))
+/// Returns the name and uid of the ReplicaSet or ControllerRevision of a revision with this spec, if the workload has a history.
+fn name_and_uid(service: &Service, spec: &ServiceSpec) -> Option<(String, String)> {
+    let (kind, owner, _) = identity(service);
+    template::hash_label(kind).filter(|_| !spec.source.is_empty())?;
+    let label = |key: &str| spec.labels.get(key).cloned();
+    let name = label(template::LABEL_NAME).or_else(|| Some(format!("{owner}-{}", template::hash_of(kind, spec)?)))?;
+    let uid = label(template::LABEL_UID).unwrap_or_else(|| uid::of_storable_view(service.id.0, &name));
+    Some((name, uid))
 }

@@ -8,8 +8,10 @@ use gantry_state::{Change, Key, State, Table};
 use serde_json::Value;
 
 use super::template::{self, ANNOTATION_REVISION};
-use super::{entry, identity, is_view, kind_by_mode, put_document, service, service_of, services, status, views};
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
+use super::{
+    entry, identity, is_view, kind_by_mode, replica_sets, service, service_of, services, status, views, written_status,
+};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Put, Source, Write, document};
 
 /// Deployments, StatefulSets, DaemonSets, ReplicationControllers, Jobs and CronJobs.
 pub(crate) struct Workloads;
@@ -54,7 +56,7 @@ impl Handler for Workloads {
                 .max(state.modified(&Key::Revision(service.id, service.revision)));
         }
         let status = status::of(state, &object.value, service);
-        object.value.set("status", status);
+        written_status::show(state, &mut object.value, service, status);
         Some(object)
     }
 
@@ -93,11 +95,20 @@ impl Handler for Workloads {
             };
         }
         check_ordinals(resource, old, new)?;
-        let mut stored = new.clone();
+        let mut stored = written_status::to_document(new);
         if resource.kind == "Deployment" {
             document::remove_annotation(&mut stored, ANNOTATION_REVISION);
         }
-        put_document(write, resource, subresource, &stored)?;
+        if let Some(service) = existing
+            .as_ref()
+            .filter(|service| subresource == "status" && !service.deleting)
+        {
+            written_status::add(write, &mut stored, new.at("status"), service)?;
+        }
+        document::put(write, resource, &stored)?;
+        if subresource == "status" {
+            return Ok(());
+        }
         let is_scaled = old.is_some_and(|old| old.at("spec.replicas") != new.at("spec.replicas"));
         let is_autoscaled = existing
             .as_ref()
@@ -110,6 +121,14 @@ impl Handler for Workloads {
             Some(service) => {
                 service::scale(write, resource, &service, new)?;
                 crate::policy::reconfigure(write, service.id)
+            }
+            None if resource.kind == "Deployment" => {
+                replica_sets::adopt_matching(write, &key)?;
+                service::put(write, resource, new)
+            }
+            None if resource.kind == "ReplicaSet" => {
+                service::put(write, resource, new)?;
+                replica_sets::offer(write, new)
             }
             None => service::put(write, resource, new),
         }
@@ -124,6 +143,9 @@ impl Handler for Workloads {
     ) -> Result<(), Status> {
         let key = ObjectKey::of(old);
         let is_stored = document::stored(write.state(), resource, &key).is_some();
+        if is_stored && resource.kind == "Deployment" && options.propagation == Some(Propagation::Orphan) {
+            replica_sets::orphan(write, old)?;
+        }
         match service_of(write.state(), resource, &key)
             .filter(|_| !is_stored)
             .cloned()

@@ -17,10 +17,11 @@ use gantry_model::phase::{Desired, Phase};
 use gantry_model::resource::Kind;
 use gantry_model::spec::{LABEL_COMPLETION_INDEX, PodNaming, ServiceSpec, pod_uid};
 use gantry_model::{Name, ServiceId, Timestamp};
+use gantry_reconcile::outlives_service;
 use gantry_state::{Change, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::template::{self, set_entry};
+use super::template::set_entry;
 use super::{entry, identity, is_orphan, name_and_uid, pod_status, put_document, service, service_of, services, views};
 use crate::handler::{Encoder, Renderer};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
@@ -101,6 +102,7 @@ pub fn is_visible(state: &State, replica: &Replica) -> bool {
     };
     match replica.observed.phase {
         _ if !replica.metadata().finalizers.is_empty() => true,
+        _ if service.deleting && outlives_service(state, service, replica) => true,
         _ if replica.desired > Desired::Run || service.deleting => replica.holds_resources(),
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => true,
         Phase::Completed | Phase::Failed | Phase::Rejected => replica.revision == service.revision,
@@ -252,6 +254,16 @@ impl Handler for Pods {
             return Err(Status::forbidden(resource, &key.name, why));
         }
         let Some(old) = old else { return Ok(()) };
+        // The controller of a workload replaces a pod that is reported to have ended.
+        if subresource == "status" && !is_stored && matches!(new.text("status.phase"), "Failed" | "Succeeded") {
+            let state = write.state().clone();
+            let runs_always = |replica: &&Replica| {
+                replica.is_active() && spec_of(&state, replica).is_some_and(|spec| !spec.mode.is_job())
+            };
+            if let Some(replica) = replica_named(&state, &key.namespace, &key.name).filter(runs_always) {
+                return eviction::stop(write, resource, replica, &DeleteOptions::default());
+            }
+        }
         let update = metadata::Update {
             resource,
             old,
@@ -347,9 +359,9 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     pod.set("metadata.name", name);
     pod.set("metadata.uid", uid_in(state, replica));
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));
-    if replica.desired > Desired::Run || service.deleting {
+    if replica.desired > Desired::Run || (service.deleting && !outlives_service(state, service, replica)) {
         let requested_at = replica.desired_since.get().or(service.metadata.deleted_at);
-        let grace = spec.shutdown_time();
+        let grace = replica.metadata().stop_timeout.unwrap_or_else(|| spec.shutdown_time());
         let due: Timestamp = requested_at.unwrap_or(service.updated_at).after(grace);
         pod.set("metadata.deletionTimestamp", format_time(due.0));
         pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);
@@ -390,11 +402,8 @@ fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, St
     if kind == "Pod" || is_orphan(service) {
         return None;
     }
-    match template::hash_of(kind, spec).filter(|_| kind == "Deployment" && !spec.source.is_empty()) {
-        Some(hash) => {
-            let (name, uid) = name_and_uid(service, hash);
-            Some(("ReplicaSet", name, uid))
-        }
+    match name_and_uid(service, spec).filter(|_| kind == "Deployment") {
+        Some((name, uid)) => Some(("ReplicaSet", name, uid)),
         None => Some((kind, name.to_string(), uid::format(owner))),
     }
 }

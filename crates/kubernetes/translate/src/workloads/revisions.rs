@@ -1,106 +1,62 @@
-//! ReplicaSets and ControllerRevisions: submitted ones, and views of the revisions of a service, one for each pod template.
+//! The handlers of ReplicaSets and ControllerRevisions: of submitted ones, and of those in the history of a workload.
 
 use std::collections::BTreeSet;
 
-use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::object::{Replica, RevisionRecord, Service};
-use gantry_state::{Change, Key, Object as Record, State};
-use serde_json::{Value, json};
+use gantry_model::object::{Replica, Service};
+use gantry_model::phase::Desired;
+use gantry_model::resource::{Kind, Resource, Spec};
+use gantry_state::{Change, Key, Object as Record, Op, State};
+use serde_json::Value;
 
-use super::template::{self, ANNOTATION_REVISION};
-use super::{Workloads, entry, identity, name_and_uid, pods, service_of, services, status};
+use super::history::{self, IS_REVISION, View};
+use super::template::{LABEL_DELETED, LABEL_NAME, LABEL_REVISION, LABEL_UID};
+use super::{Workloads, entry, identity, name_and_uid, services, written_status};
 use crate::handler::Stored;
-use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
+use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Put, Source, Write, document, uid};
 
 /// The handler of a kind that has both views and submitted objects.
 pub(crate) struct Revisions<Submitted> {
-    /// The kinds whose revisions it shows.
-    owners: &'static [&'static str],
     submitted: Submitted,
 }
 
-pub(crate) static REPLICA_SETS: Revisions<Workloads> = Revisions {
-    owners: &["Deployment"],
-    submitted: Workloads,
-};
+pub(crate) static REPLICA_SETS: Revisions<Workloads> = Revisions { submitted: Workloads };
 
-pub(crate) static CONTROLLER_REVISIONS: Revisions<Stored> = Revisions {
-    owners: &["StatefulSet", "DaemonSet"],
-    submitted: Stored,
-};
+pub(crate) static CONTROLLER_REVISIONS: Revisions<Stored> = Revisions { submitted: Stored };
 
-/// The revisions of a service that have one template.
-struct View<'a> {
-    service: &'a Service,
-    /// The latest of them.
-    record: &'a RevisionRecord,
-    numbers: BTreeSet<u32>,
-    hash: &'a str,
-}
-
-/// Iterates over the revisions within the history limit, and over older ones that have pods. Those of ended replicas are still stored.
-fn shown<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a RevisionRecord> {
-    let kept = service.spec.revisions_kept.map_or(usize::MAX, |kept| kept.get().into());
-    let old = state.revisions_of(service.id).count().saturating_sub(kept);
-    let has_pods = move |number: u32| {
-        state
-            .replicas_of(service.id)
-            .any(|replica| replica.revision == number && pods::is_visible(state, replica))
-    };
-    let records = state.revisions_of(service.id).enumerate();
-    records
-        .filter(move |(index, record)| *index >= old || record.number == service.revision || has_pods(record.number))
-        .map(|(_, record)| record)
-}
-
-impl<Submitted> Revisions<Submitted> {
-    fn view<'a>(&self, state: &'a State, key: &'a ObjectKey) -> Option<View<'a>> {
-        let (name, hash) = key.name.rsplit_once('-')?;
-        self.owners.iter().find_map(|kind| {
-            let service = service_of(state, ResourceType::named(kind), &ObjectKey::new(&key.namespace, name))?;
-            let has_hash = |record: &&RevisionRecord| template::hash_of(kind, &record.spec) == Some(hash);
-            let records = || shown(state, service).filter(has_hash);
-            let rank = |record: &&RevisionRecord| {
-                (
-                    record.number == service.revision,
-                    template::revision_number(&record.spec),
-                )
-            };
-            Some(View {
-                service: service.kubernetes_owner().map(|_| service)?,
-                record: records().max_by_key(rank)?,
-                numbers: records().map(|record| record.number).collect(),
-                hash,
-            })
-        })
-    }
-
-    /// Returns the entries of the selected revisions of a service.
-    fn entries(&self, state: &State, resource: &ResourceType, service: &Service, only: Option<u32>) -> BTreeSet<Entry> {
-        let (kind, _, _) = identity(service);
-        if !self.owners.contains(&kind) || service.kubernetes_owner().is_none() {
-            return BTreeSet::new();
-        }
-        let records = shown(state, service).filter(|record| only.is_none_or(|number| number == record.number));
-        let names = records.filter_map(|record| Some(name_and_uid(service, template::hash_of(kind, &record.spec)?).0));
-        names
-            .map(|name| entry(resource, service.namespace.as_str(), name))
-            .collect()
-    }
-
-    fn check_is_submitted(&self, state: &State, resource: &ResourceType, object: &Value) -> Result<(), Status> {
-        let key = ObjectKey::of(object);
-        let Some(view) = self
-            .view(state, &key)
-            .filter(|_| document::stored(state, resource, &key).is_none())
-        else {
-            return Ok(());
+/// Iterates over the documents of the ReplicaSets and ControllerRevisions that have left the history of their workloads.
+pub(crate) fn expired_revisions(state: &State) -> impl Iterator<Item = Key> {
+    let is_expired = move |stored: &&Resource| {
+        let Spec::Generic(generic) = &stored.spec else {
+            return false;
         };
-        let (kind, name, _) = identity(view.service);
-        let why = format!("it only shows a revision of {kind} \"{name}\": change that instead");
-        Err(Status::forbidden(resource, &key.name, why))
+        let resource = match (generic.generic_type.group.as_str(), generic.generic_type.kind.as_str()) {
+            ("apps", "replicasets") => ResourceType::named("ReplicaSet"),
+            ("apps", "controllerrevisions") => ResourceType::named("ControllerRevision"),
+            _ => return false,
+        };
+        let owners = stored.metadata.owners.iter();
+        let mut hosts = owners.flat_map(|owner| history::owned_services(state, owner.uid));
+        let Some(host) = hosts.find(|service| history::has_history(state, resource, service)) else {
+            return false;
+        };
+        let key = ObjectKey::new(host.namespace.as_str(), stored.metadata.name.as_str());
+        View::find(state, resource, &key).is_none() && document::value_of(resource, stored).is_true(IS_REVISION)
+    };
+    let expired = state.resources(Kind::Generic).filter(is_expired);
+    expired.map(|stored| Key::Resource(stored.key()))
+}
+
+/// Returns the entries of all revisions of a service, or of one.
+fn entries(state: &State, resource: &ResourceType, service: &Service, only: Option<u32>) -> BTreeSet<Entry> {
+    if !history::has_history(state, resource, service) {
+        return BTreeSet::new();
     }
+    let records = history::shown(state, service).filter(|record| only.is_none_or(|number| number == record.number));
+    let names = records.filter_map(|record| name_and_uid(service, &record.spec));
+    names
+        .map(|(name, _)| entry(resource, service.namespace.as_str(), name))
+        .collect()
 }
 
 impl<Submitted: Handler> Handler for Revisions<Submitted> {
@@ -109,28 +65,27 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let view = || {
-            self.view(state, key)
-                .map(|_| entry(resource, &key.namespace, key.name.as_str()))
-        };
+        let view = || View::find(state, resource, key).map(|_| entry(resource, &key.namespace, key.name.as_str()));
         document::find(state, resource, key).or_else(view)
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
-        let live = services(state, namespace)
-            .filter(|service| service.kubernetes_owner().is_some_and(|owner| state.has_uid(owner.uid)));
-        let mut entries = BTreeSet::from_iter(document::list(state, resource, namespace));
-        entries.extend(live.flat_map(|service| self.entries(state, resource, service, None)));
-        entries.into_iter().collect()
+        let mut all = BTreeSet::from_iter(document::list(state, resource, namespace));
+        all.extend(services(state, namespace).flat_map(|service| entries(state, resource, service, None)));
+        all.into_iter().collect()
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let submitted = self.submitted.render(state, resource, entry);
-        submitted.or_else(|| self.view(state, &entry.key)?.render(state, resource))
+        if let Some(view) = View::find(state, resource, &entry.key) {
+            return view.render(state, resource);
+        }
+        let mut object = self.submitted.render(state, resource, entry)?;
+        object.value.remove_at(IS_REVISION);
+        Some(object)
     }
 
     fn affected(&self, before: &State, after: &State, resource: &ResourceType, change: &Change) -> Vec<Entry> {
-        let mut entries = BTreeSet::from_iter(self.submitted.affected(before, after, resource, change));
+        let mut all = BTreeSet::from_iter(self.submitted.affected(before, after, resource, change));
         let record = change.after.as_deref().or(change.before.as_deref());
         for state in [before, after] {
             let (ids, only) = match record {
@@ -139,23 +94,25 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
                 Some(Record::Service(service)) => (vec![service.id], None),
                 Some(Record::Status(status)) => (vec![status.service], None),
                 Some(Record::Resource(stored)) => {
-                    let owned = state.owned_by(stored.metadata.uid);
-                    let ids = owned.filter_map(|key| if let Key::Service(id) = key { Some(*id) } else { None });
-                    (ids.collect(), None)
+                    let owned = history::owned_services(state, stored.metadata.uid);
+                    (owned.map(|service| service.id).collect(), None)
                 }
                 _ => (Vec::new(), None),
             };
             for service in ids.into_iter().filter_map(|id| state.service(id)) {
-                entries.extend(self.entries(state, resource, service, only));
+                all.extend(entries(state, resource, service, only));
             }
         }
-        entries.into_iter().collect()
+        all.into_iter().collect()
     }
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
-        let Put { resource, new, .. } = put;
-        self.check_is_submitted(write.state(), resource, new)?;
-        self.submitted.put(write, put)
+        let state = write.state().clone();
+        let key = ObjectKey::of(put.new);
+        match View::find(&state, put.resource, &key).zip(put.old) {
+            Some((view, old)) => update(write, put.resource, &view, old, put.new),
+            None => self.submitted.put(write, put),
+        }
     }
 
     fn delete(
@@ -165,81 +122,105 @@ impl<Submitted: Handler> Handler for Revisions<Submitted> {
         old: &Value,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
-        self.check_is_submitted(write.state(), resource, old)?;
-        self.submitted.delete(write, resource, old, options)
+        let state = write.state().clone();
+        let key = ObjectKey::of(old);
+        let Some(view) = View::find(&state, resource, &key) else {
+            return self.submitted.delete(write, resource, old, options);
+        };
+        if document::stored(&state, resource, &key).is_some() {
+            document::delete(write, resource, old, options)?;
+        }
+        if view.service.deleting {
+            return Ok(());
+        }
+        if resource.kind == "ReplicaSet" && options.propagation != Some(Propagation::Orphan) {
+            stop_pods(write, &view.active(&state))?;
+        }
+        forget(write, resource, &view, old)
     }
 }
 
-impl View<'_> {
-    fn render(&self, state: &State, resource: &ResourceType) -> Option<Object> {
-        let service = self.service;
-        let spec = &self.record.spec;
-        let (kind, owner, owner_uid) = identity(service);
-        let (name, uid) = name_and_uid(service, self.hash);
-        let mut value = json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": {
-            "name": name,
-            "namespace": service.namespace.as_str(),
-            "uid": uid,
-            "creationTimestamp": format_time(self.record.created_at.0),
-            "labels": from_string_map(&spec.template.labels),
-            "ownerReferences": [document::owner_reference(kind, owner.as_str(), &uid::format(owner_uid))],
-        }});
-        value.set_or_omit("metadata.annotations", from_string_map(&template::annotations(spec)));
-        let mut version = state.modified(&Key::Revision(service.id, self.record.number));
-        let pods = template::of_spec(spec)?;
-        if kind == "Deployment" {
-            value.set("spec.template", pods);
-            version = version.max(self.add_replicas(state, &mut value));
-        } else {
-            // `kubectl rollout undo` sends the data as a strategic merge patch.
-            value.set("data.spec.template", template::without_hash(kind, pods));
-            value.set("data.spec.template.$patch", "replace");
-            value.set("revision", template::revision_number(spec));
-        }
-        Some(Object::new(value, version))
+/// Stores the metadata and the conditions of a view. Its workload determines the rest.
+fn update(
+    write: &mut Write<'_>,
+    resource: &ResourceType,
+    view: &View<'_>,
+    old: &Value,
+    new: &Value,
+) -> Result<(), Status> {
+    let (kind, owner, _) = identity(view.service);
+    let is_changed = |path: &str| old.at(path) != new.at(path);
+    if is_changed("spec.template") {
+        let why = format!("its template is a revision of {kind} \"{owner}\": change that instead");
+        return Err(Status::forbidden(resource, &view.name, why));
     }
+    if is_changed("spec.replicas") || is_changed("spec.minReadySeconds") {
+        write.warn(format!(
+            "spec: {kind} \"{owner}\" resets this change: change that instead"
+        ));
+    }
+    let mut stored = written_status::to_document(new);
+    stored.set(IS_REVISION, true);
+    if resource.kind == "ReplicaSet" {
+        stored.set("spec.replicas", 0);
+    }
+    // The workload would adopt it again at once.
+    let mut owners = new.items("metadata.ownerReferences").to_vec();
+    let controller = view.controller();
+    owners.retain(|owner| !owner.is_true("controller") && owner.at("uid") != controller.at("uid"));
+    owners.insert(0, controller);
+    stored.set("metadata.ownerReferences", owners);
+    document::put(write, resource, &stored)?;
+    history::relabel(write, view.service.id, |number, labels| {
+        if is_changed("revision") && view.numbers.contains(&number) {
+            labels.insert(LABEL_REVISION.to_string(), new.at("revision").to_string());
+        }
+    })
+}
 
-    /// Completes a ReplicaSet, and returns the revision of the last change of its counts.
-    fn add_replicas(&self, state: &State, value: &mut Value) -> u64 {
-        let service = self.service;
-        let spec = &self.record.spec;
-        let is_own = |replica: &Replica| self.numbers.contains(&replica.revision);
-        let replicas = || state.replicas_of(service.id).filter(|replica| is_own(replica));
-        let active = status::count(replicas().filter(|replica| replica.is_active()));
-        let ready = status::count(replicas().filter(|replica| replica.is_endpoint()));
-        let desired = service.spec.mode.slots().unwrap_or(0);
-        let has_all = self.record.number == service.revision
-            && !service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-        let annotations = [
-            (ANNOTATION_REVISION, template::revision_number(spec)),
-            (
-                "deployment.kubernetes.io/desired-replicas",
-                spec.mode.slots().unwrap_or(0),
-            ),
-        ];
-        for (key, number) in annotations {
-            template::set_entry(value, "metadata.annotations", key, number.to_string());
-        }
-        value.set("metadata.generation", 1);
-        value.set("spec.replicas", if has_all { desired } else { active });
-        let (kind, owner, _) = identity(service);
-        if let Some(deployment) = document::read(state, "Deployment", service.namespace.as_str(), owner.as_str()) {
-            value.set("spec.selector", deployment.at("spec.selector").clone());
-        }
-        if let Some(key) = template::hash_label(kind) {
-            template::set_entry(value, "spec.selector.matchLabels", key, self.hash);
-        }
-        value.set_or_omit("spec.minReadySeconds", spec.update.monitor.0 / 1000);
-        value.set(
-            "status",
-            status::replica_set(active, ready, status::count_available(state, service, is_own)),
-        );
-        value.set("status.observedGeneration", 1);
-        if self.record.number == service.revision {
-            status::add_replica_failure(value.at_mut("status"), state, service);
-        }
-        let keys = replicas().map(|replica| Key::Replica(replica.id));
-        let keys = keys.chain([Key::Service(service.id), Key::Status(service.id)]);
-        keys.map(|key| state.modified(&key)).max().unwrap_or(0)
+fn stop_pods(write: &mut Write<'_>, replicas: &[&Replica]) -> Result<(), Status> {
+    let stop = |replica: &&Replica| Op::SetDesiredState {
+        replica: replica.id,
+        desired: if replica.holds_resources() {
+            Desired::Drain
+        } else {
+            Desired::Stop
+        },
+        reason: "its ReplicaSet was deleted".into(),
+    };
+    write.add_ops(replicas.iter().map(stop).collect())
+}
+
+/// Removes a view from the history. While the workload needs its template, it returns with another uid, unless a submitted
+/// ControllerRevision with the same data takes its place.
+fn forget(write: &mut Write<'_>, resource: &ResourceType, view: &View<'_>, old: &Value) -> Result<(), Status> {
+    let controller = view.controller();
+    let is_substitute = |other: &Value| {
+        let mut owners = other.items("metadata.ownerReferences").iter();
+        other.at("data") == old.at("data")
+            && other.text("metadata.name") != view.name
+            && owners.any(|owner| owner.at("uid") == controller.at("uid"))
+    };
+    let mut substitute = None;
+    if view.is_current() && resource.kind == "ControllerRevision" {
+        let others = document::read_all(write.state(), &resource.kind, Some(view.service.namespace.as_str()));
+        substitute = others.into_iter().find(is_substitute);
     }
+    let mut added = vec![(LABEL_UID, uid::generate(write.env))];
+    if let Some(mut substitute) = substitute {
+        added = vec![
+            (LABEL_NAME, substitute.text("metadata.name").to_string()),
+            (LABEL_UID, substitute.text("metadata.uid").to_string()),
+            (LABEL_REVISION, substitute.at("revision").to_string()),
+        ];
+        substitute.set(IS_REVISION, true);
+        document::put(write, resource, &substitute)?;
+    } else if !view.is_current() {
+        added.push((LABEL_DELETED, "true".to_string()));
+    }
+    history::relabel(write, view.service.id, |number, labels| {
+        if view.numbers.contains(&number) {
+            labels.extend(added.iter().map(|(key, value)| (key.to_string(), value.clone())));
+        }
+    })
 }

@@ -6,8 +6,8 @@ use gantry_model::limits::truncate;
 use gantry_model::object::{MapDiff, Service, SingleReplica, Suspension};
 use gantry_model::resource::{LabelSelector, Resource};
 use gantry_model::spec::Mode;
-use gantry_model::{ApiError, Name};
-use gantry_state::State;
+use gantry_model::{ApiError, Name, ServiceId};
+use gantry_state::{Key, Op, State};
 use serde_json::Value;
 
 use super::spec::{self, Workload};
@@ -141,6 +141,13 @@ pub(super) fn delete_with_object(
         Some(Propagation::Foreground) => false,
         Some(Propagation::Background) | None => remains,
     };
+    if let Some(service) = service
+        .as_ref()
+        .filter(|_| options.propagation == Some(Propagation::Orphan))
+        && matches!(kind, "ReplicaSet" | "ReplicationController")
+    {
+        return release_all(write, resource, service.id);
+    }
     match service.filter(|_| !is_kept) {
         Some(service) => delete(
             write,
@@ -150,6 +157,22 @@ pub(super) fn delete_with_object(
         ),
         None => Ok(()),
     }
+}
+
+/// Deletes an orphaned service, and releases its replicas. It stays if one of them cannot leave its slot.
+fn release_all(write: &mut Write<'_>, resource: &ResourceType, id: ServiceId) -> Result<(), Status> {
+    let state = write.state().clone();
+    let Some(mut service) = state.service(id).filter(|service| !service.deleting).cloned() else {
+        return Ok(());
+    };
+    service.metadata.orphans_replicas = true;
+    let mut active = state.replicas_of(id).filter(|replica| replica.is_active());
+    if !active.all(|replica| gantry_reconcile::outlives_service(&state, &service, replica)) {
+        return Ok(());
+    }
+    write.depend_on(Key::Service(id));
+    write.add_ops(vec![Op::put(service.clone())])?;
+    delete(write, resource, &service, None)
 }
 
 /// Deletes a service. `grace_seconds` replaces the grace period of its replicas.
@@ -207,9 +230,7 @@ fn free_name(state: &State, namespace: &Name, stored: &Resource) -> Name {
 fn adoptable<'a>(state: &'a State, resource: &ResourceType, key: &'a ObjectKey) -> Option<&'a Service> {
     let is_alike = |service: &Service| match (resource.kind.as_str(), service.spec.mode) {
         ("StatefulSet", Mode::Replicated { .. }) => service.spec.stateful.is_some(),
-        ("Deployment" | "ReplicaSet" | "ReplicationController", Mode::Replicated { .. }) => {
-            service.spec.stateful.is_none()
-        }
+        ("ReplicaSet" | "ReplicationController", Mode::Replicated { .. }) => service.spec.stateful.is_none(),
         ("DaemonSet", Mode::Global) => true,
         _ => false,
     };

@@ -10,6 +10,7 @@ use gantry_model::spec::{
     StartOrder, Stateful, UpdateConfig, UpdateOrder,
 };
 use gantry_model::{DurationMs, Name};
+use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::template;
@@ -86,7 +87,12 @@ impl Workload<'_> {
                     settings.at("template"),
                 )
             });
-        let mut spec = self.pods(write, &template, "spec.template.spec", self.naming(&template))?;
+        let mut spec = self.pods(
+            write,
+            &template,
+            "spec.template.spec",
+            self.naming(write.state(), &template),
+        )?;
         spec.mode = match kind {
             "DaemonSet" => Mode::Global,
             _ => Mode::Replicated {
@@ -112,11 +118,16 @@ impl Workload<'_> {
         Ok(spec)
     }
 
-    fn naming(&self, template: &Value) -> PodNaming {
+    fn naming(&self, state: &State, template: &Value) -> PodNaming {
         let mut prefix = self.name().to_string();
         if self.resource.kind == "StatefulSet" {
             let start = number(self.object, "spec.ordinals.start").unwrap_or(0);
             return PodNaming::Ordinal { prefix, start };
+        }
+        // The pods of an adopted ReplicaSet keep its name.
+        let earlier = template::retained(state, self.existing, template).filter(|_| self.resource.kind == "Deployment");
+        if let Some(prefix) = earlier.and_then(|spec| spec.labels.get(template::LABEL_NAME)).cloned() {
+            return PodNaming::Generated { prefix };
         }
         let hash = template.at("metadata.labels")["pod-template-hash"].as_str();
         if let Some(hash) = hash.filter(|_| self.resource.kind == "Deployment") {

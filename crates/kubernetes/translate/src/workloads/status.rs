@@ -111,7 +111,11 @@ pub(super) fn count_available(state: &State, service: &Service, is_selected: imp
     let latest = recorded
         .chain(service.rollout.as_ref().and_then(|rollout| rollout.ended_at))
         .max();
-    let is_available = |replica: &&Replica| has_converged || available_at(&service.spec, replica) <= latest;
+    // An old ReplicaSet keeps its own `minReadySeconds`.
+    let is_available = |replica: &&Replica| {
+        let revision = state.revision_of(service.id, replica.revision);
+        has_converged || revision.and_then(|revision| available_at(&revision.spec, replica)) <= latest
+    };
     let ready = state
         .replicas_of(service.id)
         .filter(|replica| replica.is_endpoint() && is_selected(replica));

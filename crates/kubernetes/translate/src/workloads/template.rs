@@ -18,8 +18,17 @@ pub(super) const ANNOTATION_REVISION: &str = "deployment.kubernetes.io/revision"
 
 const ANNOTATION_CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
 const ANNOTATION_LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-const LABEL_REVISION: &str = "gantry.kubernetes.revision";
 const LABEL_ANNOTATIONS: &str = "gantry.kubernetes.annotations";
+
+/// The label of a spec with its position in the history.
+pub(super) const LABEL_REVISION: &str = "gantry.kubernetes.revision";
+
+/// The labels of a spec with the name and uid of its ReplicaSet or ControllerRevision, unless those are derived.
+pub(super) const LABEL_NAME: &str = "gantry.kubernetes.revision-name";
+pub(super) const LABEL_UID: &str = "gantry.kubernetes.revision-uid";
+
+/// The label of a spec that is no longer part of the history. Ended replicas may still refer to it.
+pub(super) const LABEL_DELETED: &str = "gantry.kubernetes.revision-deleted";
 
 /// Maximum size in bytes of the annotations that a revision retains. Of larger ones, it retains only the change cause.
 const ANNOTATIONS_BYTES_MAX: usize = 16 << 10;
@@ -85,6 +94,12 @@ pub(super) fn with_hash(
     template
 }
 
+/// Returns the latest spec of a service that was made from this template, which has its hash label.
+pub(super) fn retained<'a>(state: &'a State, service: Option<&Service>, template: &Value) -> Option<&'a ServiceSpec> {
+    let specs = state.revisions_of(service?.id).map(|revision| &*revision.spec);
+    specs.filter(|spec| of_spec(spec).as_ref() == Some(template)).last()
+}
+
 /// Sets a key, which may contain dots, of the map at `path`.
 pub(super) fn set_entry(object: &mut Value, path: &str, key: &str, value: impl Into<Value>) {
     let map = object.at_mut(path);
@@ -96,9 +111,9 @@ pub(super) fn set_entry(object: &mut Value, path: &str, key: &str, value: impl I
 
 /// Records the revision number and annotations of `object` in the spec that it was translated to.
 pub(super) fn record_history(state: &State, service: Option<&Service>, object: &Value, spec: &mut ServiceSpec) {
-    let kind = object.text("kind");
+    let template = of_spec(spec).unwrap_or_default();
     let number = match service {
-        Some(service) if hash_of(kind, &service.spec) == hash_of(kind, spec) => revision_number(&service.spec),
+        Some(service) if of_spec(&service.spec).as_ref() == Some(&template) => revision_number(&service.spec).max(1),
         Some(service) => {
             let numbers = state
                 .revisions_of(service.id)
@@ -107,6 +122,11 @@ pub(super) fn record_history(state: &State, service: Option<&Service>, object: &
         }
         None => 1,
     };
+    if let Some(earlier) = retained(state, service, &template) {
+        let identity = [LABEL_NAME, LABEL_UID].into_iter();
+        spec.labels
+            .extend(identity.filter_map(|key| Some((key.to_string(), earlier.labels.get(key)?.clone()))));
+    }
     spec.labels.insert(LABEL_REVISION.to_string(), number.to_string());
     let mut annotations = object.string_map("metadata.annotations");
     annotations.retain(|key, _| key != ANNOTATION_LAST_APPLIED && !key.starts_with("deployment.kubernetes.io/"));
@@ -120,8 +140,8 @@ pub(super) fn record_history(state: &State, service: Option<&Service>, object: &
     }
 }
 
-/// Returns the position of a spec in the history.
-pub(super) fn revision_number(spec: &ServiceSpec) -> u32 {
+/// Returns the position of a spec in the history; 0 for an adopted ReplicaSet that had none.
+pub(super) fn revision_number(spec: &ServiceSpec) -> u64 {
     let label = spec.labels.get(LABEL_REVISION);
     label.and_then(|number| number.parse().ok()).unwrap_or(1)
 }

@@ -14,6 +14,7 @@ mod events;
 mod jobs;
 mod namespaces;
 mod node_failures;
+mod ownership;
 mod placement;
 mod pod_metadata;
 mod quotas;

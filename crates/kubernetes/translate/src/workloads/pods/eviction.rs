@@ -1,9 +1,11 @@
 //! Deletes or evicts the pod of a replica. The replica is drained and stopped, and its service replaces it.
 
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::NodeId;
+use gantry_model::limits::DURATION_MAX;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::phase::Desired;
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{DurationMs, NodeId};
 use gantry_reconcile::is_exclusive;
 use gantry_state::{Key, Op, State};
 use serde_json::json;
@@ -46,8 +48,8 @@ pub(super) fn stop(
     if is_last && (service.deleting || is_orphan(service)) {
         return service::delete(write, resource, service, options.grace_period_seconds);
     }
-    if options.grace_period_seconds.is_some() {
-        write.warn("the grace period of the request is ignored: the pod stops with that of its template");
+    if let Some(seconds) = options.grace_period_seconds {
+        set_grace_period(write, replica, DurationMs::secs(seconds.min(DURATION_MAX.0 / 1000)))?;
     }
     if replica.desired > Desired::Run || service.deleting {
         return Ok(());
@@ -84,6 +86,23 @@ pub(super) fn stop(
     write.depend_on(Key::Service(service.id));
     write.depend_on(Key::Replica(replica.id));
     write.add_ops(vec![op, Op::put(service.clone())])
+}
+
+/// As in Kubernetes, a later request can only shorten the period.
+fn set_grace_period(write: &mut Write<'_>, replica: &Replica, period: DurationMs) -> Result<(), Status> {
+    let stopping = pods::spec_of(write.state(), replica).filter(|_| replica.desired > Desired::Run);
+    let current = replica
+        .metadata()
+        .stop_timeout
+        .or(stopping.map(ServiceSpec::shutdown_time));
+    if current.is_some_and(|current| current <= period) {
+        return Ok(());
+    }
+    let mut metadata = Box::new(replica.metadata().clone());
+    metadata.stop_timeout = Some(period);
+    let replica = replica.id;
+    write.depend_on(Key::Replica(replica));
+    write.add_ops(vec![Op::SetMetadata { replica, metadata }])
 }
 
 /// Explains why the pod of a replica remains although its node is down.

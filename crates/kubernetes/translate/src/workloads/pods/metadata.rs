@@ -11,7 +11,7 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::{add_ordinal, prototype_of, replica_named, spec_of};
-use crate::{ObjectKey, Write, document, status_of};
+use crate::{ObjectKey, Write, document, status_of, uid};
 
 /// The conditions that follow from the status of a replica.
 const COMPUTED_CONDITIONS: [&str; 5] = [
@@ -36,7 +36,12 @@ pub(super) fn show(pod: &mut Value, replica: &Replica) {
     metadata.set_or_omit("finalizers", own.finalizers.clone());
     let document: Value = serde_json::from_slice(&own.document.0).unwrap_or_default();
     metadata.set_or_omit("managedFields", document.at("managedFields").clone());
-    let owners = [metadata.items("ownerReferences"), document.items("ownerReferences")].concat();
+    // The garbage collector removes owners that are gone, and so does orphaning.
+    let is_kept = |owner: &&Value| {
+        uid::parse(owner.text("uid")).is_none_or(|uid| own.owners.iter().any(|tracked| tracked.uid == uid))
+    };
+    let mut owners = metadata.items("ownerReferences").to_vec();
+    owners.extend(document.items("ownerReferences").iter().filter(is_kept).cloned());
     metadata.set_or_omit("ownerReferences", owners);
 }
 

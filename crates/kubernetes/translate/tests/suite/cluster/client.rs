@@ -45,6 +45,19 @@ impl Cluster {
         assert_eq!(self.try_apply(object, yaml), Ok(()), "{object}: {yaml}");
     }
 
+    /// Creates an object as it is, for one that has the directives of a patch as data.
+    #[track_caller]
+    pub fn create(&mut self, object: &str, mut new: Value) {
+        let resource = locate(object).0;
+        new.set("kind", resource.kind.as_str());
+        new.set("apiVersion", resource.api_version());
+        new.set("metadata.uid", uid::generate(&self.env));
+        let result = self.write(object, |write| {
+            operations::put(write, resource, "", None, &new).map(drop)
+        });
+        assert_eq!(result, Ok(()), "{object}");
+    }
+
     #[track_caller]
     pub fn scale(&mut self, object: &str, replicas: u32) {
         self.apply(object, &format!("spec: {{replicas: {replicas}}}"));

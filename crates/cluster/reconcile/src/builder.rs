@@ -546,7 +546,8 @@ impl<'a> PlanBuilder<'a> {
     /// unavailable.
     pub(crate) fn would_free_node(&self, old_replica: &Replica, revision: u32) -> bool {
         let node = old_replica.node.and_then(|id| self.view.state.node(id));
-        node.is_some_and(|node| node.is_schedulable() && eligible(node, self.spec_of(revision), None).is_ok())
+        let spec = self.spec_of(revision);
+        node.is_some_and(|node| node.is_schedulable_for(&spec.placement) && eligible(node, spec, None).is_ok())
     }
 
     /// Whether a replica must not be placed yet, because it could start on data that its predecessor still writes to.

@@ -44,7 +44,10 @@ pub(crate) fn delete(builder: &mut PlanBuilder<'_>) {
             // A node that reconnects stops every replica the leader does not list, so there is no need to wait for it.
             builder.delete_replica(replica);
         } else {
-            let reason = StopReason::new(StopCause::ServiceDeleted, "service deleted");
+            let reason = match replica.desired_reason.is_disruption() && service.metadata.single_replica.is_some() {
+                true => replica.desired_reason.clone(),
+                false => StopReason::new(StopCause::ServiceDeleted, "service deleted"),
+            };
             if !must_drain {
                 builder.terminate(replica, reason, Disposition::Remove);
             } else if replica.desired != Desired::Drain || drain::complete(builder, replica) {

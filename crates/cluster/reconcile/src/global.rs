@@ -26,7 +26,7 @@ pub(crate) fn slots(state: &State, service: &Service) -> DesiredSlots {
             (NodeStatus::Down, _) => {
                 wanted.frozen.insert(Slot::Node(node.id));
             }
-            (NodeStatus::Ready, Availability::Active) if eligible && node.blocking_condition().is_none() => {
+            (NodeStatus::Ready, _) if eligible && node.is_schedulable_for(&service.spec.placement) => {
                 wanted.slots.insert(Slot::Node(node.id));
             }
             // A `NoSchedule` taint does not evict existing replicas.

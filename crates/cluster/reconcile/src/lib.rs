@@ -9,7 +9,7 @@
 //! 2. Queries of the stored state: `volumes`, `global`, `desired`, `strategy`, `budget`, `retry`, `predecessor`, `pod_claims`,
 //!    `depends`, `released`, `revisions`, `peak_usage`, `resource_quotas`.
 //! 3. `builder`, which accumulates a plan and calls no policy.
-//! 4. Policies, which add to the plan. For one slot: `placement_status`, `fence`, `relocate`, `overlap`, `progress`,
+//! 4. Policies, which add to the plan. For one slot: `placement_status`, `eviction`, `fence`, `relocate`, `overlap`, `progress`,
 //!    `stage`, `slot`. For a service: `adoption`, `renumber`, `failures`, `rollout`, `window`, `job`, `cron`, `reap`, `drain`, `replicated`, `suspend`, `delete`.
 //! 5. `service`, where [`reconcile`] runs the policies in order.
 //!
@@ -39,6 +39,7 @@ mod desired;
 mod drain;
 mod drain_failure;
 mod evacuate;
+mod eviction;
 mod exclusive;
 mod explain;
 mod exposure;

@@ -1,7 +1,8 @@
 //! Placement status: whether a replica may stay on its node.
 
-use gantry_model::object::{Availability, NodeStatus, Replica, StopCause, StopReason};
-use gantry_model::spec::{Taint, TaintEffect};
+use gantry_model::Timestamp;
+use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause, StopReason};
+use gantry_model::spec::{ServiceSpec, TaintEffect};
 use gantry_model::volume_move::{Origin, VolumeMove};
 use gantry_scheduler::may_stay;
 
@@ -49,9 +50,14 @@ pub(crate) fn node_placement_status(builder: &PlanBuilder<'_>, replica: &Replica
         return PlacementStatus::Valid;
     }
     if node.availability == Availability::Drain {
-        return PlacementStatus::MustMigrate(format!("node {} is drained", node.name).into());
+        let message = format!("node {} is drained", node.name);
+        return PlacementStatus::MustMigrate(StopReason::new(StopCause::Evicted, message));
     }
-    match may_stay(node, builder.spec_of(replica.revision)) {
+    let spec = builder.spec_of(replica.revision);
+    if let Some((_, reason)) = taint_eviction(node, spec, replica).filter(|(due, _)| *due <= builder.view.now) {
+        return PlacementStatus::MustMigrate(reason);
+    }
+    match may_stay(node, spec) {
         Ok(()) => PlacementStatus::Valid,
         Err(reason) => PlacementStatus::MustMigrate(format!("node {} {reason}", node.name).into()),
     }
@@ -89,37 +95,32 @@ fn disruption_by(record: &VolumeMove) -> Disruption {
     }
 }
 
-/// Stops the pinned pods whose nodes have a `NoExecute` taint that they do not tolerate. Their successors wait for that node.
-pub(crate) fn evict_pinned_pods(builder: &mut PlanBuilder<'_>) {
-    if !builder.service.spec.behavior.evicts_pinned_replicas {
-        return;
+/// Returns when a `NoExecute` taint of the node first evicts a replica of `spec`, and why. A toleration counts from the moment that both
+/// the taint and the replica are there.
+pub(crate) fn taint_eviction(node: &Node, spec: &ServiceSpec, replica: &Replica) -> Option<(Timestamp, StopReason)> {
+    if node.metadata.tainted_at.is_empty() {
+        return None;
     }
-    for replica in builder.replicas() {
-        let spec = builder.spec_of(replica.revision);
-        let is_candidate = replica.is_active() && replica.slot.index().is_some() && spec.is_pinned();
-        let node = replica
-            .node
-            .filter(|_| is_candidate && node_is_live(builder.view, replica));
-        let Some(node) = node.and_then(|id| builder.view.state.node(id)) else {
-            continue;
+    let taints = node
+        .taints()
+        .into_iter()
+        .filter(|taint| taint.effect == TaintEffect::NoExecute);
+    let evictions = taints.filter_map(|taint| {
+        let mut tolerations = spec.placement.tolerations.iter();
+        let Some(toleration) = tolerations.find(|toleration| toleration.tolerates(&taint)) else {
+            return Some((Timestamp::default(), taint));
         };
-        let is_tolerated = |taint: &Taint| {
-            spec.placement
-                .tolerations
-                .iter()
-                .any(|toleration| toleration.tolerates(taint))
-        };
-        let evicts = |taint: &Taint| taint.effect == TaintEffect::NoExecute && !is_tolerated(taint);
-        if let Some(taint) = node.taints().into_iter().find(evicts)
-            && builder.may_disrupt(replica, Disruption::Eviction)
-        {
-            builder.retire(
-                replica,
-                format!("node {} has the taint {taint}", node.name),
-                Disposition::Stop,
-            );
-        }
-    }
+        let since = node
+            .metadata
+            .tainted_at
+            .get(&taint.key)
+            .copied()
+            .max(replica.assigned_at.get())?;
+        Some((since.after(toleration.duration?), taint))
+    });
+    let (due, taint) = evictions.min()?;
+    let message = format!("node {} has the taint {taint}", node.name);
+    Some((due, StopReason::new(StopCause::Tainted, message)))
 }
 
 /// Whether the replica's node exists and is ready.

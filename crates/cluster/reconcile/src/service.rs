@@ -10,7 +10,9 @@ use crate::builder::PlanBuilder;
 use crate::by_slot::ReplicasBySlot;
 use crate::desired::wanted;
 use crate::plan::{NoAcks, ServicePlan, View};
-use crate::{adoption, cron, delete, drain, exposure, fence, job, placement_status, reap, replicated, stage, suspend};
+use crate::{
+    adoption, cron, delete, drain, eviction, exposure, fence, job, placement_status, reap, replicated, stage, suspend,
+};
 
 /// Interval at which a service that takes part in an adoption is checked again.
 const ADOPTION_RECHECK_INTERVAL: DurationMs = DurationMs::secs(1);
@@ -52,7 +54,9 @@ pub fn reconcile(view: &View<'_>, service: ServiceId, ids: &mut dyn FnMut() -> R
         return builder.finish_plan();
     }
     placement_status::stop_for_moves(&mut builder);
-    placement_status::evict_pinned_pods(&mut builder);
+    if eviction::evict(&mut builder) {
+        return builder.finish_plan();
+    }
     match service.spec.mode {
         Mode::Replicated { .. } | Mode::Global => replicated::reconcile_slots(&mut builder, &wanted),
         Mode::ReplicatedJob { .. } | Mode::GlobalJob if let Some(cron) = &service.spec.cron => {

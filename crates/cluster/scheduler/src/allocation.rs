@@ -38,12 +38,17 @@ pub(crate) struct Count {
 }
 
 impl Count {
-    /// Whether a rule sees any of these replicas. Terminating ones count for anti-affinity but not for affinity.
-    pub(crate) const fn counts_for(self, rule: ServiceAffinityRule) -> bool {
+    /// Returns how many of these replicas a rule sees. Terminating ones count for anti-affinity but not for affinity.
+    pub(crate) const fn seen_by(self, rule: ServiceAffinityRule) -> u32 {
         match rule {
-            ServiceAffinityRule::AntiAffinity => self.holding > 0,
-            ServiceAffinityRule::Affinity | ServiceAffinityRule::Weight(_) => self.wanted > 0,
+            ServiceAffinityRule::AntiAffinity => self.holding,
+            ServiceAffinityRule::Affinity | ServiceAffinityRule::Weight(_) => self.wanted,
         }
+    }
+
+    /// Whether a rule sees any of these replicas.
+    pub(crate) const fn counts_for(self, rule: ServiceAffinityRule) -> bool {
+        self.seen_by(rule) > 0
     }
 }
 

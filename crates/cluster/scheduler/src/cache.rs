@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gantry_model::id_map::IdMap;
-use gantry_model::object::{Node, Replica, Service};
+use gantry_model::object::{MapDiff, Node, Replica, Service};
 use gantry_model::panic::contain;
 use gantry_model::phase::{Desired, Phase};
+use gantry_model::resource::Kind;
 use gantry_model::spec::{ConstraintKey, PortSpec, ServiceAffinityRule, ServiceSpec, Strategy};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 use gantry_state::{Change, Key, Object, State};
@@ -41,6 +42,14 @@ pub struct SchedulerCache {
     anti_affine: BTreeMap<(Name, Name), BTreeSet<ServiceId>>,
     /// The services that have anti-affinity to labels, by namespace.
     pub(crate) label_anti_affine: BTreeSet<(Name, ServiceId)>,
+    /// Those of them whose rules reach other namespaces.
+    pub(crate) anti_affine_across_namespaces: BTreeSet<ServiceId>,
+    /// The labels of the namespaces that have any.
+    pub(crate) namespace_labels: BTreeMap<String, BTreeMap<String, String>>,
+    /// How the labels of placed replicas differ from those of their templates, if they do.
+    pub(crate) own_labels: BTreeMap<(ServiceId, ReplicaId), MapDiff>,
+    /// What the replicas that wait for their victims will hold.
+    pub(crate) nominations: BTreeMap<ReplicaId, Allocation>,
     /// Replicas whose revision has not been seen yet.
     unknown: BTreeMap<(ServiceId, u32), BTreeSet<ReplicaId>>,
     /// See [`SchedulerCache::omitted`].
@@ -105,6 +114,9 @@ impl SchedulerCache {
         for node in state.nodes().filter(|node| admit(Key::Node(node.id))) {
             cache.nodes.set_record(node.id, Some(node.clone()));
         }
+        for namespace in state.resources(Kind::Namespace) {
+            cache.set_namespace_labels(namespace.metadata.name.as_str(), Some(&namespace.metadata.labels));
+        }
         for image in state.images().filter(|image| admit(Key::Image(image.digest.clone()))) {
             cache.images.insert(image.digest.clone(), Image::of(image));
         }
@@ -161,9 +173,18 @@ impl SchedulerCache {
                 self.reservations.remove(&key);
                 self.recompute_unknown(key);
             }
+            (Key::Resource(key), after) if key.kind == Kind::Namespace => {
+                let labels = after
+                    .and_then(Object::as_resource)
+                    .map(|namespace| &namespace.metadata.labels);
+                self.set_namespace_labels(key.name.as_str(), labels);
+            }
             (Key::Cluster, None) => self.strategy = Strategy::default(),
             (Key::Node(id), None) => self.nodes.set_record(*id, None),
-            (Key::Replica(id), None) => self.remove_replica(*id),
+            (Key::Replica(id), None) => {
+                self.nominations.remove(id);
+                self.remove_replica(*id);
+            }
             (Key::Service(id), None) => self.remove_service(*id),
             (Key::Image(digest), None) => {
                 self.images.remove(digest);
@@ -230,12 +251,26 @@ impl SchedulerCache {
         found
     }
 
+    fn set_namespace_labels(&mut self, name: &str, labels: Option<&BTreeMap<String, String>>) {
+        match labels.filter(|labels| !labels.is_empty()) {
+            Some(labels) => self.namespace_labels.insert(name.to_string(), labels.clone()),
+            None => self.namespace_labels.remove(name),
+        };
+    }
+
     fn update_replica(&mut self, replica: &Replica) {
         let Some(node) = replica.node else {
             self.remove_replica(replica.id);
             return;
         };
         let before = self.allocations.get(replica.id);
+        if let Some(before) = &before {
+            self.own_labels.remove(&(before.service, replica.id));
+        }
+        if replica.is_relabeled() && replica.holds_resources() {
+            self.own_labels
+                .insert((replica.service, replica.id), replica.metadata().labels.clone());
+        }
         let failed = matches!(replica.observed.phase, Phase::Failed | Phase::Rejected);
         let held = Allocation {
             node: self.nodes.ensure(node),
@@ -283,6 +318,7 @@ impl SchedulerCache {
     }
 
     pub(crate) fn hold(&mut self, replica: ReplicaId, held: Allocation) {
+        self.nominations.remove(&replica);
         let service = self.services.entry(held.service).or_default();
         service.allocate(&held);
         self.nodes.edit(held.node, |used| used.allocate(&held));
@@ -295,6 +331,7 @@ impl SchedulerCache {
         let Some(held) = self.allocations.remove(replica) else {
             return;
         };
+        self.own_labels.remove(&(held.service, replica));
         let key = (held.service, held.revision);
         if let Some(waiting) = self.unknown.get_mut(&key) {
             waiting.remove(&replica);
@@ -341,13 +378,16 @@ impl SchedulerCache {
         let Some(known) = self.service_info.get(&id) else {
             return;
         };
-        let mut by_label = known.spec.placement.label_affinity.iter();
-        if by_label.any(|rule| rule.rule == ServiceAffinityRule::AntiAffinity) {
+        let by_label = known.spec.placement.label_affinity.iter();
+        for rule in by_label.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity) {
             let key = (known.namespace.clone(), id);
             if anti_affine {
                 self.label_anti_affine.insert(key);
+                self.anti_affine_across_namespaces
+                    .extend((!rule.is_local()).then_some(id));
             } else {
                 self.label_anti_affine.remove(&key);
+                self.anti_affine_across_namespaces.remove(&id);
             }
         }
         let rules = known.spec.placement.service_affinity.iter();
@@ -469,6 +509,8 @@ impl PartialEq for SchedulerCache {
             && self.priorities == other.priorities
             && self.names == other.names
             && self.anti_affine == other.anti_affine
+            && self.namespace_labels == other.namespace_labels
+            && self.own_labels == other.own_labels
             && self.unknown == other.unknown
     }
 }

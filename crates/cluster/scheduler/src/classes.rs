@@ -73,8 +73,12 @@ impl Classes {
         let placement = &spec.placement;
         let devices = spec.named_devices().map(str::to_string).collect();
         let content = format!(
-            "{:?} {:?} {:?} {:?} {devices:?} {platform:?}",
-            placement.constraints, placement.alternatives, placement.tolerations, placement.affinities
+            "{:?} {:?} {:?} {:?} {} {devices:?} {platform:?}",
+            placement.constraints,
+            placement.alternatives,
+            placement.tolerations,
+            placement.affinities,
+            placement.ignores_cordon
         );
         if let Some(index) = self.by_content.get(&content) {
             return *index;
@@ -85,6 +89,7 @@ impl Classes {
                 alternatives: placement.alternatives.clone(),
                 tolerations: placement.tolerations.clone(),
                 affinities: placement.affinities.clone(),
+                ignores_cordon: placement.ignores_cordon,
                 ..Placement::default()
             },
             devices,
@@ -106,6 +111,7 @@ impl Class {
             && self.placement.alternatives == placement.alternatives
             && self.placement.tolerations == placement.tolerations
             && self.placement.affinities == placement.affinities
+            && self.placement.ignores_cordon == placement.ignores_cordon
             && self.devices.iter().map(String::as_str).eq(spec.named_devices())
             && self.platform.as_deref() == platform
     }
@@ -154,7 +160,7 @@ impl Class {
 
     fn admits(&self, record: &Node) -> bool {
         let platform = self.platform.as_deref();
-        record.is_schedulable()
+        record.is_schedulable_for(&self.placement)
             && static_failure(record, &self.placement, platform, TaintEffect::NoSchedule).is_none()
             && missing_device(record, self.devices.iter().map(String::as_str)).is_none()
     }

@@ -88,7 +88,7 @@ pub(crate) fn missing_device<'a>(
 }
 
 /// Returns the index of the first constraint that does not hold, or the number of constraints if no alternative does.
-fn broken_constraint(node: &Node, placement: &Placement) -> Option<usize> {
+pub(crate) fn broken_constraint(node: &Node, placement: &Placement) -> Option<usize> {
     let mut sets = placement.alternatives.iter();
     let has_alternative = placement.alternatives.is_empty()
         || sets.any(|set| set.constraints.iter().all(|constraint| holds(constraint, node)));
@@ -168,7 +168,14 @@ pub fn eligible(node: &Node, spec: &ServiceSpec, platform: Option<&str>) -> Resu
 /// # Errors
 /// Returns a human-readable reason.
 pub fn may_stay(node: &Node, spec: &ServiceSpec) -> Result<(), String> {
-    let failure = static_failure(node, &spec.placement, None, TaintEffect::NoExecute);
+    let failure = if spec.behavior.constraints_only_at_placement {
+        let mut taints = untolerated(node, &spec.placement.tolerations);
+        taints
+            .find(|taint| taint.effect == TaintEffect::NoExecute)
+            .map(StaticFilterFailure::Taint)
+    } else {
+        static_failure(node, &spec.placement, None, TaintEffect::NoExecute)
+    };
     failure.map_or(Ok(()), |failure| {
         Err(describe(Verbs::SINGULAR, &failure, node, &spec.placement, None))
     })

@@ -277,6 +277,11 @@ fn reason_with(verbs: Verbs, group: &FailureGroup<'_>, ctx: &SchedulingContext<'
         }
         FilterFailure::Volume => format!("{does} not have the slot's volumes, or does not suit all of their users"),
         FilterFailure::ServiceAffinity(index) => affinity_reason(verbs, *index, ctx),
+        FilterFailure::LabelSpread(index) => {
+            let name = ctx.affinity_terms.get(*index).map_or("", |term| term.name.as_str());
+            format!("would exceed the maximum skew of {name}")
+        }
+        FilterFailure::Nominated => format!("{has} a replica of higher priority waiting for its capacity"),
         FilterFailure::Cpu { free } => format!("needs {} cores, {free} free", ctx.reservation.cpu),
         FilterFailure::Memory { free } => format!("needs {}, {free} free", ctx.reservation.memory),
         FilterFailure::Generic { kind, needed, free } if kind == DISK => {
@@ -385,6 +390,8 @@ fn has_verb(filter_failure: &FilterFailure) -> bool {
             | FilterFailure::MaxPerNode { .. }
             | FilterFailure::Address { .. }
             | FilterFailure::Skew(_)
+            | FilterFailure::LabelSpread(_)
+            | FilterFailure::Nominated
             | FilterFailure::ServiceAffinity(_)
     )
 }

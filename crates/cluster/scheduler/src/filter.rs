@@ -9,6 +9,7 @@ use gantry_model::{ByteSize, MilliCpu};
 
 use crate::NodeIx;
 use crate::address;
+use crate::affinity_term::TermKind;
 use crate::constraint::{StaticFilterFailure, missing_device, static_failure};
 use crate::context::SchedulingContext;
 use crate::node_usage::NodeUsage;
@@ -30,6 +31,10 @@ pub(crate) enum FilterFailure {
     Volume,
     /// The service affinity rule at this index.
     ServiceAffinity(usize),
+    /// The spread rule at this index of the affinity terms.
+    LabelSpread(usize),
+    /// A replica of higher priority waits for the capacity that is being freed.
+    Nominated,
     Cpu {
         free: MilliCpu,
     },
@@ -74,7 +79,8 @@ impl FilterFailure {
             Self::Port(_) => Filter::HostPort,
             Self::MaxPerNode { .. } => Filter::MaxReplicasPerNode,
             Self::Address { .. } => Filter::Address,
-            Self::Skew(_) => Filter::Spread,
+            Self::Skew(_) | Self::LabelSpread(_) => Filter::Spread,
+            Self::Nominated => Filter::Preemption,
         }
     }
 
@@ -87,6 +93,8 @@ impl FilterFailure {
             Self::DiskPressure | Self::MemoryPressure | Self::PidPressure | Self::NetworkUnavailable => 0,
             Self::Removed | Self::Down | Self::Paused | Self::Drained | Self::Static(_) | Self::Volume => 0,
             Self::ServiceAffinity(_)
+            | Self::LabelSpread(_)
+            | Self::Nominated
             | Self::Port(_)
             | Self::MaxPerNode { .. }
             | Self::Address { .. }
@@ -125,10 +133,10 @@ impl SchedulingContext<'_> {
         }
         match node.availability {
             Availability::Pause | Availability::Drain if self.request.volumes.is_resuming => {}
-            Availability::Pause => return Some(FilterFailure::Paused),
+            Availability::Pause if !self.request.spec.placement.ignores_cordon => return Some(FilterFailure::Paused),
             Availability::Drain => return Some(FilterFailure::Drained),
-            Availability::Active if self.request.volumes.is_successor => {}
-            Availability::Active => match node.blocking_condition() {
+            Availability::Active | Availability::Pause if self.request.volumes.is_successor => {}
+            Availability::Active | Availability::Pause => match node.blocking_condition() {
                 Some(NodeCondition::DiskPressure) => return Some(FilterFailure::DiskPressure),
                 Some(NodeCondition::MemoryPressure) => return Some(FilterFailure::MemoryPressure),
                 Some(NodeCondition::PidPressure) => return Some(FilterFailure::PidPressure),
@@ -159,7 +167,12 @@ impl SchedulingContext<'_> {
         if allowed.is_some_and(|nodes| nodes.binary_search(&node).is_err()) {
             return Some(FilterFailure::Volume);
         }
-        self.violated_affinity(node).map(FilterFailure::ServiceAffinity)
+        let index = self.violated_affinity(node)?;
+        Some(match self.affinity_terms[index].kind {
+            TermKind::Affinity => FilterFailure::ServiceAffinity(index),
+            TermKind::Spread { .. } => FilterFailure::LabelSpread(index),
+            TermKind::Nomination => FilterFailure::Nominated,
+        })
     }
 
     /// Returns the index of the first violated service affinity rule.

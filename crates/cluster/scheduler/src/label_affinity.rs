@@ -1,11 +1,20 @@
-//! Affinity and anti-affinity to replicas by their labels, within one namespace.
+//! Affinity and anti-affinity to replicas by their current labels.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{ConstraintKey, LabelAffinity, ServiceAffinityRule, ServiceSpec};
-use gantry_model::{Name, ServiceId};
+use gantry_model::{Name, ReplicaId, ServiceId};
 
 use crate::NodeIx;
+use crate::allocation::Count;
 use crate::cache::SchedulerCache;
+
+/// The label that every namespace has, with its name.
+const LABEL_NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+
+/// The number of selected replicas, by service and node. No entry is 0.
+pub(crate) type Selected = BTreeMap<(ServiceId, NodeIx), u32>;
 
 /// A rule with the nodes that run the replicas it is about.
 pub(crate) struct LabelTerm {
@@ -18,30 +27,33 @@ pub(crate) struct LabelTerm {
 
 /// Whether the placement of one replica changes the terms of the next.
 pub(crate) fn selects_itself(spec: &ServiceSpec) -> bool {
-    spec.placement.label_affinity.iter().any(|rule| selects(rule, spec))
+    spec.placement
+        .label_affinity
+        .iter()
+        .any(|rule| selects(&rule.selector, spec))
 }
 
-fn selects(rule: &LabelAffinity, spec: &ServiceSpec) -> bool {
-    LabelSelector::parse(&rule.selector).is_ok_and(|selector| selector.matches(&spec.template.labels))
+/// Whether a selector matches the labels of a spec's template.
+pub(crate) fn selects(selector: &str, spec: &ServiceSpec) -> bool {
+    LabelSelector::parse(selector).is_ok_and(|selector| selector.matches(&spec.template.labels))
 }
 
 impl SchedulerCache {
     /// Evaluates the rules of a spec, and the anti-affinity of other services to its labels.
     pub(crate) fn label_terms(&self, service: ServiceId, namespace: &Name, spec: &ServiceSpec) -> Vec<LabelTerm> {
+        let applies_to_spec =
+            |rule: &LabelAffinity, from: &Name| self.reaches(rule, from, namespace) && selects(&rule.selector, spec);
         let mut terms = Vec::new();
         for rule in &spec.placement.label_affinity {
-            let nodes: Vec<NodeIx> = self
-                .selected(namespace, rule)
-                .into_iter()
-                .map(|(_, node)| node)
-                .collect();
-            let is_first = rule.rule == ServiceAffinityRule::Affinity && nodes.is_empty() && selects(rule, spec);
+            let selected = self.selected_by(namespace, rule);
+            let is_first =
+                rule.rule == ServiceAffinityRule::Affinity && selected.is_empty() && applies_to_spec(rule, namespace);
             if !is_first {
                 terms.push(LabelTerm {
                     rule: rule.rule,
                     name: format!("labels '{}'", rule.selector),
                     within: rule.within.clone(),
-                    nodes,
+                    nodes: selected.into_keys().map(|(_, node)| node).collect(),
                 });
             }
         }
@@ -49,20 +61,24 @@ impl SchedulerCache {
             return terms;
         }
         let range = (namespace.clone(), ServiceId(0))..=(namespace.clone(), ServiceId(u64::MAX));
-        for (_, other) in self
-            .label_anti_affine
-            .range(range)
-            .filter(|(_, other)| *other != service)
-        {
+        let local = self.label_anti_affine.range(range).map(|(_, other)| other);
+        let others: BTreeSet<&ServiceId> = local.chain(&self.anti_affine_across_namespaces).collect();
+        for other in others.into_iter().filter(|other| **other != service) {
             let (Some(known), Some(used)) = (self.service_info.get(other), self.services.get(other)) else {
                 continue;
             };
             let rules = known.spec.placement.label_affinity.iter();
-            for rule in rules.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity && selects(rule, spec)) {
+            let rules = rules.filter(|rule| rule.rule == ServiceAffinityRule::AntiAffinity);
+            for rule in rules.filter(|rule| applies_to_spec(rule, &known.namespace)) {
                 let here = used.counts.iter().filter(|(_, count)| count.counts_for(rule.rule));
+                // The reader of the explanation may have no access to the other namespace.
+                let name = match known.namespace == *namespace {
+                    true => known.name.to_string(),
+                    false => "a service of another namespace".to_string(),
+                };
                 terms.push(LabelTerm {
                     rule: rule.rule,
-                    name: known.name.to_string(),
+                    name,
                     within: rule.within.clone(),
                     nodes: here.map(|((node, _), _)| *node).collect(),
                 });
@@ -75,25 +91,73 @@ impl SchedulerCache {
     pub(crate) fn required_by_label(&self, namespace: &Name, spec: &ServiceSpec) -> Vec<ServiceId> {
         let rules = spec.placement.label_affinity.iter();
         let required = rules.filter(|rule| rule.rule == ServiceAffinityRule::Affinity);
-        let selected = required.flat_map(|rule| self.selected(namespace, rule));
+        let selected = required.flat_map(|rule| self.selected_by(namespace, rule).into_keys());
         selected.map(|(service, _)| service).collect()
     }
 
-    /// Returns the services and nodes of the replicas that a rule selects.
-    fn selected(&self, namespace: &Name, rule: &LabelAffinity) -> Vec<(ServiceId, NodeIx)> {
-        let Ok(selector) = LabelSelector::parse(&rule.selector) else {
-            return Vec::new();
+    /// Whether a rule of a service in the namespace `from` applies to the replicas in `to`.
+    fn reaches(&self, rule: &LabelAffinity, from: &Name, to: &Name) -> bool {
+        if rule.is_local() {
+            return from == to;
+        }
+        let label = |key: &str| match key {
+            LABEL_NAMESPACE_NAME => Some(to.as_str()),
+            _ => self.namespace_labels.get(to.as_str())?.get(key).map(String::as_str),
         };
-        let mut selected = Vec::new();
+        let selector = rule.namespace_selector.as_deref().map(LabelSelector::parse);
+        rule.namespaces.contains(to) || matches!(selector, Some(Ok(selector)) if selector.matches_with(label))
+    }
+
+    fn selected_by(&self, namespace: &Name, rule: &LabelAffinity) -> Selected {
+        if rule.is_local() {
+            return self.selected(namespace, &rule.selector, rule.rule);
+        }
+        let all: BTreeSet<&Name> = self.service_info.values().map(|known| &known.namespace).collect();
+        let reached = all.into_iter().filter(|other| self.reaches(rule, namespace, other));
+        reached
+            .flat_map(|other| self.selected(other, &rule.selector, rule.rule))
+            .collect()
+    }
+
+    /// Counts the replicas of a namespace that match a selector, and that this kind of rule sees.
+    pub(crate) fn selected(&self, namespace: &Name, selector: &str, rule: ServiceAffinityRule) -> Selected {
+        let mut selected = Selected::new();
+        let Ok(selector) = LabelSelector::parse(selector) else {
+            return selected;
+        };
         for service in self.services_in(namespace) {
             let counts = self.services.get(&service).into_iter().flat_map(|used| &used.counts);
             for ((node, revision), count) in counts {
                 let spec = self.spec_of(service, *revision);
-                if count.counts_for(rule.rule) && spec.is_some_and(|spec| selector.matches(&spec.template.labels)) {
-                    selected.push((service, *node));
+                if spec.is_some_and(|spec| selector.matches(&spec.template.labels)) {
+                    *selected.entry((service, *node)).or_default() += count.seen_by(rule);
+                }
+            }
+            // So far, each replica counts by the labels of its template.
+            let relabeled = self
+                .own_labels
+                .range((service, ReplicaId(0))..=(service, ReplicaId(u64::MAX)));
+            for ((_, replica), labels) in relabeled {
+                let Some(held) = self.allocations.get(*replica) else {
+                    continue;
+                };
+                let Some(spec) = self.spec_of(service, held.revision) else {
+                    continue;
+                };
+                let own = Count {
+                    holding: held.holds.into(),
+                    wanted: (held.holds && held.wanted).into(),
+                };
+                let count = selected.entry((service, held.node)).or_default();
+                if selector.matches(&labels.apply(&spec.template.labels)) {
+                    *count += own.seen_by(rule);
+                }
+                if selector.matches(&spec.template.labels) {
+                    *count = count.saturating_sub(own.seen_by(rule));
                 }
             }
         }
+        selected.retain(|_, count| *count > 0);
         selected
     }
 }

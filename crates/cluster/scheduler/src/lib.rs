@@ -11,6 +11,7 @@
 //! Out of scope: deciding which replicas should exist (`reconcile`) and committing decisions (`control-plane`).
 
 mod address;
+mod affinity_term;
 mod allocation;
 mod allocations;
 mod cache;
@@ -22,8 +23,10 @@ mod explain;
 mod filter;
 mod image;
 mod label_affinity;
+mod label_spread;
 mod node_usage;
 mod nodes;
+mod nomination;
 mod packing;
 mod place;
 mod preempt;

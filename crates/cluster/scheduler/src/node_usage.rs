@@ -125,6 +125,19 @@ impl NodeUsage {
         has.saturating_sub(self.allocated.generic.get(kind).copied().unwrap_or_default())
     }
 
+    /// Whether the reservation fits on the node.
+    pub(crate) fn fits(&self, needed: &Reservation) -> bool {
+        let generic = needed
+            .generic
+            .iter()
+            .all(|(kind, value)| self.generic_free(kind) >= *value);
+        let taken = |port: &HostPort| self.ports.keys().any(|other| other.conflicts_with(*port));
+        needed.cpu <= self.cpu_free()
+            && needed.memory <= self.memory_free()
+            && generic
+            && !needed.ports.iter().any(taken)
+    }
+
     /// Addresses of its subnet that no replica holds.
     pub(crate) fn addresses_free(&self) -> u64 {
         let usable = self.node.as_ref().map_or(0, |node| address::usable(node.subnet));

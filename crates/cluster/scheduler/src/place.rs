@@ -9,6 +9,7 @@ use gantry_model::spec::{Strategy, VolumeRule};
 use gantry_model::{NodeId, ReplicaId, Timestamp, plural};
 use gantry_state::{Op, State};
 
+use crate::affinity_term::TermKind;
 use crate::allocation::Allocation;
 use crate::context::score::Candidate;
 use crate::context::{FreshNodes, SchedulingContext, Shortlist, SpareNodes};
@@ -418,7 +419,7 @@ type UnschedulableGroup<'a> = (SchedulingContext<'a>, Explanation);
 
 type Outcomes = IdMap<ReplicaId, Result<Binding, Explanation>>;
 
-/// Whether a full scan is needed: the queue handles neither self-affinity nor a maximum skew across tiers.
+/// Whether a full scan is needed: the queue handles neither terms that each placement changes nor a maximum skew across tiers.
 fn must_scan(ctx: &SchedulingContext<'_>, candidates: &[Candidate], groups: &SpreadDomains) -> bool {
     let about_itself = ctx
         .request
@@ -429,7 +430,11 @@ fn must_scan(ctx: &SchedulingContext<'_>, candidates: &[Candidate], groups: &Spr
         .any(|rule| rule.service == ctx.request.service_name);
     let first = candidates.first().map(|candidate| candidate.tier);
     let mixed = || candidates.iter().any(|candidate| Some(candidate.tier) != first);
-    about_itself || crate::label_affinity::selects_itself(&ctx.request.spec) || (groups.is_strict() && mixed())
+    let has_changing_terms = ctx.affinity_terms.iter().any(|term| term.kind != TermKind::Affinity);
+    about_itself
+        || has_changing_terms
+        || crate::label_affinity::selects_itself(&ctx.request.spec)
+        || (groups.is_strict() && mixed())
 }
 
 fn rule(ctx: &SchedulingContext<'_>) -> ScoringRule {

@@ -12,12 +12,12 @@ use gantry_model::spec::{Mode, ServiceAffinityRule};
 use gantry_model::{NodeId, ObjectRef, ReplicaId, ServiceId, Timestamp};
 use gantry_state::{Op, State};
 
+use crate::affinity_term::TermKind;
 use crate::allocation::Allocation;
 use crate::context::SchedulingContext;
 use crate::filter::FilterFailure;
 use crate::node_usage::NodeUsage;
 use crate::request::Request;
-use crate::reservation::Reservation;
 use crate::{NodeIx, SchedulerCache};
 
 /// Number of nodes, those with the smallest shortfall, that are searched for the cheapest set of victims.
@@ -74,12 +74,15 @@ impl SchedulerCache {
     pub fn preempt(&mut self, state: &State, request: &Request, now: Timestamp) -> Option<Preemption> {
         let priority = request.spec.placement.priority;
         let lowest = self.lowest_priority();
-        if !request.may_preempt || lowest.is_none_or(|lowest| lowest >= priority) {
+        self.nominations.remove(&request.replica);
+        let may_preempt = request.may_preempt && !request.spec.placement.never_preempts;
+        if !may_preempt || lowest.is_none_or(|lowest| lowest >= priority) {
             return None;
         }
         let ctx = self.prepare(request, now);
         let skewed_nodes = self.skewed_nodes(&ctx);
         let mut shortfalls: Vec<(u64, NodeIx)> = Vec::new();
+        let mut freed = None;
         for (number, used) in self.nodes.iter() {
             // Skip nodes that would reject the request regardless of capacity.
             let elsewhere = request.node.is_some_and(|node| node != used.id);
@@ -87,10 +90,17 @@ impl SchedulerCache {
                 continue;
             }
             match feasibility(&ctx, number, used, || self.without_terminating(state, used)) {
-                Feasibility::AfterTermination => return None,
+                Feasibility::AfterTermination => {
+                    freed = Some(number);
+                    break;
+                }
                 Feasibility::None => {}
                 Feasibility::AfterPreemption { shortfall } => shortfalls.push((shortfall, number)),
             }
+        }
+        if let Some(node) = freed {
+            self.nominate(request, node, &ctx.reservation);
+            return None;
         }
         shortfalls.sort_unstable();
         shortfalls.truncate(NODES_MAX);
@@ -99,6 +109,8 @@ impl SchedulerCache {
             .iter()
             .filter_map(|(_, node)| self.select_victims(state, *node, &ctx, &mut budgets));
         let least = options.min()?;
+        let node = self.nodes.number(least.node)?;
+        self.nominate(request, node, &ctx.reservation);
         for victim in &least.replicas {
             self.mark_leaving(*victim);
         }
@@ -139,7 +151,7 @@ impl SchedulerCache {
         let mut victims: Vec<(ReplicaId, &Allocation)> = Vec::new();
         let mut disrupted: BTreeMap<ServiceId, u32> = BTreeMap::new();
         for (id, held) in below {
-            if fits(&what_if, &ctx.reservation) {
+            if suffices(ctx, node, &what_if, &victims) {
                 break;
             }
             if held.serves {
@@ -158,10 +170,10 @@ impl SchedulerCache {
             what_if.release(held);
             victims.push((id, held));
         }
-        if !fits(&what_if, &ctx.reservation) {
+        if !suffices(ctx, node, &what_if, &victims) {
             return None;
         }
-        reprieve_victims(&mut what_if, &mut victims, &ctx.reservation);
+        reprieve_victims(ctx, node, &mut what_if, &mut victims);
         Some(PreemptionCost {
             highest_priority: victims.iter().map(|(_, held)| held.reservation.priority).max()?,
             victims: victims.len(),
@@ -242,9 +254,9 @@ impl SchedulerCache {
                     .as_deref()
                     .and_then(|digest| state.image(digest));
                 let platform = image.map(|image| image.platform.as_str());
-                let nodes = state
-                    .nodes()
-                    .filter(|node| node.is_schedulable() && crate::eligible(node, spec, platform).is_ok());
+                let nodes = state.nodes().filter(|node| {
+                    node.is_schedulable_for(&spec.placement) && crate::eligible(node, spec, platform).is_ok()
+                });
                 nodes.map(|node| Slot::Node(node.id)).collect()
             }
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => return None,
@@ -311,7 +323,8 @@ fn feasibility(
             FilterFailure::Cpu { .. }
             | FilterFailure::Memory { .. }
             | FilterFailure::Generic { .. }
-            | FilterFailure::Port(_),
+            | FilterFailure::Port(_)
+            | FilterFailure::LabelSpread(_),
         ) => {}
         // The node either fits already or fails a filter unrelated to capacity.
         Some(_) | None => return Feasibility::None,
@@ -320,7 +333,10 @@ fn feasibility(
     let cpu = used.cpu_free() + used.terminating.cpu;
     let memory = used.memory_free() + used.terminating.memory;
     let is_enough = used.terminating.replicas > 0 && needed.cpu <= cpu && needed.memory <= memory;
-    if is_enough && (!needed.has_extended_resources() || fits(&without_terminating(), needed)) {
+    if is_enough
+        && ctx.passes_affinity(number)
+        && (!needed.has_extended_resources() || without_terminating().fits(needed))
+    {
         return Feasibility::AfterTermination;
     }
     let (cpu_below, memory_below, count) = used.allocated_below(priority);
@@ -334,25 +350,38 @@ fn feasibility(
     }
 }
 
-/// Whether the reservation fits on the node.
-fn fits(used: &NodeUsage, needed: &Reservation) -> bool {
-    let generic = needed
-        .generic
-        .iter()
-        .all(|(kind, value)| used.generic_free(kind) >= *value);
-    let taken = |port: &crate::reservation::HostPort| used.ports.keys().any(|other| other.conflicts_with(*port));
-    needed.cpu <= used.cpu_free() && needed.memory <= used.memory_free() && generic && !needed.ports.iter().any(taken)
+/// Whether the request fits on a node without the victims, and stays within its maximum skews there.
+fn suffices(
+    ctx: &SchedulingContext<'_>,
+    node: NodeIx,
+    what_if: &NodeUsage,
+    victims: &[(ReplicaId, &Allocation)],
+) -> bool {
+    let terms = ctx.affinity_terms.iter();
+    let mut required = terms.filter(|term| term.rule == ServiceAffinityRule::AntiAffinity);
+    what_if.fits(&ctx.reservation)
+        && required.all(|term| match &term.kind {
+            TermKind::Spread { services } => {
+                let counted = victims.iter().filter(|(_, held)| services.contains(&held.service));
+                counted.count() >= term.nearness(node) as usize
+            }
+            TermKind::Affinity | TermKind::Nomination => true,
+        })
 }
 
 /// Reprieves the victims that are not needed after all, highest priority first.
-fn reprieve_victims(what_if: &mut NodeUsage, victims: &mut Vec<(ReplicaId, &Allocation)>, needed: &Reservation) {
+fn reprieve_victims(
+    ctx: &SchedulingContext<'_>,
+    node: NodeIx,
+    what_if: &mut NodeUsage,
+    victims: &mut Vec<(ReplicaId, &Allocation)>,
+) {
     for index in (0..victims.len()).rev() {
-        let (_, held) = victims[index];
+        let (id, held) = victims.remove(index);
         what_if.allocate(held);
-        if fits(what_if, needed) {
-            victims.remove(index);
-        } else {
+        if !suffices(ctx, node, what_if, victims) {
             what_if.release(held);
+            victims.insert(index, (id, held));
         }
     }
 }

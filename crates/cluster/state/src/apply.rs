@@ -369,7 +369,7 @@ impl State {
         }
     }
 
-    fn put(&mut self, object: Object, at: Timestamp, changes: &mut Vec<Change>) {
+    fn put(&mut self, mut object: Object, at: Timestamp, changes: &mut Vec<Change>) {
         let key = object.key();
         if matches!(object, Object::Replica(_)) && self.get(&key).is_some() {
             return;
@@ -377,7 +377,9 @@ impl State {
         if matches!(&object, Object::Status(status) if self.service(status.service).is_none()) {
             return;
         }
-        if let Object::Node(node) = &object {
+        if let Object::Node(node) = &mut object {
+            let previous = self.node(node.id);
+            node.track_taints(previous, at);
             self.record_node_transition(node, at);
             self.record_node_conditions(node, at);
             self.track_copies(node, at, changes);

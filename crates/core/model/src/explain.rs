@@ -111,6 +111,7 @@ pub enum Filter {
     MaxReplicasPerNode,
     Address,
     Spread,
+    Preemption,
     /// Rejects nothing: notes the node that has the volume data of a replica that was placed elsewhere.
     #[serde(rename = "volumes")]
     VolumeData,

@@ -283,11 +283,7 @@ pub fn add_volume_or_autoscale(spec: &mut ServiceSpec, name: &str, rng: &mut Rng
 pub fn add_affinities(spec: &mut ServiceSpec, name: &str, rng: &mut Rng) {
     let named = |text: &str| Name::new(text).expect("a valid name");
     let placement = &mut spec.placement;
-    placement.tolerations.extend(rng.one_in(3).then_some(Toleration {
-        key: None,
-        value: None,
-        effect: None,
-    }));
+    placement.tolerations.extend(rng.one_in(3).then(Toleration::default));
     if rng.one_in(3) {
         placement.affinities.push(Affinity {
             constraint: "node.labels.zone==b".parse().expect("a valid constraint"),

@@ -1,12 +1,12 @@
-//! Nodes, as views. Their labels, annotations, taints and `unschedulable` can be changed.
+//! Nodes, as views. Their labels, annotations, taints, `unschedulable`, extended resources and additional conditions can be changed.
 
 use std::collections::BTreeMap;
 
 use gantry_kube_objects::json::{format_time, from_string_map};
 use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::object::{Availability, LABEL_TAINT, Node, NodeCondition, NodeStatus, check_label};
-use gantry_model::spec::TaintEffect;
+use gantry_model::object::{Availability, LABEL_CAPACITY, LABEL_TAINT, Node, NodeCondition, NodeStatus, check_label};
+use gantry_model::spec::{Taint, TaintEffect};
 use gantry_model::{ByteSize, MilliCpu};
 use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
@@ -22,6 +22,36 @@ const EFFECTS: [(TaintEffect, &str, &str); 3] = [
     (TaintEffect::NoSchedule, "NoSchedule", "no_schedule"),
     (TaintEffect::NoExecute, "NoExecute", "no_execute"),
 ];
+
+/// The taint of a cordoned node.
+pub(crate) const TAINT_UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+
+/// The conditions that an agent reports, each with its type and its taint.
+const CONDITIONS: [(NodeCondition, &str, &str); 4] = [
+    (
+        NodeCondition::NetworkUnavailable,
+        "NetworkUnavailable",
+        "node.kubernetes.io/network-unavailable",
+    ),
+    (
+        NodeCondition::MemoryPressure,
+        "MemoryPressure",
+        "node.kubernetes.io/memory-pressure",
+    ),
+    (
+        NodeCondition::DiskPressure,
+        "DiskPressure",
+        "node.kubernetes.io/disk-pressure",
+    ),
+    (
+        NodeCondition::PidPressure,
+        "PIDPressure",
+        "node.kubernetes.io/pid-pressure",
+    ),
+];
+
+/// The native annotation that holds the conditions that clients have written, as JSON.
+const ANNOTATION_CONDITIONS: &str = "gantry.kubernetes.conditions";
 
 pub(crate) struct Nodes;
 
@@ -66,10 +96,13 @@ impl Handler for Nodes {
             let message = "a node joins the cluster through its agent; see `gantry node add`";
             return Err(Status::method_not_allowed(message));
         };
-        if !subresource.is_empty() {
-            return Err(Status::method_not_allowed("only its agent reports a node's status"));
-        }
         edit(&mut node, old, new).map_err(|cause| Status::invalid(resource, name, &[cause]))?;
+        if subresource == "status" {
+            edit_status(&mut node, old, new).map_err(|cause| Status::invalid(resource, name, &[cause]))?;
+            if reported_status(&node, old) != reported_status(&node, new) {
+                write.warn("status: the node's agent reports it, so only extended resources and additional conditions are stored");
+            }
+        }
         let valid = node.object_meta().validate();
         valid.map_err(|found| status_of(resource, name, &found.into_error(format!("node {name}"))))?;
         if write.state().node(node.id) == Some(&node) {
@@ -109,7 +142,7 @@ fn well_known_labels(node: &Node) -> BTreeMap<String, String> {
 
 fn render(node: &Node) -> Value {
     let mut labels = node.labels.clone();
-    labels.retain(|key, _| !key.starts_with(LABEL_TAINT));
+    labels.retain(|key, _| !key.starts_with(LABEL_TAINT) && !key.starts_with(LABEL_CAPACITY));
     labels.extend(well_known_labels(node));
     let mut metadata = json!({
         "name": node.name,
@@ -117,18 +150,57 @@ fn render(node: &Node) -> Value {
         "creationTimestamp": format_time(node.joined_at.0),
         "labels": from_string_map(&labels),
     });
-    metadata.set_or_omit("annotations", from_string_map(&node.metadata.annotations));
+    let mut annotations = node.metadata.annotations.clone();
+    annotations.remove(ANNOTATION_CONDITIONS);
+    metadata.set_or_omit("annotations", from_string_map(&annotations));
     let subnet = node.subnet.to_string();
     let mut spec = json!({"podCIDR": subnet, "podCIDRs": [subnet]});
     spec.set_or_omit("unschedulable", node.availability != Availability::Active);
-    let taints = node.taints().into_iter().map(|taint| {
+    let taints = node.taints().into_iter().chain(status_taints(node)).map(|taint| {
         let effect = EFFECTS.iter().find(|(effect, _, _)| *effect == taint.effect);
         let mut value = json!({"key": taint.key, "effect": effect.map(|(_, name, _)| name)});
+        let since = node
+            .metadata
+            .tainted_at
+            .get(&taint.key)
+            .filter(|_| taint.effect == TaintEffect::NoExecute);
+        value.set_or_omit("timeAdded", since.map(|since| format_time(since.0)));
         value.set_or_omit("value", taint.value);
         value
     });
     spec.set_or_omit("taints", taints.collect::<Value>());
     json!({"kind": "Node", "apiVersion": "v1", "metadata": metadata, "spec": spec, "status": status(node)})
+}
+
+/// Returns the taints that Kubernetes' node controller would set. They only show what the scheduler knows from the node's record.
+fn status_taints(node: &Node) -> Vec<Taint> {
+    const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+    let mut taints = Vec::new();
+    if node.availability != Availability::Active {
+        taints.push((TAINT_UNSCHEDULABLE, TaintEffect::NoSchedule));
+    }
+    if node.status == NodeStatus::Down {
+        taints.extend([
+            (UNREACHABLE, TaintEffect::NoSchedule),
+            (UNREACHABLE, TaintEffect::NoExecute),
+        ]);
+    }
+    let holding = CONDITIONS
+        .into_iter()
+        .filter(|(condition, ..)| node.facts.conditions.contains(condition));
+    taints.extend(holding.map(|(.., key)| (key, TaintEffect::NoSchedule)));
+    let taint = |(key, effect): (&str, TaintEffect)| Taint {
+        key: key.to_string(),
+        value: String::new(),
+        effect,
+    };
+    taints.into_iter().map(taint).collect()
+}
+
+/// Whether Kubernetes' node controller owns the taints of this key, and would remove one that the status does not call for.
+fn is_status_taint(key: &str) -> bool {
+    matches!(key, TAINT_UNSCHEDULABLE | "node.kubernetes.io/unreachable")
+        || CONDITIONS.iter().any(|(.., own)| *own == key)
 }
 
 fn status(node: &Node) -> Value {
@@ -137,13 +209,13 @@ fn status(node: &Node) -> Value {
         let cpu = Quantity::from_milli(cpu.0);
         let memory = Quantity::from_bytes(memory.0);
         let mut amounts = json!({"cpu": cpu.to_string(), "memory": memory.to_string()});
-        for resource in &facts.generic {
-            let name = if resource.kind == "disk" {
-                "ephemeral-storage"
-            } else {
-                &resource.kind
-            };
-            amounts[name] = generic(&resource.kind, resource.value).to_string().into();
+        let reported = facts
+            .generic
+            .iter()
+            .map(|resource| (resource.kind.as_str(), resource.value));
+        for (kind, capacity) in reported.chain(node.declared_capacity()) {
+            let name = if kind == "disk" { "ephemeral-storage" } else { kind };
+            amounts[name] = generic(kind, capacity).to_string().into();
         }
         amounts
     };
@@ -171,14 +243,9 @@ fn status(node: &Node) -> Value {
 
 /// Nothing is known about a node that is down.
 fn conditions(node: &Node) -> Value {
-    let has = |condition| node.facts.conditions.contains(&condition);
-    let all = [
-        ("NetworkUnavailable", has(NodeCondition::NetworkUnavailable)),
-        ("MemoryPressure", has(NodeCondition::MemoryPressure)),
-        ("DiskPressure", has(NodeCondition::DiskPressure)),
-        ("PIDPressure", has(NodeCondition::PidPressure)),
-        ("Ready", true),
-    ];
+    let reported = CONDITIONS
+        .into_iter()
+        .map(|(condition, kind, _)| (kind, node.facts.conditions.contains(&condition)));
     let since = format_time(node.status_since.0);
     let render = |(kind, holds): (&str, bool)| {
         let (status, reason, message) = match (node.status, holds) {
@@ -188,7 +255,66 @@ fn conditions(node: &Node) -> Value {
         };
         json!({"type": kind, "status": status, "lastTransitionTime": since, "reason": reason, "message": message})
     };
-    all.into_iter().map(render).collect()
+    let written = node.metadata.annotations.get(ANNOTATION_CONDITIONS);
+    let written: Vec<Value> = written
+        .and_then(|text| serde_json::from_str(text).ok())
+        .unwrap_or_default();
+    let written = written
+        .into_iter()
+        .filter(|condition| condition.is_object() && !is_reported(condition));
+    written.chain(reported.chain([("Ready", true)]).map(render)).collect()
+}
+
+fn is_reported(condition: &Value) -> bool {
+    let kind = condition.text("type");
+    kind == "Ready" || CONDITIONS.iter().any(|(_, own, _)| *own == kind)
+}
+
+/// Returns the parts of a status that a client might try to write, but that the agent reports.
+fn reported_status<'a>(node: &Node, object: &'a Value) -> (Vec<&'a Value>, BTreeMap<&'a str, &'a str>) {
+    let kinds = node.facts.generic.iter().map(|resource| resource.kind.as_str());
+    let amounts = kinds
+        .chain(["cpu", "memory"])
+        .map(|kind| &object.at("status.capacity")[kind]);
+    let conditions = object
+        .items("status.conditions")
+        .iter()
+        .filter(|condition| is_reported(condition));
+    (
+        amounts.chain([object.at("status.addresses")]).collect(),
+        conditions
+            .map(|condition| (condition.text("type"), condition.text("status")))
+            .collect(),
+    )
+}
+
+/// Stores the extended resources and the additional conditions of a status. What is allocatable follows from the capacity.
+fn edit_status(node: &mut Node, old: &Value, new: &Value) -> Result<(), FieldError> {
+    let mut names = old.string_map("status.capacity");
+    names.extend(new.string_map("status.capacity"));
+    for name in names.keys().filter(|name| name.contains('/')) {
+        let value = &new.at("status.capacity")[name];
+        let label = format!("{LABEL_CAPACITY}{name}");
+        if value.is_null() {
+            node.labels.remove(&label);
+        } else if *value != old.at("status.capacity")[name] {
+            let invalid = || FieldError::invalid(format!("status.capacity[{name}]"), value, "must be a quantity");
+            let capacity = crate::input::amount(name, value).ok_or_else(invalid)?;
+            node.labels.insert(label, capacity.to_string());
+        }
+    }
+    let conditions = new.items("status.conditions").iter();
+    let written: Value = conditions
+        .filter(|condition| !is_reported(condition))
+        .cloned()
+        .collect();
+    node.metadata.annotations.remove(ANNOTATION_CONDITIONS);
+    if !written.items("").is_empty() {
+        node.metadata
+            .annotations
+            .insert(ANNOTATION_CONDITIONS.to_string(), written.to_string());
+    }
+    Ok(())
 }
 
 fn edit(node: &mut Node, old: &Value, new: &Value) -> Result<(), FieldError> {
@@ -211,22 +337,26 @@ fn edit(node: &mut Node, old: &Value, new: &Value) -> Result<(), FieldError> {
             return Err(FieldError::forbidden(field, "is reported by the node's agent"));
         }
     }
-    for (index, taint) in new.items("spec.taints").iter().enumerate() {
+    let taints = new.items("spec.taints").iter();
+    for taint in taints.filter(|taint| !is_status_taint(taint.text("key"))) {
         let effect = EFFECTS.iter().find(|(_, name, _)| *name == taint.text("effect"));
-        let value = format!("{}:{}", taint.text("value"), effect.map_or("", |(_, _, native)| native));
-        if labels
-            .insert(format!("{LABEL_TAINT}{}", taint.text("key")), value)
-            .is_some()
-        {
-            let field = format!("spec.taints[{index}].key");
-            return Err(FieldError::forbidden(field, "a Gantry node can have one taint per key"));
+        let effect = effect.map_or("", |(_, _, native)| *native);
+        let mut label = format!("{LABEL_TAINT}{}", taint.text("key"));
+        if labels.contains_key(&label) {
+            label = format!("{label}:{effect}");
         }
+        labels.insert(label, format!("{}:{effect}", taint.text("value")));
     }
+    let declared = node.labels.iter().filter(|(key, _)| key.starts_with(LABEL_CAPACITY));
+    labels.extend(declared.map(|(key, value)| (key.clone(), value.clone())));
     for (key, value) in &labels {
         check_label(key, value).map_err(|reason| FieldError::invalid("metadata.labels", &json!(value), reason))?;
     }
     node.labels = labels;
-    node.metadata.annotations = new.string_map("metadata.annotations");
+    let mut annotations = new.string_map("metadata.annotations");
+    annotations.remove(ANNOTATION_CONDITIONS);
+    annotations.extend(node.metadata.annotations.remove_entry(ANNOTATION_CONDITIONS));
+    node.metadata.annotations = annotations;
     let is_cordoned = new.is_true("spec.unschedulable");
     if is_cordoned != old.is_true("spec.unschedulable") {
         node.availability = if is_cordoned {

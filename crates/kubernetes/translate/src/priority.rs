@@ -1,7 +1,7 @@
-//! PriorityClasses, and the native priority that their values stand for.
+//! PriorityClasses, and the priority of pods.
 
 use gantry_kube_objects::{Json, ResourceType};
-use gantry_model::spec::PRIORITY_MAX;
+use gantry_model::spec::Placement;
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -19,14 +19,7 @@ pub(crate) static CLASSES: WithBuiltIns = WithBuiltIns {
     names: &[BUILT_IN[0].0, BUILT_IN[1].0],
     constant: system_class,
     refusal: "a system priority class cannot be changed",
-    check: |write, _, old, new| {
-        if old.is_none()
-            && let Some(warning) = collision(write.state(), new)
-        {
-            write.warn(warning);
-        }
-        Ok(())
-    },
+    check: |_, _, _, _| Ok(()),
 };
 
 /// Returns the class of this name, or for an empty name the default class, if it exists.
@@ -42,32 +35,19 @@ pub(crate) fn class(state: &State, name: &str) -> Option<Value> {
     Some(CLASSES.render(state, resource, &entry)?.value)
 }
 
-/// Maps a value to the smaller native range without reversing any order. Values up to 100 are kept, and larger ones keep their
-/// first two digits.
-pub(crate) fn native(value: i64) -> i32 {
-    let mut digits = value.unsigned_abs();
-    let mut decades = 0;
-    while digits >= 100 {
-        digits /= 10;
-        decades += 1;
-    }
-    let is_node_critical = value >= BUILT_IN[1].1;
-    let magnitude = i32::try_from(digits + 90 * decades + u64::from(is_node_critical)).unwrap_or(PRIORITY_MAX);
-    magnitude.min(PRIORITY_MAX) * if value < 0 { -1 } else { 1 }
+/// Gives a placement the priority and the preemption policy of a class.
+pub(crate) fn apply(class: &Value, placement: &mut Placement) {
+    let value = class.integer("value").and_then(|value| i32::try_from(value).ok());
+    placement.priority = value.unwrap_or(0).max(-i32::MAX);
+    placement.priority_class = class.text("metadata.name").to_string();
+    placement.never_preempts = class.text("preemptionPolicy") == "Never";
 }
 
-/// Returns a warning if another class has a different value, but the same native priority.
-fn collision(state: &State, new: &Value) -> Option<String> {
-    let value = new.integer("value")?;
-    let classes = document::read_all(state, "PriorityClass", None);
-    let mut values = classes
-        .iter()
-        .filter_map(|class| Some((class.text("metadata.name"), class.integer("value")?)));
-    let (name, other) = values.find(|(_, other)| *other != value && native(*other) == native(value))?;
-    Some(format!(
-        "value: Gantry keeps only the first two digits, so this class has the same priority as {name} ({other}), and their pods do not \
-         preempt each other"
-    ))
+/// Shows the priority that a pod has from its class.
+pub(crate) fn show(pod: &mut Value, placement: &Placement) {
+    if placement.priority != 0 {
+        pod.set("spec.priority", placement.priority);
+    }
 }
 
 fn system_class(state: &State, resource: &ResourceType, name: &str) -> Object {
@@ -76,31 +56,4 @@ fn system_class(state: &State, resource: &ResourceType, name: &str) -> Object {
     object.value.set("value", value);
     object.value.set("preemptionPolicy", "PreemptLowerPriority");
     object
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn common_values_keep_their_order() {
-        let values = [
-            -2_147_483_648,
-            -1000,
-            -10,
-            0,
-            1,
-            99,
-            100,
-            1000,
-            1100,
-            1_000_000,
-            1_000_000_000,
-            BUILT_IN[0].1,
-            BUILT_IN[1].1,
-        ];
-        let mapped = values.map(native);
-        assert!(mapped.is_sorted_by(|lower, higher| lower < higher), "{mapped:?}");
-        assert_eq!(mapped[2..7], [-10, 0, 1, 99, 100]);
-    }
 }

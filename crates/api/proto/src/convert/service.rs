@@ -77,6 +77,7 @@ message! { object::Relocation => api::Relocation }
 
 enumeration! { object::StopCause => api::StopCause {
     ScaledIn, NodeExcluded, Preempted, Replaced, Relocated, ServiceDeleted, Other, VolumeMoved, NodeDown,
+    Deleted, Evicted, Tainted, JobEnded,
 } }
 
 enumeration! { phase::Phase => api::Phase {

@@ -24,6 +24,8 @@ message! { spec::ConstraintSet => api::ConstraintSet }
 
 message! { spec::LabelAffinity => api::LabelAffinity }
 
+message! { spec::LabelSpread => api::LabelSpread }
+
 message! { spec::UpdateConfig => api::UpdateConfig {
     parallelism = Self::default().parallelism,
     batch_percent,

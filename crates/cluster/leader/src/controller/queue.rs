@@ -80,6 +80,7 @@ impl Work {
     pub fn note(&mut self, state: &State, changes: &[Change]) {
         let mut progressed = BTreeSet::new();
         let mut unsettled = Vec::new();
+        let mut has_placements = false;
         for change in changes {
             let sides = [change.before.as_deref(), change.after.as_deref()];
             for object in sides.into_iter().flatten() {
@@ -119,6 +120,10 @@ impl Work {
                 }
                 self.dirty.extend(std::mem::take(&mut self.unschedulable));
             }
+            has_placements |= changes_counts(change);
+            if changes_labels(change) {
+                self.dirty.extend(std::mem::take(&mut self.unschedulable));
+            }
             if let Some(node) = changed_node(change) {
                 unsettled.extend(
                     state
@@ -130,6 +135,14 @@ impl Work {
             if let (None, Some(Object::Image(_))) = (change.before.as_deref(), change.after.as_deref()) {
                 self.note_capacity_change();
             }
+        }
+        if has_placements {
+            let waiting = self.unschedulable.iter().filter_map(|id| state.service(*id));
+            let waiting = waiting.filter(|service| {
+                let placement = &service.spec.placement;
+                !placement.label_affinity.is_empty() || !placement.label_spread.is_empty()
+            });
+            self.dirty.extend(waiting.map(|service| service.id));
         }
         unsettled.sort_unstable_by_key(|(service, _)| *service);
         unsettled.dedup_by_key(|(service, _)| *service);
@@ -481,6 +494,27 @@ fn is_on_drained_node(state: &State, change: &Change) -> bool {
 fn frees_resources(change: &Change) -> bool {
     let holds = |object: &Option<Arc<Object>>| matches!(object.as_deref(), Some(Object::Replica(replica)) if replica.holds_resources());
     holds(&change.before) && !holds(&change.after)
+}
+
+/// Whether a replica starts or stops to count for affinities and spread rules.
+fn changes_counts(change: &Change) -> bool {
+    let counts = |object: &Option<Arc<Object>>| matches!(object.as_deref(), Some(Object::Replica(replica)) if replica.node.is_some() && replica.is_active());
+    counts(&change.before) != counts(&change.after)
+}
+
+/// Whether the labels of a replica or namespace have changed, which may satisfy an affinity or lift an anti-affinity.
+fn changes_labels(change: &Change) -> bool {
+    match (change.before.as_deref(), change.after.as_deref()) {
+        (Some(Object::Replica(before)), Some(Object::Replica(after))) => {
+            before.metadata().labels != after.metadata().labels
+        }
+        // Quota checks rewrite a namespace without changing it.
+        (before, Some(Object::Resource(after))) if after.kind() == gantry_model::resource::Kind::Namespace => {
+            let before = before.and_then(Object::as_resource);
+            before.is_none_or(|before| before.metadata.labels != after.metadata.labels)
+        }
+        _ => false,
+    }
 }
 
 /// Returns the node that was added, removed or changed in a way that affects placement.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use gantry_model::NodeId;
-use gantry_model::object::{Availability, Node, NodeStatus, Replica, StopCause};
+use gantry_model::object::{Node, NodeStatus, Replica, StopCause};
 
 use super::Step;
 
@@ -22,23 +22,23 @@ pub(super) fn check(step: &Step<'_>) -> Option<String> {
 
 fn violation(step: &Step<'_>, replica: &Replica, id: NodeId) -> Option<String> {
     let state = step.after;
+    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     // Node pressure does not reject the successor of a replica that has terminated on the node.
     let is_predecessor =
         |other: &Replica| (other.service, other.slot) == (replica.service, replica.slot) && !other.holds_resources();
     let takes_successor = |node: &Node| {
         node.status == NodeStatus::Ready
-            && node.availability == Availability::Active
+            && node.is_open_to(&spec.placement)
             && step.before.replicas_on(id).any(is_predecessor)
     };
     let was_moving = |other: &Replica| is_predecessor(other) && other.desired_reason.is(StopCause::VolumeMoved);
     let resumes = |node: &Node| node.status == NodeStatus::Ready && step.before.replicas_on(id).any(was_moving);
     let Some(node) = state
         .node(id)
-        .filter(|node| node.is_schedulable() || takes_successor(node) || resumes(node))
+        .filter(|node| node.is_schedulable_for(&spec.placement) || takes_successor(node) || resumes(node))
     else {
         return Some("it is unschedulable".to_string());
     };
-    let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     if let Err(reason) = gantry_scheduler::eligible(node, spec, None) {
         return Some(format!("it {reason}"));
     }

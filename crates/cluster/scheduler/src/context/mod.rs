@@ -9,6 +9,7 @@ use std::sync::Arc;
 use gantry_model::spec::{ConstraintKey, Mode, ServiceAffinityRule};
 use gantry_model::{ServiceId, Timestamp};
 
+use crate::affinity_term::{AffinityTerm, TermKind};
 use crate::context::score::{Candidate, FAILURE_WINDOW, FAILURES_MAX, ScoringParams};
 use crate::counts::{Counts, NodeCount};
 use crate::packing::{Backlog, Demand};
@@ -68,28 +69,6 @@ pub(crate) struct Shortlist {
     pub(crate) fitting: u32,
     /// If false, the list is valid only while its best node [beats spare nodes](crate::context::score::NodeKey::beats_spare).
     pub(crate) is_complete: bool,
-}
-
-/// A service affinity rule, evaluated for each node.
-#[derive(Debug)]
-pub(crate) struct AffinityTerm {
-    pub(crate) rule: ServiceAffinityRule,
-    /// Display name, such as `db` or `db within node.labels.zone`.
-    pub(crate) name: String,
-    near: Vec<bool>,
-}
-
-impl AffinityTerm {
-    pub(crate) fn is_near(&self, node: NodeIx) -> bool {
-        self.near.get(node as usize).copied().unwrap_or(false)
-    }
-
-    pub(crate) fn weight(&self, node: NodeIx) -> i32 {
-        match self.rule {
-            ServiceAffinityRule::Weight(weight) if self.is_near(node) => weight,
-            ServiceAffinityRule::Weight(_) | ServiceAffinityRule::Affinity | ServiceAffinityRule::AntiAffinity => 0,
-        }
-    }
 }
 
 impl SchedulingContext<'_> {
@@ -175,6 +154,11 @@ impl SchedulerCache {
             counts: self.counts_of(request),
         };
         ctx.affinity_terms = self.affinity_terms(request);
+        ctx.affinity_terms.extend(self.nomination_term(&ctx.reservation));
+        // These come last, because preemption can satisfy them if no other term fails.
+        for spread in &spec.placement.label_spread {
+            ctx.affinity_terms.push(self.spread_term(request, spread));
+        }
         ctx.is_plain = ctx.failing.is_empty()
             && ctx.avoid.is_empty()
             && ctx.volumes_on.is_empty()
@@ -231,6 +215,7 @@ impl SchedulerCache {
         for affinity in &request.spec.placement.service_affinity {
             let other = self.service_named(&request.namespace, &affinity.service);
             views.push(AffinityTerm {
+                kind: TermKind::Affinity,
                 rule: affinity.rule,
                 name: display_name(affinity.service.as_str(), affinity.within.as_ref()),
                 near: self.near(other, affinity.rule, affinity.within.as_ref()),
@@ -239,6 +224,7 @@ impl SchedulerCache {
         let anti_affine = self.anti_affine_services(&request.namespace, &request.service_name);
         for (other, name, within) in anti_affine.into_iter().filter(|(other, ..)| *other != request.service) {
             views.push(AffinityTerm {
+                kind: TermKind::Affinity,
                 rule: ServiceAffinityRule::AntiAffinity,
                 name: display_name(&name, within.as_ref()),
                 near: self.near(Some(other), ServiceAffinityRule::AntiAffinity, within.as_ref()),
@@ -246,6 +232,7 @@ impl SchedulerCache {
         }
         for term in self.label_terms(request.service, &request.namespace, &request.spec) {
             views.push(AffinityTerm {
+                kind: TermKind::Affinity,
                 rule: term.rule,
                 name: display_name(&term.name, term.within.as_ref()),
                 near: self.domains_of(term.nodes, term.within.as_ref()),
@@ -254,13 +241,13 @@ impl SchedulerCache {
         views
     }
 
-    /// Returns, for each node, whether its topology domain has a replica of the service.
+    /// Returns, for each node, 1 if its topology domain has a replica of the service.
     fn near(
         &mut self,
         service: Option<ServiceId>,
         rule: ServiceAffinityRule,
         within: Option<&ConstraintKey>,
-    ) -> Vec<bool> {
+    ) -> Vec<u32> {
         let counts = service.and_then(|service| self.services.get(&service));
         let counts = counts.into_iter().flat_map(|used| &used.counts);
         let here = counts.filter(|(_, count)| count.counts_for(rule));
@@ -268,12 +255,12 @@ impl SchedulerCache {
         self.domains_of(here, within)
     }
 
-    /// Returns, for each node, whether its topology domain has one of the nodes `here`.
-    fn domains_of(&mut self, here: Vec<NodeIx>, within: Option<&ConstraintKey>) -> Vec<bool> {
-        let mut near = vec![false; self.nodes.len()];
+    /// Returns, for each node, 1 if its topology domain has one of the nodes `here`.
+    fn domains_of(&mut self, here: Vec<NodeIx>, within: Option<&ConstraintKey>) -> Vec<u32> {
+        let mut near = vec![0; self.nodes.len()];
         let Some(key) = within else {
             for node in here {
-                near[node as usize] = true;
+                near[node as usize] = 1;
             }
             return near;
         };
@@ -288,7 +275,7 @@ impl SchedulerCache {
             domains[unlabeled as usize] = false;
         }
         for (node, near) in (0..).zip(near.iter_mut()) {
-            *near = domains[topology.leaf(node) as usize];
+            *near = domains[topology.leaf(node) as usize].into();
         }
         near
     }

@@ -319,8 +319,7 @@ fn untolerated_taints_reject_replicas() {
     let tolerant = |toleration: Toleration| spec_with(|spec| spec.placement.tolerations.push(toleration));
     let dedicated = Toleration {
         key: Some("dedicated".to_string()),
-        value: None,
-        effect: None,
+        ..Toleration::default()
     };
     let refused = Some(("taint".to_string(), "has the taint dedicated=gpu".to_string()));
     assert_eq!(rejection(tainted("gpu:no_schedule"), &spec()), refused);

@@ -50,11 +50,7 @@ fn any_spec() -> impl proptest::strategy::Strategy<Value = ServiceSpec> {
                     kind: "gpu".into(),
                     value: 1,
                 }),
-            1 => spec.placement.tolerations.push(Toleration {
-                key: None,
-                value: None,
-                effect: None,
-            }),
+            1 => spec.placement.tolerations.push(Toleration::default()),
             _ => {}
         }
         spec.template.containers[0].resources.cpu_reservation = MilliCpu(halves * 500);

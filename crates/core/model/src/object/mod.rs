@@ -34,8 +34,8 @@ pub use image::{BlobRef, ImageRecord, LocalImage, ManifestKind, ManifestMetadata
 pub use ingress_nodes::IngressNodes;
 pub use keys::{CaRotation, ClusterKeys, KeyPolicy, RootCertificate, UnlockKey};
 pub use node::{
-    Availability, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT, LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE,
-    Node, NodeFacts, NodeStatus, check_label, distinct_devices,
+    Availability, LABEL_CAPACITY, LABEL_INGRESS, LABEL_OVERCOMMIT, LABEL_RESERVED, LABEL_TAINT,
+    LABEL_TRUSTED_FOR_IMAGES, LABEL_ZONE, Node, NodeFacts, NodeStatus, check_label, distinct_devices,
 };
 pub use pull::{PendingImage, PullStatus};
 pub use recovery::{Recovery, RecoveryHold};

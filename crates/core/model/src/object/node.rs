@@ -10,7 +10,7 @@ use super::NodeCondition;
 use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::resource::RecordMeta;
-use crate::spec::{GenericResource, Taint, TaintEffect};
+use crate::spec::{GenericResource, Placement, Taint, TaintEffect};
 use crate::version::VersionRange;
 use crate::volume_copy::VolumeCopy;
 use crate::volume_move::MoveReport;
@@ -212,6 +212,22 @@ impl Node {
             && self.blocking_condition().is_none()
     }
 
+    /// Whether the scheduler may place new replicas with this placement here.
+    #[must_use]
+    pub fn is_schedulable_for(&self, placement: &Placement) -> bool {
+        self.status == NodeStatus::Ready && self.is_open_to(placement) && self.blocking_condition().is_none()
+    }
+
+    /// Whether the node's availability allows new replicas with this placement.
+    #[must_use]
+    pub const fn is_open_to(&self, placement: &Placement) -> bool {
+        match self.availability {
+            Availability::Active => true,
+            Availability::Pause => placement.ignores_cordon,
+            Availability::Drain => false,
+        }
+    }
+
     /// Returns the first condition that keeps new replicas off the node.
     #[must_use]
     pub fn blocking_condition(&self) -> Option<NodeCondition> {
@@ -235,11 +251,37 @@ impl Node {
         devices.is_some_and(|devices| devices.iter().all(|device| device != name))
     }
 
-    /// Returns the taints, from labels of the form `gantry.taint.KEY=VALUE:EFFECT`.
+    /// Returns the taints, from labels of the form `gantry.taint.KEY=VALUE:EFFECT`. A further taint of a key has `KEY:SUFFIX`.
     #[must_use]
     pub fn taints(&self) -> Vec<Taint> {
         let labels = self.labels.iter();
         labels.filter_map(|(key, value)| taint(key, value)).collect()
+    }
+
+    /// Records the time of each `NoExecute` taint: `now`, unless the `previous` record of the node has it too.
+    pub fn track_taints(&mut self, previous: Option<&Self>, now: Timestamp) {
+        let evicting = self
+            .taints()
+            .into_iter()
+            .filter(|taint| taint.effect == TaintEffect::NoExecute);
+        let times = evicting.map(|taint| {
+            let known = previous.and_then(|previous| previous.metadata.tainted_at.get(&taint.key));
+            let since = known.copied().unwrap_or(now);
+            (taint.key, since)
+        });
+        let times: BTreeMap<String, Timestamp> = times.collect();
+        // Writing allocates the metadata.
+        if self.metadata.tainted_at != times {
+            self.metadata.tainted_at = times;
+        }
+    }
+
+    /// Iterates over the generic resources that an operator has declared with `gantry.capacity.KIND`.
+    pub fn declared_capacity(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.labels.iter().filter_map(|(key, value)| {
+            let kind = key.strip_prefix(LABEL_CAPACITY)?;
+            Some((kind, amount(kind, value)?))
+        })
     }
 
     /// Returns the allocatable CPU: capacity times `gantry.overcommit.cpu`, minus `gantry.reserved.cpu`.
@@ -262,7 +304,9 @@ impl Node {
     pub fn allocatable_generic(&self, kind: &str) -> u64 {
         let reported = self.facts.generic.iter().filter(|resource| resource.kind == kind);
         let devices = || distinct_devices(self.facts.devices.as_deref().unwrap_or_default(), kind).len() as u64;
-        let capacity = reported.map(|resource| resource.value).reduce(u64::saturating_add);
+        let declared = self.declared_capacity().find(|(declared, _)| *declared == kind);
+        let capacity = declared.map(|(_, capacity)| capacity);
+        let capacity = capacity.or_else(|| reported.map(|resource| resource.value).reduce(u64::saturating_add));
         let capacity = self.overcommitted(kind, capacity.unwrap_or_else(devices));
         let reserved = self.labels.get(&format!("{LABEL_RESERVED}{kind}"));
         capacity.saturating_sub(reserved.and_then(|value| amount(kind, value)).unwrap_or(0))
@@ -317,6 +361,8 @@ pub const LABEL_INGRESS: &str = "gantry.ingress";
 pub const LABEL_ZONE: &str = "zone";
 /// Labels with this prefix are taints.
 pub const LABEL_TAINT: &str = "gantry.taint.";
+/// Labels with this prefix set the capacity of a generic resource, instead of what the agent reports.
+pub const LABEL_CAPACITY: &str = "gantry.capacity.";
 /// Labels with this prefix reserve resources for the system: `cpu`, `memory`, or a generic resource.
 pub const LABEL_RESERVED: &str = "gantry.reserved.";
 /// Labels with this prefix set an overcommit ratio such as `1.5`, which may also be below 1.
@@ -338,6 +384,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
             "memory" => value.parse::<ByteSize>().is_ok(),
             _ => amount(kind, value).is_some(),
         }
+    } else if let Some(kind) = key.strip_prefix(LABEL_CAPACITY) {
+        !matches!(kind, "" | "cpu" | "memory") && amount(kind, value).is_some()
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         value.parse::<MilliCpu>().is_ok_and(|ratio| ratio <= OVERCOMMIT_MAX)
     } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
@@ -350,6 +398,8 @@ pub fn check_label(key: &str, value: &str) -> Result<(), String> {
     }
     let hint = if key.starts_with(LABEL_TAINT) {
         "expected VALUE:EFFECT with prefer_no_schedule, no_schedule or no_execute"
+    } else if key.starts_with(LABEL_CAPACITY) {
+        "expected an amount, such as 3, of a resource other than cpu and memory"
     } else if key.starts_with(LABEL_OVERCOMMIT) {
         "expected a ratio from 0 to 100, such as 1.5"
     } else if key == LABEL_INGRESS || key == LABEL_TRUSTED_FOR_IMAGES {
@@ -369,7 +419,11 @@ fn amount(kind: &str, value: &str) -> Option<u64> {
 }
 
 fn taint(key: &str, value: &str) -> Option<Taint> {
-    let name = key.strip_prefix(LABEL_TAINT).filter(|name| !name.is_empty())?;
+    let name = key
+        .strip_prefix(LABEL_TAINT)?
+        .split(':')
+        .next()
+        .filter(|name| !name.is_empty())?;
     let (value, effect) = value.rsplit_once(':').unwrap_or(("", value));
     let effect = match effect {
         "prefer_no_schedule" => TaintEffect::PreferNoSchedule,
@@ -404,6 +458,8 @@ mod tests {
             ("gantry.reserved.gpu", "1.5", false),
             ("gantry.overcommit.cpu", "1.5", true),
             ("gantry.overcommit.cpu", "101", false),
+            ("gantry.capacity.example.com/dongle", "4", true),
+            ("gantry.capacity.cpu", "4", false),
         ] {
             assert_eq!(check_label(key, value).is_ok(), valid, "{key}={value}");
         }

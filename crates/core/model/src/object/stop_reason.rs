@@ -29,6 +29,14 @@ pub enum StopCause {
     VolumeMoved,
     /// The replica's node is down.
     NodeDown,
+    /// A user has deleted the replica.
+    Deleted,
+    /// The replica was evicted, or its node was drained.
+    Evicted,
+    /// The replica does not tolerate a `NoExecute` taint of its node, or no longer does.
+    Tainted,
+    /// The replica's job has ended without it.
+    JobEnded,
 }
 
 /// Why the leader wants a replica stopped; empty by default. Pointer-sized, because every replica holds one.
@@ -78,6 +86,15 @@ impl StopReason {
     #[must_use]
     pub fn is(&self, cause: StopCause) -> bool {
         self.0.as_ref().is_some_and(|details| details.cause == cause)
+    }
+
+    /// Returns whether the replica is stopped for a reason that has nothing to do with its workload.
+    #[must_use]
+    pub fn is_disruption(&self) -> bool {
+        matches!(
+            self.cause(),
+            Some(StopCause::Preempted | StopCause::Evicted | StopCause::Tainted | StopCause::NodeDown)
+        )
     }
 
     /// Returns whether no reason is set.

@@ -72,6 +72,9 @@ pub struct RecordMeta {
     /// The ports of a service that a user with host access has published. They also answer on the nodes' loopback addresses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub loopback_ports: BTreeSet<u16>,
+    /// When a node got each of its `NoExecute` taints, by key. The state machine maintains it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tainted_at: BTreeMap<String, Timestamp>,
     /// A service with a selector releases the replicas whose labels stop matching it, and adopts matching ones.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<LabelSelector>,

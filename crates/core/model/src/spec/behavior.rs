@@ -22,6 +22,8 @@ pub struct Behavior {
     pub unique_slots: bool,
     /// A `NoExecute` taint also stops the replicas that are pinned to the node.
     pub evicts_pinned_replicas: bool,
+    /// A replica stays on a node that no longer satisfies its constraints.
+    pub constraints_only_at_placement: bool,
     /// Rollout limits without a surge stop each replica before its successor starts, whatever the budgets allow.
     pub zero_surge_stops_first: bool,
     /// An ordered scale-in halts while a replica that is to remain is not ready, which may preserve a quorum.

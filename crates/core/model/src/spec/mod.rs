@@ -33,6 +33,7 @@ mod restart;
 mod rollout;
 mod service;
 mod stateful;
+mod taint;
 mod template;
 mod volume_policy;
 
@@ -66,9 +67,9 @@ pub use mount::{
     VolumeDevice,
 };
 pub use placement::{
-    Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX,
-    PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity, ServiceAffinityRule, SharedBudget,
-    Strategy, Taint, TaintEffect, Toleration, VolumeRule, WEIGHT_MAX, version_parts,
+    Affinity, Amount, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread,
+    PREFERENCES_MAX, PRIORITY_MAX, Placement, PlacementError, Preference, Rebalance, ServiceAffinity,
+    ServiceAffinityRule, SharedBudget, Strategy, VolumeRule, WEIGHT_MAX, version_parts,
 };
 pub use policy::{PolicyError, PolicyPeer, PolicyPorts, PolicyRule};
 pub use port::{ContainerPort, PORT_AUTO_MAX, PORT_AUTO_MIN, PortMapping, PortMode, PortSpec, Protocol};
@@ -86,5 +87,6 @@ pub use rollout::{
 };
 pub use service::{Dependency, DependencyCondition, EndpointMode, Mode, NetworkAttachment, ServiceSpec};
 pub use stateful::{StartOrder, Stateful};
+pub use taint::{Taint, TaintEffect, Toleration};
 pub use template::{Container, ReplicaTemplate, SharedMount, SharedVolume};
 pub use volume_policy::{BackupPolicy, Retention, STANDBY_INTERVAL_MIN, StandbyPolicy, VolumePolicy};

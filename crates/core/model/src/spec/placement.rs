@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::taint::Toleration;
 use crate::Name;
 use crate::text_serde::serde_as_text;
 
@@ -46,6 +47,12 @@ pub struct Placement {
     /// Whether a pod affinity was given namespaces, which the scope of a ResourceQuota can select.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_other_namespaces: bool,
+    /// Whether replicas wait for capacity instead of preempting those of lower priority.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub never_preempts: bool,
+    /// Whether paused nodes accept new replicas too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_cordon: bool,
     /// How node-local data restricts placement.
     #[serde(default, skip_serializing_if = "VolumeRule::is_default")]
     pub volumes: VolumeRule,
@@ -58,9 +65,12 @@ pub struct Placement {
     /// Unless empty, a node must satisfy one of these sets in addition to `constraints`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub alternatives: Vec<ConstraintSet>,
-    /// Affinity and anti-affinity to the replicas in the namespace that have certain labels.
+    /// Affinity and anti-affinity to the replicas that have certain labels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub label_affinity: Vec<LabelAffinity>,
+    /// Spread among the replicas in the namespace that have certain labels.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub label_spread: Vec<LabelSpread>,
     /// Unless empty, these budgets limit all disruptions but updates, instead of `max_unavailable`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_budgets: Vec<SharedBudget>,
@@ -113,11 +123,44 @@ pub struct ConstraintSet {
 pub struct LabelAffinity {
     /// A [label selector](crate::resource::LabelSelector).
     pub selector: String,
+    /// The namespaces of the replicas. Without these and a `namespace_selector`, it is the service's own.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<Name>,
+    /// A label selector for further namespaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace_selector: Option<String>,
     /// See [`ServiceAffinity::within`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<ConstraintKey>,
     /// The affinity rule.
     pub rule: ServiceAffinityRule,
+}
+
+impl LabelAffinity {
+    /// Returns whether the rule selects only replicas of its own namespace.
+    #[must_use]
+    pub const fn is_local(&self) -> bool {
+        self.namespaces.is_empty() && self.namespace_selector.is_none()
+    }
+}
+
+/// Spreads replicas over the values of a node attribute, together with all others of the namespace that have certain labels. It is
+/// a `topologySpreadConstraint` of Kubernetes. Unlike [`Preference`]s, several such rules are not nested.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LabelSpread {
+    /// A [label selector](crate::resource::LabelSelector).
+    pub selector: String,
+    /// The attribute. A node without it is in no domain.
+    pub by: ConstraintKey,
+    /// How many more replicas a domain may have than the one with the fewest. If absent, the rule is only a preference.
+    pub max_skew: Option<u32>,
+    /// While there are fewer domains than this, the missing ones count as empty.
+    pub min_domains: u32,
+    /// Whether the nodes that do not satisfy the constraints count too.
+    pub ignores_constraints: bool,
+    /// Whether the nodes that are unschedulable or have an untolerated taint count too.
+    pub ignores_taints: bool,
 }
 
 /// A number of replicas.
@@ -164,7 +207,7 @@ fn is_zero(value: &i32) -> bool {
 /// Maximum number of spread preferences per service, enough for region, zone, rack and node.
 pub const PREFERENCES_MAX: usize = 4;
 
-/// Maximum absolute value of a priority.
+/// Maximum absolute value of a priority in a Compose file. A PriorityClass has the range of an `i32`.
 pub const PRIORITY_MAX: i32 = 1000;
 
 /// Maximum absolute value of an affinity weight, as in Nomad (`affinity`).
@@ -326,64 +369,6 @@ pub enum ServiceAffinityRule {
     AntiAffinity,
     /// Prefer such domains with this weight, −100 to 100; a negative weight avoids them.
     Weight(i32),
-}
-
-/// The effect of a taint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TaintEffect {
-    /// Avoid placing new replicas if another node is available.
-    PreferNoSchedule,
-    /// Do not place new replicas.
-    NoSchedule,
-    /// Do not place new replicas, and evict running ones.
-    NoExecute,
-}
-
-/// A node taint, which repels replicas that do not tolerate it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Taint {
-    /// The key, such as `dedicated`.
-    pub key: String,
-    /// The value; may be empty.
-    pub value: String,
-    /// The effect.
-    pub effect: TaintEffect,
-}
-
-impl fmt::Display for Taint {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.value.as_str() {
-            "" => formatter.write_str(&self.key),
-            value => write!(formatter, "{}={value}", self.key),
-        }
-    }
-}
-
-/// A service's toleration of matching taints.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Toleration {
-    /// The taint's key; matches all taints when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<String>,
-    /// The taint's value; any when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub value: Option<String>,
-    /// The taint's effect; any when absent.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub effect: Option<TaintEffect>,
-}
-
-impl Toleration {
-    /// Returns whether this toleration matches the taint.
-    #[must_use]
-    pub fn tolerates(&self, taint: &Taint) -> bool {
-        self.key.as_ref().is_none_or(|key| *key == taint.key)
-            && self.value.as_ref().is_none_or(|value| *value == taint.value)
-            && self.effect.is_none_or(|effect| effect == taint.effect)
-    }
 }
 
 /// How node-local data restricts placement.
@@ -738,33 +723,6 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(version_parts(text), parts, "{text}");
-        }
-    }
-
-    #[test]
-    fn toleration_matches_on_its_set_fields() {
-        let taint = Taint {
-            key: "dedicated".to_string(),
-            value: "gpu".to_string(),
-            effect: TaintEffect::NoSchedule,
-        };
-        let toleration = |key: Option<&str>, value: Option<&str>, effect| Toleration {
-            key: key.map(str::to_string),
-            value: value.map(str::to_string),
-            effect,
-        };
-        for (toleration, tolerates) in [
-            (toleration(None, None, None), true),
-            (toleration(Some("dedicated"), None, None), true),
-            (
-                toleration(Some("dedicated"), Some("gpu"), Some(TaintEffect::NoSchedule)),
-                true,
-            ),
-            (toleration(Some("other"), None, None), false),
-            (toleration(Some("dedicated"), Some("db"), None), false),
-            (toleration(None, None, Some(TaintEffect::NoExecute)), false),
-        ] {
-            assert_eq!(toleration.tolerates(&taint), tolerates, "{toleration:?}");
         }
     }
 }

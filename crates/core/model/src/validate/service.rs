@@ -14,8 +14,8 @@ use crate::limits::{
 use crate::resource::LabelSelector;
 use crate::spec::{
     Amount, Autoscale, EndpointMode, INGRESS_RETRIES_MAX, IngressRedirect, IngressRule, LabelAffinity, Mode,
-    NetworkAttachment, PREFERENCES_MAX, PRIORITY_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy,
-    ScaleTarget, ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
+    NetworkAttachment, PREFERENCES_MAX, Placement, PortSpec, RestartCondition, RolloutStrategy, ScaleTarget,
+    ServiceAffinityRule, ServiceSpec, UpdateConfig, WEIGHT_MAX,
 };
 use crate::{ByteSize, MilliCpu, Name, system_ports};
 
@@ -131,9 +131,11 @@ fn placement(at: Field<'_>, placement: &Placement) {
                 at.key("rule").key("weight").within(weight, weights.clone());
             }
         });
-    at.key("tolerations").count(placement.tolerations.len(), RULES_MAX);
-    at.key("priority")
-        .within(placement.priority, -PRIORITY_MAX..=PRIORITY_MAX);
+    at.key("tolerations")
+        .list(&placement.tolerations, RULES_MAX, |at, toleration| {
+            at.key("duration").duration(toleration.duration);
+        });
+    at.key("priority").within(placement.priority, -i32::MAX..=i32::MAX);
     if let Some(budget) = placement.max_unavailable {
         amount(at.key("max_unavailable"), budget);
     }
@@ -148,6 +150,11 @@ fn placement(at: Field<'_>, placement: &Placement) {
         });
     at.key("label_affinity")
         .list(&placement.label_affinity, RULES_MAX, label_affinity);
+    at.key("label_spread")
+        .list(&placement.label_spread, RULES_MAX, |at, spread| {
+            selector(at.key("selector"), &spread.selector);
+            at.key("max_skew").within(spread.max_skew, 1..=u32::MAX);
+        });
     at.key("shared_budgets")
         .list(&placement.shared_budgets, RULES_MAX, |at, budget| {
             at.key("name").length(budget.name.len(), PATH_BYTES_MAX);
@@ -155,10 +162,18 @@ fn placement(at: Field<'_>, placement: &Placement) {
         });
 }
 
+fn selector(at: Field<'_>, text: &str) {
+    at.length(text.len(), PATH_BYTES_MAX);
+    if let Err(error) = LabelSelector::parse(text) {
+        at.reject(error.reason);
+    }
+}
+
 fn label_affinity(at: Field<'_>, affinity: &LabelAffinity) {
-    at.key("selector").length(affinity.selector.len(), PATH_BYTES_MAX);
-    if let Err(error) = LabelSelector::parse(&affinity.selector) {
-        at.key("selector").reject(error.reason);
+    selector(at.key("selector"), &affinity.selector);
+    at.key("namespaces").count(affinity.namespaces.len(), RULES_MAX);
+    if let Some(text) = &affinity.namespace_selector {
+        selector(at.key("namespace_selector"), text);
     }
     if let ServiceAffinityRule::Weight(weight) = affinity.rule {
         at.key("rule").key("weight").within(weight, -WEIGHT_MAX..=WEIGHT_MAX);

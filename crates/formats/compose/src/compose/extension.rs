@@ -165,19 +165,15 @@ fn service_affinity(at: &Cursor<'_>, service_name: &Name, context: &Context<'_>)
 
 /// Reads an optional key, value and effect, or the word `all`.
 fn toleration(at: &Cursor<'_>) -> Option<Toleration> {
-    let none = Toleration {
-        key: None,
-        value: None,
-        effect: None,
-    };
     if !at.is_map() {
-        return choice(at, &[("all", ())]).map(|()| none);
+        return choice(at, &[("all", ())]).map(|()| Toleration::default());
     }
     at.check_keys(keys::TOLERATION);
     Some(Toleration {
         key: at.read("key", non_empty_text),
         value: at.read("value", non_empty_text),
         effect: at.read("effect", |at| choice(at, EFFECTS)),
+        duration: None,
     })
 }
 

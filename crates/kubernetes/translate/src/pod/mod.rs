@@ -213,6 +213,7 @@ fn behavior(input: &Input<'_>) -> Behavior {
         claimed_volumes: true,
         temporary_anonymous_volumes: true,
         evicts_pinned_replicas: true,
+        constraints_only_at_placement: input.resource.kind != "DaemonSet",
         zero_surge_stops_first: true,
         scale_in_waits_for_readiness: true,
         replaces_rejected_replicas: input.resource.kind == "StatefulSet" && input.template.has("spec.nodeName"),

@@ -2,17 +2,17 @@
 
 use gantry_kube_objects::selector::LabelSelector;
 use gantry_kube_objects::{FieldError, Json, Status};
-use gantry_model::object::Availability;
+use gantry_model::limits::DURATION_MAX;
 use gantry_model::spec::{
-    Affinity, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, PREFERENCES_MAX, Placement,
-    Preference, ServiceAffinityRule, ServiceSpec, TaintEffect, Toleration,
+    Affinity, Bound, Constraint, ConstraintKey, ConstraintOp, ConstraintSet, LabelAffinity, LabelSpread, Placement,
+    ServiceAffinityRule, ServiceSpec, Taint, TaintEffect, Toleration,
 };
-use gantry_state::State;
+use gantry_model::{DurationMs, Name};
 use serde_json::{Value, json};
 
 use super::Input;
 use crate::Write;
-use crate::priority;
+use crate::{nodes, priority};
 
 /// The placement of one template.
 struct Rules<'a> {
@@ -36,22 +36,22 @@ pub(super) fn apply(write: &mut Write<'_>, input: &Input<'_>, spec: &mut Service
     rules.pod_affinity(pod, "affinity.podAffinity", ServiceAffinityRule::Affinity);
     rules.pod_affinity(pod, "affinity.podAntiAffinity", ServiceAffinityRule::AntiAffinity);
     rules.spread(pod);
-    let tolerations = pod.items("tolerations").iter();
-    let lasting = tolerations.filter(|toleration| toleration.integer("tolerationSeconds") != Some(0));
-    rules.placement.tolerations = lasting.map(toleration).collect();
-    rules.node_name(write.state(), pod.text("nodeName"));
+    rules.tolerations(pod);
+    if input.resource.kind != "Pod" && !pod.items("schedulingGates").is_empty() {
+        let why =
+            "the gates of a workload's pods cannot be removed in Gantry: suspend the workload or scale it to 0 instead";
+        rules.reject("schedulingGates", pod.at("schedulingGates"), why);
+    }
     let name = pod.text("priorityClassName");
     match priority::class(write.state(), name) {
-        Some(class) => {
-            rules.placement.priority = priority::native(class.integer("value").unwrap_or(0));
-            rules.placement.priority_class = class.text("metadata.name").to_string();
-        }
+        Some(class) => priority::apply(&class, rules.placement),
         None if name.is_empty() => {}
         None => {
             let why = format!("no PriorityClass with name {name} was found");
             return Err(Status::forbidden(input.resource, input.name, why));
         }
     }
+    rules.placement.never_preempts |= pod.text("preemptionPolicy") == "Never";
     if !rules.errors.is_empty() {
         return Err(Status::invalid(input.resource, input.name, &rules.errors));
     }
@@ -99,6 +99,10 @@ fn toleration(toleration: &Value) -> Toleration {
             "NoExecute" => Some(TaintEffect::NoExecute),
             _ => None,
         },
+        duration: toleration
+            .at("tolerationSeconds")
+            .as_u64()
+            .map(|seconds| DurationMs(seconds.saturating_mul(1000)).min(DURATION_MAX)),
     }
 }
 
@@ -128,25 +132,29 @@ impl Rules<'_> {
         self.placement.constraints = self.node_term("nodeSelector", &term);
     }
 
-    /// In Kubernetes, a pod with a node name bypasses the scheduler, and with it `NoSchedule` taints and cordons.
-    fn node_name(&mut self, state: &State, name: &str) {
-        if name.is_empty() {
-            return;
-        }
-        self.placement.tolerations.push(Toleration {
-            key: None,
-            value: None,
-            effect: Some(TaintEffect::NoSchedule),
+    /// A pod with a node name bypasses the scheduler of Kubernetes, and with it `NoSchedule` taints and cordons. A DaemonSet tolerates cordons.
+    fn tolerations(&mut self, pod: &Value) {
+        let all = pod.items("tolerations").iter();
+        let lasting = all.filter(|toleration| {
+            toleration
+                .integer("tolerationSeconds")
+                .is_none_or(|seconds| seconds > 0)
         });
-        if state
-            .node_named(name)
-            .is_some_and(|node| node.availability != Availability::Active)
-        {
-            self.warn(
-                "nodeName",
-                &format!("node {name} is cordoned, so new pods wait until it is uncordoned"),
-            );
+        let mut tolerations: Vec<Toleration> = lasting.map(toleration).collect();
+        if !pod.text("nodeName").is_empty() {
+            tolerations.push(Toleration {
+                effect: Some(TaintEffect::NoSchedule),
+                ..Toleration::default()
+            });
         }
+        let cordon = Taint {
+            key: nodes::TAINT_UNSCHEDULABLE.to_string(),
+            value: String::new(),
+            effect: TaintEffect::NoSchedule,
+        };
+        self.placement.ignores_cordon = self.input.resource.kind == "DaemonSet"
+            || tolerations.iter().any(|toleration| toleration.tolerates(&cordon));
+        self.placement.tolerations = tolerations;
     }
 
     fn node_term(&mut self, path: &str, term: &Value) -> Vec<Constraint> {
@@ -221,17 +229,15 @@ impl Rules<'_> {
     }
 
     fn pod_term(&mut self, path: &str, term: &Value, rule: ServiceAffinityRule) {
-        let is_own = |namespace: &Value| namespace.as_str() == Some(self.input.namespace.as_str());
         self.placement.names_other_namespaces |= term.has("namespaceSelector") || term.has("namespaces");
-        if term.has("namespaceSelector") || !term.items("namespaces").iter().all(is_own) {
-            if !matches!(rule, ServiceAffinityRule::Weight(_)) {
-                return self.reject(
-                    path,
-                    term,
-                    "a required affinity can select only pods of its own namespace in Gantry",
-                );
-            }
-            self.warn(path, "only pods of the same namespace are selected");
+        let listed = term.strings("namespaces").into_iter();
+        let mut namespaces: Vec<Name> = listed.filter_map(|name| Name::new(name).ok()).collect();
+        let namespace_selector = match LabelSelector::from_json(term.at("namespaceSelector")) {
+            Ok(selector) => (!selector.is_nothing()).then(|| selector.to_string()),
+            Err(why) => return self.reject(path, term, &why),
+        };
+        if namespace_selector.is_none() && namespaces.iter().all(|namespace| namespace == self.input.namespace) {
+            namespaces.clear();
         }
         let selector = match LabelSelector::from_json(&self.with_label_keys(term)) {
             Ok(selector) if !selector.is_nothing() => selector.to_string(),
@@ -240,9 +246,13 @@ impl Rules<'_> {
             Err(why) => return self.reject(path, term, &why),
         };
         let within = Some(attribute(term.text("topologyKey"))).filter(|key| *key != ConstraintKey::Hostname);
-        self.placement
-            .label_affinity
-            .push(LabelAffinity { selector, within, rule });
+        self.placement.label_affinity.push(LabelAffinity {
+            selector,
+            namespaces,
+            namespace_selector,
+            within,
+            rule,
+        });
     }
 
     /// Returns the selector of a term with the requirements that follow from the pod's own labels.
@@ -260,45 +270,27 @@ impl Rules<'_> {
         selector
     }
 
-    /// The scheduler spreads the replicas of one service, over domains that are nested in the order of the preferences.
     fn spread(&mut self, pod: &Value) {
         let path = "topologySpreadConstraints";
-        let mut constraints: Vec<&Value> = pod.items(path).iter().collect();
-        constraints.sort_by_key(|constraint| attribute(constraint.text("topologyKey")) == ConstraintKey::Hostname);
-        for constraint in constraints {
-            let by = attribute(constraint.text("topologyKey"));
+        for constraint in pod.items(path) {
+            let selector = match LabelSelector::from_json(&self.with_label_keys(constraint)) {
+                Ok(selector) if selector.is_nothing() => {
+                    self.warn(path, "a constraint without a labelSelector spreads nothing");
+                    continue;
+                }
+                Ok(selector) => selector.to_string(),
+                Err(why) => return self.reject(path, constraint, &why),
+            };
+            let number = |key| super::number::<u32>(constraint, key).unwrap_or(1);
             let is_required = constraint.text("whenUnsatisfiable") == "DoNotSchedule";
-            // A node without the key is in no domain. Every node has the other attributes.
-            if is_required && matches!(by, ConstraintKey::NodeLabel(_)) {
-                let has_key = json!({"key": constraint.at("topologyKey"), "operator": "Exists"});
-                let has_key = self.node_term(path, &json!({"matchExpressions": [has_key]}));
-                self.placement.constraints.extend(has_key);
-            }
-            let selector = LabelSelector::from_json(constraint.at("labelSelector"));
-            if !selector.is_ok_and(|selector| selector.matches_json(self.input.template.at("metadata.labels"))) {
-                self.warn(path, "a constraint that does not select the pod itself spreads nothing");
-            } else if self.placement.preferences.len() == PREFERENCES_MAX {
-                self.reject(
-                    path,
-                    constraint,
-                    &format!("Gantry supports at most {PREFERENCES_MAX} constraints"),
-                );
-            } else {
-                let max_skew = constraint
-                    .integer("maxSkew")
-                    .and_then(|skew| u32::try_from(skew).ok())
-                    .unwrap_or(1);
-                self.placement.preferences.push(match is_required {
-                    true => Preference::Even { by, max_skew },
-                    false => Preference::Spread(by),
-                });
-            }
-        }
-        if self.input.resource.kind == "Pod" && !self.placement.preferences.is_empty() {
-            self.warn(
-                path,
-                "only the pods of one workload are spread, so this does not spread a single pod",
-            );
+            self.placement.label_spread.push(LabelSpread {
+                selector,
+                by: attribute(constraint.text("topologyKey")),
+                max_skew: is_required.then(|| number("maxSkew")),
+                min_domains: number("minDomains"),
+                ignores_constraints: constraint.text("nodeAffinityPolicy") == "Ignore",
+                ignores_taints: constraint.text("nodeTaintsPolicy") != "Honor",
+            });
         }
     }
 }

@@ -320,6 +320,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
         return Some(object);
     };
     crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
+    crate::priority::show(&mut object.value, &spec_of(state, replica)?.placement);
     with_status(state, replica, object)
 }
 
@@ -393,6 +394,7 @@ fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     pod.set_or_omit("spec.subdomain", identity.subdomain.clone());
     defaults::apply(ResourceType::named("Pod"), &mut pod);
     crate::policy::show_defaults(&mut pod, spec);
+    crate::priority::show(&mut pod, &spec.placement);
     pod
 }
 

@@ -215,8 +215,6 @@ fn a_preempted_pod_has_a_warning_while_it_stops_and_afterwards() {
             &["Pod/a Preempted: preempted by default/b, whose priority is higher"],
         );
     }
-    cluster.apply("PriorityClass/higher", "value: 1050000");
-    cluster.assert_warned("the same priority as high (1000000)");
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn a_pod_is_unschedulable_until_a_node_matches_its_selector() {
 fn a_pod_of_higher_priority_preempts_the_one_of_the_lowest() {
     for class in ["high", "system-cluster-critical"] {
         let mut cluster = Cluster::new();
-        for (name, value) in [("low", 1), ("medium", 50), ("high", 1000)] {
+        for (name, value) in [("low", 1_000_000), ("medium", 1_000_001), ("high", 1_000_002)] {
             cluster.apply(&format!("PriorityClass/{name}"), &format!("value: {value}"));
         }
         for (name, class) in [("a", "low"), ("b", "medium"), ("c", class)] {
@@ -53,7 +53,7 @@ fn a_pod_of_higher_priority_preempts_the_one_of_the_lowest() {
             );
         }
         cluster.wait(5);
-        assert_eq!(cluster.named_pods(), "a v1 Pending, b v1 Ready, c v1 Ready", "{class}");
+        assert_eq!(cluster.named_pods(), "b v1 Ready, c v1 Ready", "{class}");
     }
 }
 
@@ -121,14 +121,161 @@ fn a_required_spread_uses_only_nodes_with_its_key() {
     assert_eq!(nodes(&cluster), ["n2"; 3]);
 }
 
-/// Differs: in Kubernetes, it also bypasses a cordon.
 #[test]
-fn a_node_name_bypasses_a_no_schedule_taint() {
+fn a_node_name_bypasses_a_no_schedule_taint_and_a_cordon() {
     let mut cluster = Cluster::new();
     cluster.apply("Node/n1", "spec: {taints: [{key: x, effect: NoSchedule}]}");
     cluster.apply("Pod/a", "spec: {nodeName: n1}");
     cluster.apply("Node/n1", "spec: {unschedulable: true}");
     cluster.apply("Pod/b", "spec: {nodeName: n1}");
-    cluster.assert_warned("node n1 is cordoned");
+    cluster.apply("Pod/c", "spec: {tolerations: [{key: x, operator: Exists}]}");
+    assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Ready, c v1 Pending");
+}
+
+#[test]
+fn a_cordoned_node_has_a_taint_that_a_daemon_set_tolerates() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Node/n1", "spec: {unschedulable: true}");
+    assert_eq!(
+        cluster.get("Node/n1")["spec"]["taints"][0]["key"],
+        "node.kubernetes.io/unschedulable"
+    );
+    cluster.apply(AGENT, "{}");
+    assert_eq!(cluster.pods(), "1 v1 Ready");
+    cluster.apply("Node/n1", "spec: {unschedulable: false}");
+    assert!(!cluster.get("Node/n1").has("spec.taints"));
+}
+
+#[test]
+fn a_pod_stays_when_its_node_no_longer_matches() {
+    let mut cluster = Cluster::with_nodes(2);
+    cluster.apply("Node/n1", "metadata: {labels: {disk: ssd}}");
+    cluster.apply("Deployment/a", "spec: {template: {spec: {nodeSelector: {disk: ssd}}}}");
+    cluster.apply("Node/n1", "metadata: {labels: {disk: hdd}}");
+    cluster.apply("Node/n2", "metadata: {labels: {disk: ssd}}");
+    assert_eq!(nodes(&cluster), ["n1"]);
+}
+
+/// Returns the spec of a pod that has a priority class and needs an extended resource.
+fn needing(dongles: u32, class: &str) -> String {
+    let resources = format!("{{limits: {{example.com/dongle: {dongles}}}}}");
+    format!("priorityClassName: {class}, containers: [{{name: main, resources: {resources}}}]")
+}
+
+fn with_dongles(count: u8, dongles: u32) -> Cluster {
+    let mut cluster = Cluster::with_nodes(count);
+    for number in 1..=count {
+        let yaml = format!("status: {{capacity: {{example.com/dongle: '{dongles}'}}}}");
+        assert_eq!(cluster.try_patch(&format!("Node/n{number}"), "status", &yaml), Ok(()));
+    }
+    for value in 1..=3 {
+        cluster.apply(&format!("PriorityClass/p{value}"), &format!("value: {value}"));
+    }
+    cluster
+}
+
+#[test]
+fn the_status_of_a_node_takes_extended_resources_and_conditions() {
+    let mut cluster = with_dongles(1, 3);
+    let yaml = "status: {conditions: [{type: KernelDeadlock, status: 'False'}]}";
+    assert_eq!(cluster.try_patch("Node/n1", "status", yaml), Ok(()));
+    cluster.apply("Node/n1", "metadata: {labels: {a: b}}");
+    let node = cluster.get("Node/n1");
+    assert_eq!(node["status"]["allocatable"]["example.com/dongle"], "3");
+    assert_eq!(condition(&node, "KernelDeadlock"), "False");
+    for pod in ["Pod/a", "Pod/b"] {
+        cluster.apply(pod, &format!("spec: {{{}}}", needing(2, "p1")));
+    }
     assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+    let yaml = "status: {capacity: {example.com/dongle: null}}";
+    assert_eq!(cluster.try_patch("Node/n1", "status", yaml), Ok(()));
+    assert!(cluster.get("Node/n1")["status"]["allocatable"]["example.com/dongle"].is_null());
+}
+
+#[test]
+fn what_preemption_frees_is_kept_for_the_preemptor() {
+    let mut cluster = with_dongles(1, 2);
+    for pod in ["Pod/a", "Pod/b"] {
+        cluster.apply(pod, &format!("spec: {{{}}}", needing(1, "p1")));
+    }
+    cluster.delay_stops(true);
+    cluster.apply("Pod/high", &format!("spec: {{{}}}", needing(2, "p3")));
+    cluster.exit("a", 1);
+    cluster.apply("Pod/low", &format!("spec: {{{}}}", needing(1, "p1")));
+    assert_eq!(
+        cluster.named_pods(),
+        "b v1 Terminating, high v1 Pending, low v1 Pending"
+    );
+    cluster.delay_stops(false);
+    assert_eq!(cluster.named_pods(), "high v1 Ready, low v1 Pending");
+}
+
+#[test]
+fn a_class_that_never_preempts_waits() {
+    let mut cluster = with_dongles(1, 1);
+    cluster.apply("PriorityClass/patient", "{value: 9, preemptionPolicy: Never}");
+    cluster.apply("Pod/a", &format!("spec: {{{}}}", needing(1, "p1")));
+    cluster.apply("Pod/b", &format!("spec: {{{}}}", needing(1, "patient")));
+    assert_eq!(cluster.named_pods(), "a v1 Ready, b v1 Pending");
+}
+
+const SPREAD: &str =
+    "topologySpreadConstraints: [{maxSkew: 1, topologyKey: kubernetes.io/hostname, whenUnsatisfiable: DoNotSchedule,
+    labelSelector: {matchLabels: {tier: db}}}]";
+
+#[test]
+fn a_spread_counts_other_pods_and_preemption_satisfies_it() {
+    let mut cluster = with_dongles(2, 10);
+    let mut add = |name: &str, spec: &str| {
+        cluster.apply(
+            &format!("Pod/{name}"),
+            &format!("{{metadata: {{labels: {{tier: db}}}}, spec: {{{spec}}}}}"),
+        );
+    };
+    add("high", &format!("nodeName: n1, {}", needing(9, "p3")));
+    for name in ["low1", "low2", "low3"] {
+        add(name, &needing(3, "p1"));
+    }
+    add("medium", &format!("{SPREAD}, {}", needing(3, "p2")));
+    assert_eq!(
+        (cluster.pods().as_str(), nodes(&cluster)),
+        ("3 v1 Ready", ["n1", "n2", "n2"].map(String::from).to_vec())
+    );
+    assert_eq!(cluster.get("Pod/medium").text("spec.nodeName"), "n2");
+}
+
+#[test]
+fn an_affinity_follows_the_current_labels_of_pods_and_namespaces() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.apply("Namespace/data", "{}");
+    cluster.apply("Pod/data/db", "spec: {nodeName: n2}");
+    let term = "{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {role: primary}},
+        namespaceSelector: {matchLabels: {team: a}}}";
+    let yaml =
+        format!("spec: {{affinity: {{podAffinity: {{requiredDuringSchedulingIgnoredDuringExecution: [{term}]}}}}}}");
+    cluster.apply("Pod/a", &yaml);
+    cluster.apply("Namespace/data", "metadata: {labels: {team: a}}");
+    assert_eq!(cluster.pods(), "1 v1 Pending");
+    cluster.apply("Pod/data/db", "metadata: {labels: {role: primary}}");
+    assert_eq!(nodes(&cluster), ["n2"]);
+}
+
+#[test]
+fn a_no_execute_taint_deletes_each_pod_when_its_toleration_ends() {
+    let mut cluster = Cluster::new();
+    let tolerating =
+        |fields: &str| format!("spec: {{tolerations: [{{key: x, operator: Exists, effect: NoExecute, {fields}}}]}}");
+    cluster.apply("Pod/a", "{}");
+    cluster.apply("Pod/b", &tolerating("tolerationSeconds: 10"));
+    cluster.apply("Pod/c", &tolerating(""));
+    for (taints, seconds, pods) in [
+        ("{key: x, effect: NoExecute}", 8, &["b", "c"][..]),
+        ("", 30, &["b", "c"]),
+        ("{key: x, effect: NoExecute}", 8, &["b", "c"]),
+        ("{key: x, effect: NoSchedule}, {key: x, effect: NoExecute}", 3, &["c"]),
+    ] {
+        cluster.apply("Node/n1", &format!("spec: {{taints: [{taints}]}}"));
+        cluster.wait(seconds);
+        assert_eq!(cluster.names("Pod"), pods, "{taints}");
+    }
 }

@@ -287,8 +287,9 @@ impl<'a> Checker<'a> {
 
     fn placement(placement: &Placement) {
         let Placement {
-            // `reserved` checks it.
+            // `reserved` checks these.
             priority: _,
+            label_affinity: _,
             // Only quotas read these.
             priority_class: _,
             names_other_namespaces: _,
@@ -305,7 +306,9 @@ impl<'a> Checker<'a> {
             image_volumes: _,
             max_unavailable: _,
             alternatives: _,
-            label_affinity: _,
+            label_spread: _,
+            never_preempts: _,
+            ignores_cordon: _,
             shared_budgets: _,
         } = placement;
     }

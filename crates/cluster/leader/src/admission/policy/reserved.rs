@@ -14,8 +14,8 @@ use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
 use gantry_model::resource::{FrontendSpec, ListedEndpoint};
 use gantry_model::spec::{
-    Acme, HostPattern, IngressRule, IngressTls, Mount, MountKind, NetworkAttachment, PortMapping, PortMode, PortSpec,
-    SecretRef, ServiceSpec, VolumeDevice,
+    Acme, HostPattern, IngressRule, IngressTls, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping,
+    PortMode, PortSpec, SecretRef, ServiceAffinityRule, ServiceSpec, VolumeDevice,
 };
 use gantry_state::{Claimant, Source, State};
 
@@ -60,6 +60,12 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
     if spec.placement.priority > 0 {
         finder.found.push(format!("priority {}", spec.placement.priority));
     }
+    // It keeps the replicas of other namespaces off nodes.
+    for affinity in &spec.placement.label_affinity {
+        if affinity.rule == ServiceAffinityRule::AntiAffinity && !affinity.is_local() {
+            finder.found.push(describe_anti_affinity(affinity));
+        }
+    }
     for container in spec.template.all() {
         for mount in &container.spec.mounts {
             finder.mount(mount);
@@ -92,6 +98,23 @@ pub(super) fn of_service(state: &State, namespace: &Name, spec: &ServiceSpec) ->
         finder.ingress(rule);
     }
     finder.found
+}
+
+fn describe_anti_affinity(affinity: &LabelAffinity) -> String {
+    let LabelAffinity {
+        selector,
+        namespaces,
+        namespace_selector,
+        within,
+        rule: _,
+    } = affinity;
+    let listed = namespaces.iter().map(Name::to_string);
+    let selected = namespace_selector
+        .iter()
+        .map(|text| format!("those with labels {text:?}"));
+    let reached = listed.chain(selected).collect::<Vec<_>>().join(", ");
+    let domain = within.as_ref().map(|key| format!(" within {key}")).unwrap_or_default();
+    format!("anti-affinity to labels {selector:?}{domain} in other namespaces ({reached})")
 }
 
 /// Describes each reserved setting of a stored frontend or route.
@@ -293,5 +316,28 @@ impl<'a> Finder<'a> {
         {
             let (None | Some(Acme { directory: _, email: _ })) = acme;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wider_anti_affinity_is_another_setting() {
+        let namespace = Name::new("shop").unwrap();
+        let settings = |selector: &str, namespaces: &str| {
+            let mut spec = ServiceSpec::default();
+            spec.placement.label_affinity.push(LabelAffinity {
+                selector: selector.to_string(),
+                namespaces: Vec::new(),
+                namespace_selector: Some(namespaces.to_string()),
+                within: None,
+                rule: ServiceAffinityRule::AntiAffinity,
+            });
+            of_service(&State::default(), &namespace, &spec)
+        };
+        assert_ne!(settings("app=db", "team=a"), settings("", "team=a"));
+        assert_ne!(settings("app=db", "team=a"), settings("app=db", ""));
     }
 }

@@ -1,0 +1,46 @@
+//! Evicts the replicas that cannot move: those that are pinned to a node, and those that stand for a pod without a workload.
+//!
+//! Out of scope: all others, which `slot` and `job` replace according to their placement status.
+
+use gantry_model::event::EventKind;
+use gantry_model::object::{Replica, StopCause, StopReason};
+
+use crate::budget::Disruption;
+use crate::builder::{Disposition, PlanBuilder};
+use crate::placement_status::{node_is_live, taint_eviction};
+
+/// Carries out the `NoExecute` taints that are due, and requeues the service for the others. The successor of a pinned replica waits for
+/// its node. Returns whether the service is now being deleted, as a single replica is once it is preempted or evicted by a taint.
+pub(crate) fn evict(builder: &mut PlanBuilder<'_>) -> bool {
+    let is_single = builder.service.metadata.single_replica.is_some();
+    for replica in builder.replicas() {
+        let reason = match replica.desired_reason.cause() {
+            Some(StopCause::Preempted | StopCause::Tainted) => Some(replica.desired_reason.clone()),
+            _ => evict_tainted(builder, replica),
+        };
+        if let Some(reason) = reason.filter(|_| is_single) {
+            builder.record(EventKind::Deleting, reason.to_string());
+            builder.edit_service().deleting = true;
+            return true;
+        }
+    }
+    false
+}
+
+/// Stops a replica that cannot move if a taint evicts it now, and returns the reason.
+fn evict_tainted(builder: &mut PlanBuilder<'_>, replica: &Replica) -> Option<StopReason> {
+    let node = builder.view.state.node(replica.node.filter(|_| replica.is_active())?)?;
+    let spec = builder.spec_of(replica.revision);
+    let (due, reason) = taint_eviction(node, spec, replica)?;
+    if due > builder.view.now {
+        builder.requeue_at(due);
+        return None;
+    }
+    let is_pinned = spec.behavior.evicts_pinned_replicas && replica.slot.index().is_some() && spec.is_pinned();
+    let cannot_move = is_pinned || builder.service.metadata.single_replica.is_some();
+    if !cannot_move || !node_is_live(builder.view, replica) || !builder.may_disrupt(replica, Disruption::Eviction) {
+        return None;
+    }
+    builder.retire(replica, &reason, Disposition::Stop);
+    Some(reason)
+}

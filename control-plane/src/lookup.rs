@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** a lookup in a namespace returns nothing from another one, not even by ID. Authorization depends on this.
 
+use std::collections::BTreeSet;
+
+use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_model::object::{Node, Replica, Service};
 use gantry_model::{ApiError, ErrorCode, Name};
 use gantry_state::State;
@@ -88,7 +91,7 @@ pub fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, ApiError> {
     }
 }
 
-/// Finds replicas by service name (all its replicas), `service.slot`, `service.node`, ID or ID prefix.
+/// Finds replicas by service name (all its replicas), `service.slot`, `service.node`, the name of a pod, ID or ID prefix.
 ///
 /// # Errors
 /// Returns `NotFound` if nothing matches, and `Invalid` if the name is ambiguous.
@@ -118,6 +121,14 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
     if !by_name.is_empty() {
         return Ok(by_name);
     }
+    let by_pod = pods_named(state, namespace, short);
+    if by_pod.len() > 1 {
+        let services = Vec::from_iter(by_pod.iter().filter_map(|replica| state.service(replica.service)));
+        return Err(ambiguous(format!("replica {short}"), &services, short));
+    }
+    if !by_pod.is_empty() {
+        return Ok(by_pod);
+    }
     let may_be_id = short.len() >= ID_PREFIX_MIN && !short.contains('.');
     let all = may_be_id.then(|| state.replicas()).into_iter().flatten();
     let by_id: Vec<&Replica> = all
@@ -139,6 +150,16 @@ pub fn replicas<'a>(state: &'a State, namespace: &str, name: &str) -> Result<Vec
         return Err(ApiError::invalid(format!("replica {name}"), reason).hint("use a longer ID prefix"));
     }
     Ok(by_id)
+}
+
+/// Returns the replicas of the pods with this name, at most one for each namespace.
+fn pods_named<'a>(state: &'a State, namespace: &str, name: &str) -> Vec<&'a Replica> {
+    let services = services_within(state, namespace).into_iter();
+    let namespaces = BTreeSet::from_iter(services.map(|service| service.namespace.as_str()));
+    namespaces
+        .into_iter()
+        .filter_map(|namespace| replica_named(state, namespace, name))
+        .collect()
 }
 
 /// Selects the replica that a slot or service name refers to: the newest running replica, or else the newest.

@@ -47,6 +47,41 @@ pub fn resolution_of_node(
     files(hostname, hosts, resolv_conf)
 }
 
+/// Returns the same files as the kubelet. `node_hosts` is the node's `/etc/hosts`, for a container on the host network.
+#[must_use]
+pub fn managed_resolution(
+    container: &ContainerSpec,
+    info: HostInfo<'_>,
+    node_hosts: Option<&str>,
+    resolv_conf: String,
+) -> Vec<HostFile> {
+    let hostname = info.hostname;
+    let mut hosts = match node_hosts {
+        Some(hosts) => format!("# Kubernetes-managed hosts file (host network).\n{hosts}"),
+        None => {
+            let address = info.address.unwrap_or(Ipv4Addr::LOCALHOST);
+            let qualified = container
+                .domainname
+                .as_ref()
+                .map(|domain| format!("{hostname}.{domain}\t"));
+            let qualified = qualified.unwrap_or_default();
+            format!("# Kubernetes-managed hosts file.\n{LOOPBACK_HOSTS}{address}\t{qualified}{hostname}\n")
+        }
+    };
+    if !container.extra_hosts.is_empty() {
+        hosts.push_str("\n# Entries added by HostAliases.\n");
+    }
+    for alias in container.extra_hosts.chunk_by(|(_, left), (_, right)| left == right) {
+        let names: Vec<&str> = alias.iter().map(|(name, _)| name.as_str()).collect();
+        let _ = writeln!(hosts, "{}\t{}", alias[0].1, names.join("\t"));
+    }
+    vec![
+        file("/etc/hostname", format!("{hostname}\n")),
+        file("/etc/hosts", hosts),
+        file("/etc/resolv.conf", resolv_conf),
+    ]
+}
+
 fn files(hostname: &str, hosts: String, resolv_conf: String) -> Vec<HostFile> {
     vec![
         file("/etc/hostname", format!("{hostname}\n")),
@@ -163,6 +198,34 @@ mod tests {
         let texts: Vec<&[u8]> = files.iter().map(|file| file.content.as_slice()).collect();
         let hosts = b"127.0.0.1 localhost\n10.0.0.9\tapi\n127.0.0.1\tnode\n";
         assert_eq!(texts, [&b"alpha\n"[..], hosts, b"nameserver 127.0.0.53\n", b""]);
+    }
+
+    #[test]
+    fn a_managed_hosts_file_has_a_header_and_one_line_per_alias() {
+        let alias = |name: &str| (name.to_string(), "192.0.2.9".to_string());
+        let container = ContainerSpec {
+            extra_hosts: vec![alias("foo"), alias("bar")],
+            domainname: Some("db.shop".to_string()),
+            ..ContainerSpec::default()
+        };
+        let info = HostInfo {
+            hostname: "db-0",
+            address: Some(Ipv4Addr::new(10, 128, 0, 7)),
+            gateway: Ipv4Addr::new(10, 128, 0, 1),
+        };
+        let hosts = |of_node| {
+            let files = managed_resolution(&container, info, of_node, String::new());
+            String::from_utf8(files[1].content.clone()).expect("valid UTF-8")
+        };
+        let aliases = "\n# Entries added by HostAliases.\n192.0.2.9\tfoo\tbar\n";
+        assert_eq!(
+            hosts(None),
+            format!("# Kubernetes-managed hosts file.\n{LOOPBACK_HOSTS}10.128.0.7\tdb-0.db.shop\tdb-0\n{aliases}")
+        );
+        assert_eq!(
+            hosts(Some("127.0.0.1 alpha\n")),
+            format!("# Kubernetes-managed hosts file (host network).\n127.0.0.1 alpha\n{aliases}")
+        );
     }
 
     #[test]

@@ -20,7 +20,7 @@ use gantry_model::{ApiError, DurationMs, ErrorCode, ReplicaId, Timestamp};
 use gantry_rpc::task;
 use gantry_runtime::{
     ExecSpec, Handle, HandleError, ImageDefaults, LaunchError, LaunchInput, LogSettings, ResolvedMount,
-    ResolvedMountKind, Shim, State,
+    ResolvedMountKind, Shim, State, termination,
 };
 use gantry_sys::Errno;
 use gantry_sys::process::pidfd_open;
@@ -637,6 +637,19 @@ impl Runtime for Containers {
             if let State::Exited(exit) = state.map_err(|error| to_api_error(replica, &error))? {
                 return Ok(exit);
             }
+        }
+    }
+
+    async fn termination_message(&self, replica: ReplicaId, log_since: Option<Timestamp>) -> String {
+        let bundle = self.bundle(replica);
+        let log = self.log(replica);
+        let read = blocking(move || match (termination::message(&bundle)?, log_since) {
+            (text, Some(since)) if text.is_empty() => termination::end_of_log(&log, since),
+            (text, _) => Ok(text),
+        });
+        match read.await {
+            Ok(text) => String::from_utf8_lossy(&text).into_owned(),
+            Err(error) => format!("failed to read the termination message: {error}"),
         }
     }
 

@@ -241,6 +241,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Waits until the container has exited and its exit status is persisted.
     async fn wait(&self, replica: ReplicaId) -> Result<Exit, ApiError>;
 
+    /// Returns the termination message of a container that has exited. Without one, returns the end of its log from `log_since` on.
+    async fn termination_message(&self, _replica: ReplicaId, _log_since: Option<Timestamp>) -> String {
+        String::new()
+    }
+
     /// Sends a signal to the container's init process.
     async fn signal(&self, replica: ReplicaId, signal: i32) -> Result<(), ApiError>;
 
@@ -377,6 +382,11 @@ pub trait Volumes: Send + Sync + 'static {
 
     /// Frees the shared volumes in memory of a replica that has ended.
     async fn release_shared(&self, replica: ReplicaId);
+
+    /// Removes the anonymous volumes of a container that is about to start again.
+    async fn discard_anonymous(&self, _container: ReplicaId) -> Result<(), Failure> {
+        Ok(())
+    }
 
     /// Removes the replica's anonymous and shared volumes.
     async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError>;

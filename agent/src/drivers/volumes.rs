@@ -57,7 +57,7 @@ const DEVICE: &str = "device.json";
 const TARGET: &str = "target.json";
 
 /// Directory with the volumes that a replica's containers share, in the replica's directory.
-const SHARED: &str = "shared";
+pub(crate) const SHARED: &str = "shared";
 
 /// File with the name of a service, rewritten whenever one of its replicas starts using the volume.
 const USED: &str = "used";
@@ -696,6 +696,12 @@ impl Volumes for LocalVolumes {
         let dir = self.shared_dir(replica);
         let mounts = Arc::clone(&self.mounts);
         blocking(move || ephemeral::unmount_all(&dir, &mounts, replica)).await
+    }
+
+    async fn discard_anonymous(&self, container: ReplicaId) -> Result<(), Failure> {
+        let dir = self.owned(container);
+        blocking(move || gantry_sys::tree::remove_if_exists(&dir).map_err(|error| io_failure("remove", &dir, &error)))
+            .await
     }
 
     async fn remove(&self, replica: ReplicaId) -> Result<(), ApiError> {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use gantry_model::event::EventKind;
 use gantry_model::phase::{Observed, Phase};
 use gantry_model::spec::Usage;
 use gantry_model::{ReplicaId, ServiceId};
@@ -25,8 +26,8 @@ struct Inner {
     /// Replicas removed from the node but still in the leader's assignment set.
     removed: BTreeSet<ReplicaId>,
     unsent: BTreeSet<ReplicaId>,
-    /// The warnings of each replica by message, with the sequence of its status at the time.
-    warnings: BTreeMap<ReplicaId, BTreeMap<String, u64>>,
+    /// The warnings of each replica by message, with their kinds and the sequence of its status at the time.
+    warnings: BTreeMap<ReplicaId, BTreeMap<String, (EventKind, u64)>>,
     /// Replicas with warnings that this session has not sent.
     unsent_warnings: BTreeSet<ReplicaId>,
     /// Recent resource usage per replica, until sent.
@@ -61,9 +62,21 @@ impl StatusOutbox {
 
     /// Queues a `warning` event for a replica.
     pub fn warn(&self, replica: ReplicaId, message: String) {
+        self.warn_as(replica, EventKind::Warning, message);
+    }
+
+    /// Queues an event of this kind for a replica, unless the replica has had it since its status last changed.
+    pub fn warn_as(&self, replica: ReplicaId, kind: EventKind, message: String) {
         let mut inner = self.lock();
         let sequence = inner.observed.get(&replica).map_or(0, |observed| observed.sequence);
-        inner.warnings.entry(replica).or_default().insert(message, sequence);
+        let known = inner
+            .warnings
+            .entry(replica)
+            .or_default()
+            .insert(message, (kind, sequence));
+        if known.is_some_and(|(_, known)| known == sequence) {
+            return;
+        }
         inner.unsent_warnings.insert(replica);
         drop(inner);
         self.changed.notify_one();
@@ -76,7 +89,8 @@ impl StatusOutbox {
         let mut taken = Vec::new();
         while let Some(replica) = inner.unsent_warnings.pop_first() {
             let warnings = inner.warnings.get(&replica).into_iter().flatten();
-            taken.extend(warnings.map(|(message, sequence)| ReplicaWarning {
+            taken.extend(warnings.map(|(message, (kind, sequence))| ReplicaWarning {
+                kind: kind.to_string(),
                 replica: replica.0,
                 sequence: *sequence,
                 message: message.clone(),

@@ -1,5 +1,5 @@
 //! Node pressure: reports a shortage of disk space, memory or process IDs as a node condition, and evicts replicas to end it. Also
-//! evicts replicas whose writable layer exceeds its limit. The agent decides alone, so this works without a server.
+//! evicts replicas whose writable layer or shared volume exceeds its limit. The agent decides alone, so this works without a server.
 //!
 //! **Invariant:** pressure never evicts a replica that has data on the node. It could only return to the same node.
 
@@ -7,16 +7,17 @@ mod policy;
 mod signals;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_model::object::NodeCondition;
 use gantry_model::phase::Phase;
 use gantry_model::spec::ServiceSpec;
-use gantry_model::{ByteSize, DurationMs, ReplicaId, Timestamp};
+use gantry_model::{ByteSize, DurationMs, Name, ReplicaId, Timestamp};
 
 use crate::config::{AgentConfig, EvictionConfig};
 use crate::drivers::containers::Containers;
+use crate::drivers::volumes::SHARED;
 use crate::host::blocking;
 use crate::limits::PRESSURE_POLL_INTERVAL;
 use crate::node::context::Shared;
@@ -30,7 +31,7 @@ const LAYER_POLL_INTERVAL: DurationMs = DurationMs::secs(5);
 const VICTIM_WAIT_MAX: DurationMs = DurationMs::secs(30);
 
 /// Returns the free space below which the file system of `path` is under pressure.
-pub(crate) fn disk_reserve_bytes(path: &std::path::Path) -> u64 {
+pub(crate) fn disk_reserve_bytes(path: &Path) -> u64 {
     let total = rustix::fs::statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     Resource::DiskSpace.threshold(total)
 }
@@ -158,9 +159,13 @@ impl Monitor {
         for (id, spec) in self.replicas(|spec| {
             spec.containers()
                 .any(|container| container.writable_layer_limit.is_some())
+                || limited_volumes(spec).next().is_some()
         }) {
             let containers = self.containers.clone();
-            if let Some(message) = blocking(move || exceeded_layer_limit(&containers, id, &spec)).await {
+            let volumes = self.shared.disk.replica(id).join(SHARED);
+            let measure =
+                move || exceeded_layer_limit(&containers, id, &spec).or_else(|| exceeded_volume_limit(&volumes, &spec));
+            if let Some(message) = blocking(measure).await {
                 self.evict(id, message);
             }
         }
@@ -209,4 +214,36 @@ fn exceeded_layer_limit(containers: &Containers, id: ReplicaId, spec: &ServiceSp
             )
         })
     })
+}
+
+/// Returns the shared volumes on disk that have a size.
+fn limited_volumes(spec: &ServiceSpec) -> impl Iterator<Item = (&Name, ByteSize)> {
+    let on_disk = spec.template.volumes.iter().filter(|volume| !volume.memory);
+    on_disk.filter_map(|volume| Some((&volume.name, volume.size?)))
+}
+
+/// Returns the status message for a replica with a shared volume in `dir` that is too large.
+fn exceeded_volume_limit(dir: &Path, spec: &ServiceSpec) -> Option<String> {
+    limited_volumes(spec).find_map(|(name, limit)| {
+        let used = ByteSize(signals::tree_usage(&dir.join(name.as_str())).0);
+        (used > limit).then(|| format!("evicted because volume {name} used {used}, more than its limit of {limit}"))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shared_volume_on_disk_is_measured_against_its_size() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("cache")).unwrap();
+        std::fs::write(dir.path().join("cache/file"), vec![1_u8; 2 << 20]).unwrap();
+        for (size, memory, is_exceeded) in [(1, false, true), (8, false, false), (1, true, false)] {
+            let mut spec = ServiceSpec::default();
+            let volumes = serde_json::json!([{"name": "cache", "memory": memory, "size": ByteSize::mib(size)}]);
+            spec.template.volumes = serde_json::from_value(volumes).unwrap();
+            assert_eq!(exceeded_volume_limit(dir.path(), &spec).is_some(), is_exceeded);
+        }
+    }
 }

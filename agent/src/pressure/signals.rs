@@ -84,7 +84,7 @@ pub(super) fn usage(containers: &Containers, id: ReplicaId, resource: Resource) 
 }
 
 /// Returns the allocated bytes and the number of entries below a directory. The links to a file share its size.
-fn tree_usage(path: &Path) -> (u64, u64) {
+pub(super) fn tree_usage(path: &Path) -> (u64, u64) {
     let mut bytes = 0_u64;
     let mut entries = 0_u64;
     let count = |entry: &Entry<'_>| -> Result<(), Errno> {

@@ -1,4 +1,4 @@
-//! The two ways in which the preparation of a container ends without a start.
+//! The ways in which the preparation of a container ends without a start.
 
 use gantry_lifecycle::Failure;
 
@@ -8,6 +8,8 @@ pub(super) enum PrepareError {
     Failed(Failure),
     /// The container waits for this reason, such as a missing config, for as long as it takes.
     Blocked(String),
+    /// The same, if what is missing is the source of a volume.
+    Unmounted(String),
 }
 
 impl From<Failure> for PrepareError {

@@ -10,7 +10,9 @@ use gantry_image_spec::host_architecture;
 use gantry_lifecycle::Failure;
 use gantry_model::assignment::{NodeAssignment, ReplicaAssignment};
 use gantry_model::cluster_network::CLUSTER_DOMAIN;
-use gantry_model::spec::{Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, anonymous_prefix};
+use gantry_model::spec::{
+    Container, ContainerSpec, DnsPolicy, JoinKind, JoinSource, MountKind, WritableLayer, anonymous_prefix,
+};
 use gantry_model::{DurationMs, Name};
 use gantry_runtime::{HostFile, LaunchOptions};
 
@@ -63,6 +65,9 @@ pub(super) async fn prepare_container(
         false => format!("{}/{}", item.name(), target.name),
     };
     let node = node(shared)?;
+    if target.spec.writable_layer == WritableLayer::Discard && item.spec.behavior.temporary_anonymous_volumes {
+        shared.drivers.volumes.discard_anonymous(id).await?;
+    }
     let Content {
         mut container,
         image,
@@ -84,6 +89,7 @@ pub(super) async fn prepare_container(
     let network = attach(shared, item).await?;
     let hostname = container.hostname.clone().unwrap_or_else(|| default_hostname(item));
     let host_files = host_files(item, &container, &node, &hostname);
+    let hostname = qualified_hostname(item, hostname);
     let data_files = files::data(&container, &shared.cluster_view.load().data)?;
     Ok(LaunchSpec {
         id,
@@ -98,6 +104,10 @@ pub(super) async fn prepare_container(
         data_files,
         options: LaunchOptions {
             lease: shared.lease.plan(&item.spec),
+            termination_log: target
+                .termination_message
+                .as_ref()
+                .map(|message| PathBuf::from(&message.path)),
             ..LaunchOptions::default()
         },
     })
@@ -152,7 +162,7 @@ async fn prepare_content(
         let inherited = inherit(shared, (item, target), &join.source, &mut container, node).await;
         let inherited = inherited.map_err(|error| match error {
             PrepareError::Failed(failure) => joins::failure_of(join, failure).into(),
-            blocked @ PrepareError::Blocked(_) => blocked,
+            blocked @ (PrepareError::Blocked(_) | PrepareError::Unmounted(_)) => blocked,
         });
         for mut mount in inherited? {
             let is_tmpfs = matches!(mount.source, ReadySource::Tmpfs { .. });
@@ -168,7 +178,7 @@ async fn prepare_content(
         config.to_mut().volumes.retain(|path| !covers(&others, path));
     }
     let created = new_project_volumes(shared, item, &container);
-    let steps = MountSteps::take(item, target, &mut container.mounts);
+    let steps = MountSteps::take(shared, item, target, &mut container.mounts);
     let mut mounts = shared
         .drivers
         .volumes
@@ -492,6 +502,20 @@ fn default_hostname(item: &ReplicaAssignment) -> String {
     of_node.or_else(own).unwrap_or_else(|| item.id.to_string())
 }
 
+/// Returns the domain of a replica that has a subdomain.
+fn domain(item: &ReplicaAssignment) -> Option<String> {
+    let subdomain = item.spec.template.identity.subdomain.as_ref()?;
+    Some(format!("{subdomain}.{}.svc.{CLUSTER_DOMAIN}", item.namespace))
+}
+
+fn qualified_hostname(item: &ReplicaAssignment, hostname: String) -> String {
+    let is_qualified = item.spec.template.identity.is_hostname_qualified && !item.spec.host_network;
+    match domain(item).filter(|_| is_qualified) {
+        Some(domain) => format!("{hostname}.{domain}"),
+        None => hostname,
+    }
+}
+
 /// Attaches the replica to the cluster network. A replica without networks gets the host's (`network_mode: host`) or an
 /// empty one (`none`).
 async fn attach(shared: &Shared, item: &ReplicaAssignment) -> Result<LaunchNetwork, Failure> {
@@ -516,8 +540,8 @@ fn host_files(
 ) -> Vec<HostFile> {
     // The subdomain appears only in `/etc/hosts`, where `hostname -f` finds it.
     let mut container = Cow::Borrowed(container);
-    if let Some(subdomain) = &item.spec.template.identity.subdomain {
-        container.to_mut().domainname = Some(format!("{subdomain}.{}.svc.{CLUSTER_DOMAIN}", item.namespace));
+    if let Some(domain) = domain(item) {
+        container.to_mut().domainname = Some(domain);
     }
     let container = &*container;
     let host_info = HostInfo {
@@ -526,12 +550,16 @@ fn host_files(
         gateway: node.subnet.address(1).unwrap_or_else(|| node.subnet.base()),
     };
     let resolv_conf = resolv_conf(item, container, host_info.gateway).to_string();
-    match item.spec.host_network {
-        true => {
-            let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-            files::resolution_of_node(container, hostname, &hosts, resolv_conf)
+    let of_node = item
+        .spec
+        .host_network
+        .then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
+    match of_node {
+        hosts if item.spec.behavior.managed_hosts_file => {
+            files::managed_resolution(container, host_info, hosts.as_deref(), resolv_conf)
         }
-        false => files::resolution(container, host_info, resolv_conf),
+        Some(hosts) => files::resolution_of_node(container, hostname, &hosts, resolv_conf),
+        None => files::resolution(container, host_info, resolv_conf),
     }
 }
 

@@ -6,18 +6,21 @@
 //! **Invariant:** `select` only picks the next event; `apply` changes the state and never awaits.
 //! **Invariant:** dropping a worker stops nothing: containers keep running, and the next worker adopts them.
 
+mod reports;
+mod teardown;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use gantry_lifecycle::{
-    Action, Attempt, ContainerAction, ContainerEvent, Event, Failure, HookKind, ListenPhase, Machine, Operation,
-    Policy, RecoveredContainer, Role, State,
+    Action, Attempt, ContainerAction, ContainerEvent, Event, Failure, ListenPhase, Machine, Operation, Policy, Role,
+    State,
 };
 use gantry_model::assignment::ReplicaAssignment;
 use gantry_model::phase::Desired;
 use gantry_model::spec::RestartCondition;
-use gantry_model::{ApiError, ReplicaId, Timestamp};
+use gantry_model::{ReplicaId, Timestamp};
 use gantry_rpc::task::JoinSetExt;
 use gantry_telemetry::SPAN_TARGET;
 use tokio::sync::{Mutex, watch};
@@ -35,7 +38,7 @@ use crate::container::process::{self, Process};
 use crate::data_dir::{ImageMetadata, Record};
 use crate::drivers::{LaunchSpec, volumes};
 use crate::host::blocking;
-use crate::limits::{SHUTDOWN_GRACE, WORKER_RECOVERY_WAIT};
+use crate::limits::SHUTDOWN_GRACE;
 use crate::node::context::Shared;
 use crate::node::one_off::Handover;
 
@@ -74,7 +77,7 @@ pub(crate) struct Worker {
     /// Actions that have not started yet.
     queue: VecDeque<Action>,
     /// The action being awaited.
-    current: Option<BoxFuture<'static, Option<Event>>>,
+    current: Option<BoxFuture<'static, Vec<Event>>>,
     tasks: JoinSet<Outcome>,
     /// Container starts, which are never cancelled midway.
     starts: JoinSet<Outcome>,
@@ -95,10 +98,11 @@ pub(crate) struct Worker {
 /// The result of a background task.
 enum Outcome {
     Prepared(usize, Result<Arc<LaunchSpec>, Failure>),
-    /// With the reason, and the changes since the preparation began.
-    Blocked(usize, String, watch::Receiver<bool>),
+    /// With the event that reports why, and the changes since the preparation began.
+    Blocked(usize, ContainerEvent, watch::Receiver<bool>),
     Unblocked(usize),
     Event(Option<Event>),
+    Events(Vec<Event>),
     /// With what the drain waits for.
     Draining(Box<Drain>, String),
 }
@@ -123,6 +127,7 @@ impl Worker {
     ) -> Self {
         let machine = Machine::new(Policy::of(&item.spec, traffic::ports(&item)));
         let desired = item.desired;
+        let settings = settings(&item);
         let record = Record {
             item,
             machine,
@@ -130,6 +135,7 @@ impl Worker {
             joined_volumes: BTreeMap::new(),
         };
         let mut worker = Self::of(shared, record, inbox, shutdown);
+        settings.into_iter().for_each(|event| worker.step(event));
         worker.step(Event::Desired(desired));
         worker
     }
@@ -212,7 +218,7 @@ impl Worker {
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => Wake::Shutdown,
-            event = wait_current(&mut self.current) => Wake::Task(Ok(Outcome::Event(event))),
+            events = wait_current(&mut self.current) => Wake::Task(Ok(Outcome::Events(events))),
             Some(outcome) = self.starts.join_next() => Wake::Task(outcome),
             Some(outcome) = self.tasks.join_next() => Wake::Task(outcome),
             Ok(()) = self.inbox.changed() => Wake::Command(self.inbox.borrow_and_update().clone()),
@@ -247,13 +253,14 @@ impl Worker {
                 }
             }
             Wake::Task(Ok(Outcome::Prepared(index, launch))) => self.on_prepared(index, launch),
-            Wake::Task(Ok(Outcome::Blocked(index, reason, changes))) => self.on_blocked(index, &reason, changes),
+            Wake::Task(Ok(Outcome::Blocked(index, event, changes))) => self.on_blocked(index, event, changes),
             Wake::Task(Ok(Outcome::Unblocked(index))) => {
                 if self.record.machine.containers()[index].is_preparing() {
                     self.prepare(index);
                 }
             }
             Wake::Task(Ok(Outcome::Event(Some(event)))) => self.step(event),
+            Wake::Task(Ok(Outcome::Events(events))) => events.into_iter().for_each(|event| self.step(event)),
             Wake::Task(Ok(Outcome::Draining(drain, obstacle))) => self.on_draining(drain, &obstacle),
             Wake::Task(Err(error)) if !error.is_cancelled() => {
                 tracing::error!(replica = %self.id(), "replica operation crashed; re-reading the container state");
@@ -276,6 +283,7 @@ impl Worker {
         if let Some(grace) = item.stop_timeout {
             self.step(Event::StopTimeout(grace));
         }
+        settings(item).into_iter().for_each(|event| self.step(event));
         self.step(Event::Desired(item.desired));
     }
 
@@ -323,8 +331,7 @@ impl Worker {
         self.step(Event::Container(index, event));
     }
 
-    fn on_blocked(&mut self, index: usize, reason: &str, mut changes: watch::Receiver<bool>) {
-        let event = ContainerEvent::PrepareBlocked(reason.to_string());
+    fn on_blocked(&mut self, index: usize, event: ContainerEvent, mut changes: watch::Receiver<bool>) {
         self.step(Event::Container(index, event));
         self.tasks.spawn_boxed(async move {
             let _ = tokio::time::timeout(RETRY_INTERVAL.to_std(), changes.changed()).await;
@@ -344,16 +351,17 @@ impl Worker {
     }
 
     fn step(&mut self, event: Event) {
-        if let Event::Container(index, ContainerEvent::HooksFinished { kind, error, .. }) = &event
-            && let (HookKind::PreStop, Some(error)) = (kind, error)
-        {
-            // The stop continues, so the status would not show this.
-            let name = &self.record.container(*index).0.name;
-            let warning = format!("pre-stop hook of container {name} failed: {error}");
-            self.shared.outbox.warn(self.id(), warning);
-        }
+        let outcome = self.check_outcome(&event);
         let actions = self.record.machine.step(event, self.shared.clock.now());
         self.queue.extend(actions);
+        if let Some(outcome) = outcome {
+            self.report_outcome(outcome);
+        }
+    }
+
+    /// Makes the queued actions wait for an operation.
+    fn wait_for(&mut self, operation: impl Future<Output = Option<Event>> + Send + 'static) {
+        self.current = Some(Box::pin(async move { Vec::from_iter(operation.await) }));
     }
 
     /// Whether a successful exit that the agent did not witness is disregarded after a reboot: what an init container has set up may
@@ -436,13 +444,13 @@ impl Worker {
     fn save(&mut self) {
         let shared = Arc::clone(&self.shared);
         let record = self.record.clone();
-        self.current = Some(Box::pin(async move {
+        self.wait_for(async move {
             let saved = blocking(move || shared.disk.save_record(&record)).await;
             if let Err(error) = saved {
                 tracing::error!(%error, "failed to save replica record");
             }
             None
-        }));
+        });
     }
 
     fn prepare(&mut self, index: usize) {
@@ -468,7 +476,12 @@ impl Worker {
                 (Ok(launch), Some(handover)) => handover.wait_for_client().await.map(|()| launch),
                 (Ok(launch), None) => Ok(launch),
                 (Err(PrepareError::Failed(failure)), _) => Err(failure),
-                (Err(PrepareError::Blocked(reason)), _) => return Outcome::Blocked(index, reason, changes),
+                (Err(PrepareError::Blocked(reason)), _) => {
+                    return Outcome::Blocked(index, ContainerEvent::PrepareBlocked(reason), changes);
+                }
+                (Err(PrepareError::Unmounted(reason)), _) => {
+                    return Outcome::Blocked(index, ContainerEvent::MountBlocked(reason), changes);
+                }
             };
             Outcome::Prepared(index, launch.map(Arc::new))
         });
@@ -559,7 +572,7 @@ impl Worker {
             // Awaited, so that a signal cannot reach the container of a later attempt.
             Operation::Signal { .. } | Operation::Kill => {
                 self.cancel_hooks(index);
-                self.current = Some(Box::pin(event));
+                self.wait_for(event);
             }
             Operation::Hooks(..) => {
                 self.cancel_hooks(index);
@@ -569,7 +582,9 @@ impl Worker {
             Operation::Wait => {
                 self.watch_process(index);
                 self.watch_joins(index);
-                self.spawn(event);
+                let reader = self.message_reader(index);
+                self.tasks
+                    .spawn_boxed(async move { Outcome::Events(reader.precede(event.await).await) });
             }
             Operation::Check(_) => drop(self.spawn(event)),
         }
@@ -654,84 +669,19 @@ impl Worker {
         });
     }
 
-    fn release(&mut self) {
-        self.tasks.abort_all();
-        self.launches.clear();
-        let shared = Arc::clone(&self.shared);
-        let item = self.record.item.clone();
-        self.current = Some(Box::pin(async move {
-            if let Err(error) = process::with_retries(|| release(&shared, &item)).await {
-                tracing::warn!(%error, replica = %item.id, "failed to release replica");
-            }
-            Some(Event::Released)
-        }));
-    }
-
-    fn remove(&mut self) {
-        self.tasks.abort_all();
-        let shared = Arc::clone(&self.shared);
-        let item = self.record.item.clone();
-        self.current = Some(Box::pin(async move {
-            Some(match remove(&shared, &item).await {
-                Ok(()) => Event::Removed,
-                Err(error) => Event::RemoveFailed {
-                    reason: error.to_string(),
-                },
-            })
-        }));
-    }
-
-    fn forget(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        let id = self.id();
-        let unassigned = self.unassigned;
-        self.current = Some(Box::pin(async move {
-            if let Err(error) = shared.on_disk(move |disk| disk.remove_replica(id)).await {
-                tracing::warn!(%error, replica = %id, "failed to remove replica directory");
-            }
-            shared.outbox.removed(id);
-            if unassigned {
-                shared.outbox.retain_removed(|other| other != id);
-            }
-            None
-        }));
-    }
-
-    /// Looks up the last attempt of each container. With `delay`, waits first, since the previous lookup may have been
-    /// what crashed.
-    fn find_containers(&mut self, delay: bool) {
-        let shared = Arc::clone(&self.shared);
-        let containers = self.record.machine.containers().iter().enumerate();
-        let wanted: Vec<(ReplicaId, Attempt, bool)> = containers
-            .map(|(index, container)| {
-                (
-                    self.record.container(index).1,
-                    container.attempt(),
-                    self.reruns_after_reboot(index),
-                )
-            })
-            .collect();
-        self.current = Some(Box::pin(async move {
-            if delay {
-                tokio::time::sleep(WORKER_RECOVERY_WAIT.to_std()).await;
-            }
-            let mut found = Vec::new();
-            for (id, attempt, reruns) in wanted {
-                let process = process::find(shared.drivers.runtime.as_ref(), id, attempt).await;
-                let has_succeeded = matches!(process, RecoveredContainer::Exited(exit) if exit.code == 0);
-                let is_stale =
-                    reruns && has_succeeded && shared.on_disk(move |disk| disk.has_rebooted_since_start(id)).await;
-                found.push(if is_stale { RecoveredContainer::Missing } else { process });
-            }
-            Some(Event::Recovered(found))
-        }));
-    }
-
     /// Waits for the starts in progress so that they are not interrupted midway. The next agent adopts the result.
     async fn finish_starts(&mut self) {
         let finished = async { while self.starts.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(SHUTDOWN_GRACE.to_std(), finished).await;
     }
+}
+
+/// Returns the events for the settings that can change while a replica runs.
+fn settings(item: &ReplicaAssignment) -> [Event; 2] {
+    [
+        Event::Deadline(item.spec.job.replica_deadline),
+        Event::ClosedGates(item.closed_gates()),
+    ]
 }
 
 async fn continue_drain(shared: Arc<Shared>, mut drain: Box<Drain>) -> Outcome {
@@ -741,48 +691,13 @@ async fn continue_drain(shared: Arc<Shared>, mut drain: Box<Drain>) -> Outcome {
     }
 }
 
-async fn wait_current(current: &mut Option<BoxFuture<'static, Option<Event>>>) -> Option<Event> {
+async fn wait_current(current: &mut Option<BoxFuture<'static, Vec<Event>>>) -> Vec<Event> {
     match current {
         Some(operation) => {
-            let event = operation.await;
+            let events = operation.await;
             *current = None;
-            event
+            events
         }
         None => std::future::pending().await,
     }
-}
-
-fn container_ids(item: &ReplicaAssignment) -> Vec<ReplicaId> {
-    item.spec.template.container_ids(item.id).collect()
-}
-
-async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiError> {
-    for id in container_ids(item) {
-        shared.drivers.runtime.release(id).await?;
-    }
-    shared.pod_tokens.forget(item.id);
-    if !item.spec.template.volumes.is_empty() {
-        shared.drivers.volumes.release_shared(item.id).await;
-    }
-    traffic::linger(shared, item.id).await;
-    shared.drivers.network.detach(item.id).await
-}
-
-/// Retains the logs and removes anonymous volumes. The directory of the first container holds the record, so it remains.
-async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), ApiError> {
-    release(shared, item).await?;
-    let logs = shared.disk.retained_logs();
-    let removed = item.clone();
-    let now = shared.clock.now();
-    blocking(move || logs.retain(&removed, now)).await;
-    for id in container_ids(item).into_iter().rev() {
-        if item.spec.has_recoverable_job_volumes() {
-            shared.drivers.volumes.delete_anonymous(id).await?;
-        }
-        shared.drivers.volumes.remove(id).await?;
-        if id != item.id {
-            shared.on_disk(move |disk| disk.remove_replica(id)).await?;
-        }
-    }
-    Ok(())
 }

@@ -37,7 +37,7 @@ async fn readiness_probe_stops_traffic_and_liveness_probe_restarts() {
     let port = listener.local_addr().expect("it is bound").port();
     let mut item = with_container(|container| {
         container.probes.readiness = probe(ProbeAction::Exec(vec!["check".into()]));
-        container.probes.liveness = probe(ProbeAction::Tcp { port });
+        container.probes.liveness = probe(ProbeAction::Tcp { host: None, port });
     });
     // Without a network, probes connect to the loopback address.
     Arc::make_mut(&mut item.spec).networks = Default::default();

@@ -18,6 +18,14 @@ pub const QUARANTINE_EVENTS_MAX: usize = 8;
 /// Maximum number of warnings that one report records, so that a node cannot flush the event history with one message.
 const WARNINGS_MAX: usize = 64;
 
+/// The kinds of events that a node may choose for a warning.
+const WARNING_KINDS: [EventKind; 4] = [
+    EventKind::ProbeFailed,
+    EventKind::ProbeWarning,
+    EventKind::PostStartFailed,
+    EventKind::PreStopFailed,
+];
+
 /// Converts the statuses of the node's replicas. Malformed statuses and those of other nodes' replicas are logged and
 /// skipped.
 #[must_use]
@@ -54,7 +62,11 @@ fn warning(state: &State, node: NodeId, warning: &ReplicaWarning) -> Option<Op> 
         return None;
     }
     let message = truncate(&warning.message, MESSAGE_BYTES_MAX).to_string();
-    record_once(state, NewEvent::new(replica.reference(), EventKind::Warning, message))
+    let kind = Some(EventKind::from(warning.kind.as_str())).filter(|kind| WARNING_KINDS.contains(kind));
+    record_once(
+        state,
+        NewEvent::new(replica.reference(), kind.unwrap_or(EventKind::Warning), message),
+    )
 }
 
 /// The images that a node reported, by digest, with whether they are pinned. `None` marks an image that the node may

@@ -1,11 +1,11 @@
 //! Executes single checks of probes, and lifecycle hooks. When they run and what follows is up to `gantry_lifecycle`.
 //!
-//! **Invariant:** a connection is made from inside the container's network namespace to its own address, so a spec
+//! **Invariant:** a connection is made from inside the container's network namespace, so a spec
 //! cannot reach anything that its container could not.
 
 mod protocols;
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use gantry_model::assignment::ReplicaAssignment;
@@ -14,12 +14,16 @@ use gantry_model::spec::{ExecHook, Hook, HttpGet, ProbeAction};
 use gantry_model::{DurationMs, ReplicaId};
 use gantry_runtime::ExecSpec;
 use tokio::net::TcpStream;
+use url::Url;
 
 use crate::drivers::Runtime;
 use crate::limits::{HOOK_TIMEOUT, PROBE_OUTPUT_MAX};
 
 /// The status of a check that could not be executed or timed out, as in Docker.
 const NOT_EXECUTED: i32 = -1;
+
+/// The most requests that one check makes by following redirects, as in the kubelet.
+const REQUESTS_MAX: usize = 10;
 
 /// A running container.
 #[derive(Clone, Copy)]
@@ -32,16 +36,17 @@ pub(crate) struct Target<'a> {
     pub(crate) address: Ipv4Addr,
 }
 
-/// Returns the address that clients use, or the loopback address if the replica has none of its own.
+/// Returns the address that clients use, or the loopback address if that is unknown.
 pub(crate) fn address(item: &ReplicaAssignment) -> Ipv4Addr {
-    if item.spec.host_network || item.spec.networks.is_empty() {
-        Ipv4Addr::LOCALHOST
-    } else {
-        item.address
+    match item.pod.as_ref().and_then(|pod| pod.host_ip) {
+        Some(IpAddr::V4(address)) if item.spec.host_network => address,
+        _ if item.spec.host_network || item.spec.networks.is_empty() => Ipv4Addr::LOCALHOST,
+        _ => item.address,
     }
 }
 
-/// Runs one check. Returns its status, which is 0 for a success, and its output or the reason for the failure.
+/// Runs one check. Returns its status, which is 0 for a success, and its output or the reason for the failure. A network
+/// action that succeeds has an output only as a warning.
 pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout: DurationMs) -> (i32, String) {
     let result = match action {
         ProbeAction::Exec(command) => {
@@ -53,18 +58,22 @@ pub(crate) async fn run_probe(target: Target<'_>, action: &ProbeAction, timeout:
             return result.unwrap_or_else(|error| (NOT_EXECUTED, error.reason));
         }
         ProbeAction::Http(request) => target.get(request, timeout).await,
-        ProbeAction::Tcp { port } => {
-            let result = within(timeout, target.connect(*port)).await;
-            result.map(drop).map_err(|reason| format!("TCP port {port}: {reason}"))
+        ProbeAction::Tcp { host, port } => {
+            let result = within(timeout, target.connect(host.as_deref(), *port)).await;
+            result
+                .map(|_| String::new())
+                .map_err(|reason| format!("TCP port {port}: {reason}"))
         }
         ProbeAction::Grpc { port, service } => {
-            let check = async { protocols::grpc(target.connect(*port).await?, service).await };
+            let check = async { protocols::grpc(target.connect(None, *port).await?, service).await };
             let result = within(timeout, check).await;
-            result.map_err(|reason| format!("gRPC port {port}: {reason}"))
+            result
+                .map(|()| String::new())
+                .map_err(|reason| format!("gRPC port {port}: {reason}"))
         }
     };
     match result {
-        Ok(()) => (0, String::new()),
+        Ok(warning) => (0, truncate(&warning, PROBE_OUTPUT_MAX).to_string()),
         Err(reason) => (1, truncate(&reason, PROBE_OUTPUT_MAX).to_string()),
     }
 }
@@ -75,7 +84,7 @@ pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), 
     for hook in hooks {
         match hook {
             Hook::Exec(command) => target.execute(command).await?,
-            Hook::Http(request) => target.get(request, HOOK_TIMEOUT).await?,
+            Hook::Http(request) => target.get(request, HOOK_TIMEOUT).await.map(drop)?,
             Hook::Sleep(duration) => tokio::time::sleep(duration.to_std()).await,
         }
     }
@@ -83,16 +92,35 @@ pub(crate) async fn run_hooks(target: Target<'_>, hooks: &[Hook]) -> Result<(), 
 }
 
 impl Target<'_> {
-    async fn connect(self, port: u16) -> Result<TcpStream, String> {
+    async fn connect(self, host: Option<&str>, port: u16) -> Result<TcpStream, String> {
+        let peer = match host {
+            Some(host) => resolve(host, port).await?,
+            None => (self.address, port).into(),
+        };
         let socket = self.runtime.socket(self.id).await.map_err(|error| error.reason)?;
-        let connected = socket.connect((self.address, port).into()).await;
-        connected.map_err(|error| error.to_string())
+        socket.connect(peer).await.map_err(|error| error.to_string())
     }
 
-    async fn get(self, request: &HttpGet, timeout: DurationMs) -> Result<(), String> {
-        let check = async { protocols::http(self.connect(request.port).await?, request).await };
-        let result = within(timeout, check).await;
+    /// Returns a warning, which is usually empty.
+    async fn get(self, request: &HttpGet, timeout: DurationMs) -> Result<String, String> {
+        let result = within(timeout, self.follow(request.clone())).await;
         result.map_err(|reason| format!("{request}: {reason}"))
+    }
+
+    async fn follow(self, mut request: HttpGet) -> Result<String, String> {
+        let host = request.host.clone().unwrap_or_else(|| self.address.to_string());
+        for _ in 0..REQUESTS_MAX {
+            let stream = self.connect(request.host.as_deref(), request.port).await?;
+            let location = protocols::http(stream, &request).await?;
+            let Some(location) = location.filter(|_| request.follows_redirects) else {
+                return Ok(String::new());
+            };
+            match redirected(&request, &host, &location) {
+                Some(next) => request = next,
+                None => return Ok(format!("did not follow the redirect to {location}")),
+            }
+        }
+        Err(format!("stopped after {REQUESTS_MAX} redirects"))
     }
 
     async fn execute(self, hook: &ExecHook) -> Result<(), String> {
@@ -123,8 +151,59 @@ impl Target<'_> {
     }
 }
 
+/// Resolves a name as the node does.
+async fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
+    let found = tokio::net::lookup_host((host, port)).await;
+    let mut addresses = found.map_err(|error| format!("failed to resolve {host}: {error}"))?;
+    addresses
+        .find(SocketAddr::is_ipv4)
+        .ok_or_else(|| format!("{host} has no IPv4 address"))
+}
+
+/// Returns the request that follows a redirect from `host`, unless that leads to another host.
+fn redirected(request: &HttpGet, host: &str, location: &str) -> Option<HttpGet> {
+    let scheme = if request.tls { "https" } else { "http" };
+    let current = Url::parse(&format!("{scheme}://{host}:{}{}", request.port, request.path)).ok()?;
+    let next = current.join(location).ok()?;
+    if next.host() != current.host() || !matches!(next.scheme(), "http" | "https") {
+        return None;
+    }
+    Some(HttpGet {
+        port: next.port_or_known_default()?,
+        path: next[url::Position::BeforePath..url::Position::AfterQuery].to_string(),
+        tls: next.scheme() == "https",
+        ..request.clone()
+    })
+}
+
 async fn within<T>(timeout: DurationMs, action: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     // Boxed, because the TLS and HTTP states would enlarge the future of every worker.
     let result = tokio::time::timeout(timeout.to_std(), Box::pin(action)).await;
     result.unwrap_or_else(|_| Err(format!("timed out after {timeout}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redirect_is_followed_only_on_the_same_host() {
+        let request = HttpGet {
+            port: 8080,
+            path: "/app/health".to_string(),
+            ..HttpGet::default()
+        };
+        for (location, expected) in [
+            ("/login?next=1#top", Some((false, 8080, "/login?next=1"))),
+            ("ready", Some((false, 8080, "/app/ready"))),
+            ("https://10.128.0.7/", Some((true, 443, "/"))),
+            ("http://0.0.0.0/", None),
+            ("//example.com/", None),
+            ("ftp://10.128.0.7/", None),
+        ] {
+            let next = redirected(&request, "10.128.0.7", location);
+            let found = next.as_ref().map(|next| (next.tls, next.port, next.path.as_str()));
+            assert_eq!(found, expected, "{location}");
+        }
+    }
 }

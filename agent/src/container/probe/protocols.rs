@@ -33,10 +33,10 @@ fn reason(error: impl Display) -> String {
     error.to_string()
 }
 
-/// Sends the request and checks the status.
-pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<(), String> {
+/// Sends the request and checks the status. Returns the location of a redirect.
+pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<Option<String>, String> {
     let peer = stream.peer_addr().map_err(reason)?;
-    let status = if request.tls {
+    let (status, location) = if request.tls {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
@@ -49,19 +49,22 @@ pub(super) async fn http(stream: TcpStream, request: &HttpGet) -> Result<(), Str
     } else {
         get(stream, peer, request).await?
     };
-    if status.is_success() || status.is_redirection() {
-        Ok(())
+    if status.is_success() || status.is_redirection() || request.ignores_status {
+        Ok(location.filter(|_| status.is_redirection()))
     } else {
         Err(format!("status {}", status.as_u16()))
     }
 }
 
-async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<StatusCode, String>
+async fn get<S>(stream: S, peer: SocketAddr, request: &HttpGet) -> Result<(StatusCode, Option<String>), String>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let mut builder = Request::get(request.path.as_str());
-    let host = peer.to_string();
+    let host = request
+        .host
+        .as_ref()
+        .map_or_else(|| peer.to_string(), |host| format!("{host}:{}", peer.port()));
     for (name, value) in [
         ("host", host.as_str()),
         ("user-agent", "gantry-probe"),
@@ -80,9 +83,11 @@ where
     let _connection = AbortOnDropHandle::new(task::spawn(connection));
     let response = sender.send_request(request).await.map_err(reason)?;
     let status = response.status();
+    let location = response.headers().get(hyper::header::LOCATION);
+    let location = location.and_then(|value| value.to_str().ok()).map(str::to_string);
     // Read only so that the server sees no reset.
     let _ = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
-    Ok(status)
+    Ok((status, location))
 }
 
 /// Shuts a connection down when dropped. The HTTP/2 client's own task would otherwise wait for the server.
@@ -136,7 +141,11 @@ mod tests {
 
     #[tokio::test]
     async fn http_succeeds_below_400_and_sends_the_headers() {
-        for (status, expected) in [(200, Ok(())), (302, Ok(())), (503, Err("status 503".to_string()))] {
+        for (status, expected) in [
+            (200, Ok(None)),
+            (302, Ok(Some("/next".to_string()))),
+            (503, Err("status 503".to_string())),
+        ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
             let address = listener.local_addr().expect("an address");
             let server = async {
@@ -145,15 +154,15 @@ mod tests {
                 while !head.ends_with(b"\r\n\r\n") {
                     head.push(stream.read_u8().await.expect("a byte"));
                 }
-                let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 2\r\n\r\nok");
+                let response = format!("HTTP/1.1 {status} X\r\nlocation: /next\r\ncontent-length: 2\r\n\r\nok");
                 stream.write_all(response.as_bytes()).await.expect("written");
                 String::from_utf8(head).expect("text")
             };
             let request = HttpGet {
                 port: address.port(),
                 path: "/ready?a=1".to_string(),
-                tls: false,
                 headers: vec![("Host".to_string(), "shop".to_string())],
+                ..HttpGet::default()
             };
             let stream = TcpStream::connect(address).await.expect("connected");
             let (head, result) = tokio::join!(server, http(stream, &request));

@@ -49,6 +49,8 @@ pub(super) struct MountSteps {
     /// By mount target; only those with a step.
     mounts: BTreeMap<String, Steps>,
     group: Option<u32>,
+    /// The replica's directory, if the group is applied once per replica instead of once per volume.
+    group_records: Option<PathBuf>,
     is_claimed: bool,
     create_subpaths: bool,
 }
@@ -103,7 +105,7 @@ pub(super) async fn check_host_paths(mounts: &[Mount]) -> Result<(), PrepareErro
         {
             let path = PathBuf::from(source);
             let checked = blocking(move || paths::check_host_path(&path, required)).await;
-            checked.map_err(|error| PrepareError::Blocked(format!("host path {source}: {error}")))?;
+            checked.map_err(|error| PrepareError::Unmounted(format!("host path {source}: {error}")))?;
         }
     }
     Ok(())
@@ -181,7 +183,9 @@ impl<'a> SharedVolumes<'a> {
         });
         let missing = missing.await;
         let missing = missing.map_err(|error| retry(format!("failed to write volume {name}: {error}")))?;
-        missing.map_or(Ok(()), |reason| Err(PrepareError::Blocked(reason)))
+        missing.map_or(Ok(()), |reason| {
+            Err(PrepareError::Unmounted(format!("volume {name}: {reason}")))
+        })
     }
 
     /// Updates the volumes whose version differs from that in `written`. Returns whether none failed.
@@ -213,7 +217,9 @@ impl<'a> SharedVolumes<'a> {
         let mut is_complete = true;
         for (volume, projection, version) in outdated {
             match self.project(volume, projection, &room).await {
-                Ok(()) | Err(PrepareError::Blocked(_)) => drop(written.insert(volume.name.clone(), version)),
+                Ok(()) | Err(PrepareError::Blocked(_) | PrepareError::Unmounted(_)) => {
+                    written.insert(volume.name.clone(), version);
+                }
                 Err(PrepareError::Failed(failure)) => {
                     self.shared.outbox.warn(self.item.id, failure.reason);
                     is_complete = false;
@@ -261,18 +267,18 @@ pub(super) async fn follow_changes(
 
 impl MountSteps {
     /// Takes the subpaths out of `mounts`, so that the driver resolves whole volumes, whose access is set first.
-    pub(super) fn take(item: &ReplicaAssignment, container: &Container, mounts: &mut [Mount]) -> Self {
+    pub(super) fn take(shared: &Shared, item: &ReplicaAssignment, container: &Container, mounts: &mut [Mount]) -> Self {
         let template = &item.spec.template;
         let is_claimed = item.spec.behavior.claimed_volumes;
         // An external volume may be a directory of the host.
         let sets_access = (is_claimed || template.fs_group.is_some()) && item.spec.external_volumes.is_empty();
         let mut by_target = BTreeMap::new();
         for mount in mounts {
-            let shared = container
+            let shared_mount = container
                 .shared_mounts
                 .iter()
                 .find(|shared| shared.target == mount.target);
-            let volume = shared.and_then(|shared| template.volume(&shared.volume));
+            let volume = shared_mount.and_then(|shared| template.volume(&shared.volume));
             let steps = Steps {
                 subpath: mount.kind.subpath_mut().and_then(Option::take),
                 sets_access: sets_access && matches!(mount.kind, MountKind::Volume { device: None, .. }),
@@ -286,6 +292,11 @@ impl MountSteps {
             container: container.name.clone(),
             mounts: by_target,
             group: template.fs_group,
+            group_records: item
+                .spec
+                .behavior
+                .always_applies_fs_group
+                .then(|| shared.disk.replica(item.id)),
             is_claimed,
             create_subpaths: container.spec.create_subpaths,
         }
@@ -350,6 +361,10 @@ impl MountSteps {
         if self.is_claimed {
             open_if_unused(volume)?;
         }
-        self.group.map_or(Ok(()), |group| paths::set_group(volume, group))
+        match (self.group, &self.group_records) {
+            (Some(group), Some(records)) => paths::set_group_once(volume, group, records),
+            (Some(group), None) => paths::set_group(volume, group),
+            (None, _) => Ok(()),
+        }
     }
 }

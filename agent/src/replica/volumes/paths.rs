@@ -49,7 +49,23 @@ pub(super) fn set_group(volume: &Path, group: u32) -> io::Result<()> {
     if status.st_gid == group && status.st_mode & 0o2070 == 0o2070 {
         return Ok(());
     }
-    walk(&root, |entry| {
+    share_all(&root, group)
+}
+
+/// Gives a volume to a group whatever its root shows, unless a file in `records` shows that this was done.
+pub(super) fn set_group_once(volume: &Path, group: u32, records: &Path) -> io::Result<()> {
+    let root = open_directory(AT_FDCWD, volume)?;
+    let record = records.join(format!("group.{}", fstat(&root)?.st_ino));
+    if record.exists() {
+        return Ok(());
+    }
+    share_all(&root, group)?;
+    fs::create_dir_all(records)?;
+    fs::write(record, "")
+}
+
+fn share_all(root: &OwnedFd, group: u32) -> io::Result<()> {
+    walk(root, |entry| {
         let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         match openat(entry.parent, entry.name, flags, Mode::empty()) {
             _ if entry.visit == Visit::Leave => Ok(()),
@@ -57,7 +73,7 @@ pub(super) fn set_group(volume: &Path, group: u32) -> io::Result<()> {
             opened => share_with(&opened?, group),
         }
     })?;
-    share_with(&root, group)
+    share_with(root, group)
 }
 
 fn share_with(file: &OwnedFd, group: u32) -> io::Result<()> {

@@ -86,3 +86,18 @@ fn fs_group_makes_files_writable_and_follows_no_symlink() {
     assert_eq!(mode(&root) & 0o2070, 0o2070);
     assert_eq!((mode(&root.join("file")), mode(&outside)), (0o660, 0o600));
 }
+
+#[test]
+fn each_replica_applies_the_group_once_whatever_the_root_shows() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path().join("volume");
+    let file = root.join("file");
+    fs::create_dir(&root).unwrap();
+    fs::write(&file, "").unwrap();
+    let group = fs::metadata(&root).unwrap().gid();
+    for (replica, expected) in [("first", 0o660), ("first", 0o600), ("second", 0o660)] {
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        paths::set_group_once(&root, group, &dir.path().join(replica)).unwrap();
+        assert_eq!(mode(&file), expected, "{replica}");
+    }
+}

@@ -184,6 +184,9 @@ pub struct PodAssignment {
     /// How its annotations differ.
     #[serde(default, skip_serializing_if = "MapDiff::is_empty")]
     pub annotations: MapDiff,
+    /// The types of its conditions that are true.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<String>,
 }
 
 impl ReplicaAssignment {
@@ -191,6 +194,19 @@ impl ReplicaAssignment {
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}.{}", self.service_name, self.slot)
+    }
+
+    /// Returns the readiness gates whose conditions are not true.
+    #[must_use]
+    pub fn closed_gates(&self) -> Vec<String> {
+        let is_closed = |gate: &&String| self.pod.as_ref().is_none_or(|pod| !pod.conditions.contains(*gate));
+        self.spec
+            .template
+            .readiness_gates
+            .iter()
+            .filter(is_closed)
+            .cloned()
+            .collect()
     }
 }
 

@@ -64,6 +64,10 @@ pub enum EventKind {
     Lost,
     Restarted,
     Relocated,
+    ProbeFailed,
+    ProbeWarning,
+    PostStartFailed,
+    PreStopFailed,
     // A service.
     Started,
     Autoscaled,
@@ -151,6 +155,10 @@ impl EventKind {
             | Self::Duplicate
             | Self::Restarted
             | Self::CreationRefused
+            | Self::ProbeFailed
+            | Self::ProbeWarning
+            | Self::PostStartFailed
+            | Self::PreStopFailed
             | Self::RollbackStarted
             | Self::RolloutBlocked
             | Self::RolloutPaused

@@ -96,6 +96,10 @@ pub const LABELS_BYTES_MAX: usize = 64 << 10;
 pub const MESSAGE_BYTES_MAX: usize = 4096;
 /// Length of the status message of one container of a replica, in bytes; the rest is cut off.
 pub const CONTAINER_MESSAGE_BYTES_MAX: usize = 512;
+/// Size of the termination message of a container, as in the kubelet.
+pub const TERMINATION_MESSAGE_BYTES_MAX: usize = 4 << 10;
+/// Size of the termination messages of a replica, of which each container gets an equal part, as in the kubelet.
+pub const TERMINATION_MESSAGES_BYTES_MAX: usize = 12 << 10;
 /// Size of an agent's description of its node as JSON, in bytes: room for about 10,000 volumes.
 pub const NODE_FACTS_BYTES_MAX: usize = 1 << 20;
 /// Images that the cluster records for one node, and so also in one report of an agent.

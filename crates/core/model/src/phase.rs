@@ -164,14 +164,20 @@ pub enum Health {
 pub enum StateReason {
     /// The container waits for something that its spec requires, such as a secret.
     ConfigError,
+    /// The container waits for the source of a volume.
+    MountError,
     /// The container could not be prepared or started, and that is retried.
     CreateError,
     /// A health check or probe of the running container is failing.
     CheckFailing,
+    /// The containers are ready, but a readiness gate is closed.
+    GateClosed,
     /// The replica is stopping on request.
     Stopping,
     /// The replica is stopping or has stopped, because its node has lost its lease.
     LeaseLost,
+    /// The replica is stopping or has failed, because it has exceeded its deadline.
+    DeadlineExceeded,
 }
 
 /// The status that an agent last reported for a replica.
@@ -210,7 +216,7 @@ pub struct Observed {
     /// Result of the health checks.
     #[serde(default)]
     pub health: Health,
-    /// The status of each container, init containers first. Empty if there is only one; see
+    /// The status of each container, init containers first. Empty if there is only one and the other fields describe it; see
     /// [`Self::container_statuses`].
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub containers: BoxedOrDefault<Vec<ObservedContainer>>,
@@ -286,15 +292,15 @@ impl Observed {
             RunState::Waiting
         };
         vec![ObservedContainer {
-            name: template.first().name.clone(),
             state,
-            ready: self.ready,
+            ready: self.ready || self.reason == Some(StateReason::GateClosed),
             restarts: self.restarts,
             started_at: self.started_at.get(),
             last_exit: *self.last_exit,
             health: self.health,
             message: self.message.clone(),
             reason: self.reason,
+            ..ObservedContainer::waiting(template.first().name.clone())
         }]
     }
 }
@@ -310,6 +316,9 @@ pub struct ObservedContainer {
     /// Whether it runs and its hooks and probes have succeeded.
     #[serde(default)]
     pub ready: bool,
+    /// Whether it runs, but its post-start hooks or its startup probe have not succeeded yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_starting: bool,
     /// Number of restarts.
     #[serde(default)]
     pub restarts: u32,
@@ -319,6 +328,12 @@ pub struct ObservedContainer {
     /// How it last exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_exit: Option<Exit>,
+    /// When the run that ended with `last_exit` had started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_run_started_at: Option<Timestamp>,
+    /// The [message](crate::spec::TerminationMessage) that this run has left.
+    #[serde(default, skip_serializing_if = "Text::is_empty")]
+    pub termination_message: Text,
     /// Result of its probes or health check.
     #[serde(default)]
     pub health: Health,
@@ -363,9 +378,12 @@ impl ObservedContainer {
             name,
             state: RunState::Waiting,
             ready: false,
+            is_starting: false,
             restarts: 0,
             started_at: None,
             last_exit: None,
+            last_run_started_at: None,
+            termination_message: Text::default(),
             health: Health::None,
             message: Text::default(),
             reason: None,

@@ -139,7 +139,7 @@ fn add_containers(spec: &mut ServiceSpec, rng: &mut Rng) {
     let probe = |failure_threshold| Probe {
         period: DurationMs(500),
         failure_threshold,
-        ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
+        ..Probe::with_defaults(ProbeAction::Tcp { host: None, port: 80 })
     };
     let sidecars = template
         .init_containers

@@ -24,6 +24,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ("agent/src/grpc/registry.rs", "root on the node may pull from anywhere"),
     ("agent/src/drivers/log_driver.rs", "log drivers need host access"),
     ("agent/src/drivers/volumes/device.rs", "network mounts need host access"),
+    (
+        "agent/src/container/probe/mod.rs",
+        "a host needs host access, and is reached from the container's namespace",
+    ),
     ("agent/src/engine/relay.rs", "connects to the node's containers"),
     ("agent/src/session/mod.rs", "connects to servers"),
     ("control-plane/src/session/origin.rs", "resolves servers"),

@@ -203,10 +203,19 @@ fn grace_end(state: &State, replica: &Replica) -> Option<Timestamp> {
     let service = state.service(replica.service)?;
     let spec = pods::spec_of(state, replica)?;
     let own_grace = spec.shutdown_time();
-    let grace = match service.metadata.stop_timeout {
-        Some(DurationMs(0)) if service.deleting => return Some(Timestamp(0)),
-        Some(requested) if service.deleting => requested,
-        requested => own_grace.max(requested.unwrap_or_default()),
+    let of_service = service.metadata.stop_timeout;
+    let of_replica = replica
+        .metadata()
+        .stop_timeout
+        .filter(|_| replica.desired > Desired::Run);
+    let grace = match of_replica
+        .into_iter()
+        .chain(of_service.filter(|_| service.deleting))
+        .min()
+    {
+        Some(DurationMs(0)) => return Some(Timestamp(0)),
+        Some(requested) => requested,
+        None => own_grace.max(of_service.unwrap_or_default()),
     };
     // A deletion with a shorter grace period also shortens the drain.
     let drain = match grace < own_grace {

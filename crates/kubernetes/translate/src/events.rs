@@ -1,20 +1,22 @@
-//! Events: views of the cluster's event history and of the current problems of pods, and those that clients have created.
+//! Events: views of the cluster's event history and of the current status of pods, and those that clients have created.
 
 mod subject;
 
 use gantry_kube_objects::json::format_time;
-use gantry_kube_objects::{ResourceType, Status};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::event::{Event, EventKind, Severity};
+use gantry_model::limits::truncate;
 use gantry_model::object::{Replica, StopCause};
 use gantry_model::phase::{Phase, StateReason};
 use gantry_model::resource::Kind;
-use gantry_model::{DurationMs, ReplicaId, Timestamp};
+use gantry_model::{DurationMs, NodeId, ReplicaId, Timestamp};
 use gantry_state::{Change, Key, Object as Record, Op, State, Table};
 use serde_json::{Value, json};
 
 use self::subject::Subjects;
 use crate::handler::Renderer;
-use crate::workloads::problems::{self, Reason};
+use crate::workloads::pod_events::{self, PodEvent, Reason};
+use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, messages, uid};
 
 /// How long a created event is kept at least, as in kube-apiserver (`--event-ttl`).
@@ -23,8 +25,12 @@ const RETENTION: DurationMs = DurationMs::secs(3600);
 /// Maximum number of created events in a namespace, so that they leave room for other objects.
 const CREATED_MAX: usize = 1000;
 
-/// The start of the name of a view. It continues with the event's sequence number, or with the reason of a problem and the replica's id.
-const NAME_PREFIX: &str = "gantry.";
+/// The mark in the name of a view. The name of its pod, if any, precedes it. The event's sequence number follows, or its reason and
+/// container and the replica's id.
+const NAME_MARK: &str = "gantry.";
+
+/// Length of the part of a pod's name in that of an event, which must be a DNS subdomain.
+const POD_NAME_LENGTH_MAX: usize = 200;
 
 const KUBELET: &str = "kubelet";
 const SCHEDULER: &str = "default-scheduler";
@@ -38,8 +44,12 @@ struct View {
     /// The component that reports such an event in Kubernetes.
     source: &'static str,
     message: String,
+    /// The node of the pod that the event is about.
+    node: Option<NodeId>,
     is_warning: bool,
+    first_at: Timestamp,
     at: Timestamp,
+    count: u32,
 }
 
 pub(crate) struct Events;
@@ -55,18 +65,21 @@ impl Handler for Events {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let view = recorded(state, key).and_then(|(event, _)| entry(state, &event));
-        let replica = problem_of(key).and_then(|id| state.replica(id));
-        let warning = replica.and_then(|replica| problem_entries(state, replica).find(|entry| entry.key == *key));
-        view.or(warning).or_else(|| document::find(state, resource, key))
+        let view = recorded(state, key).and_then(|(event, replica)| entry(state, &event, replica));
+        let replica = replica_of(key).and_then(|id| state.replica(id));
+        let current = replica.and_then(|replica| current_entries(state, replica).find(|entry| entry.key == *key));
+        view.or(current).or_else(|| document::find(state, resource, key))
     }
 
     fn list(&self, state: &State, resource: &ResourceType, namespace: Option<&str>) -> Vec<Entry> {
         let mut entries = since(state, 0);
+        // The starts of its containers expire with the history.
+        let oldest = state.events().next().map(|event| event.at);
         let replicas = state
             .replicas()
+            .filter(|replica| !replica.is_ready() || Some(replica.observed.at) >= oldest)
             .filter(|replica| namespace.is_none_or(|namespace| replica.namespace.as_str() == namespace));
-        entries.extend(replicas.flat_map(|replica| problem_entries(state, replica)));
+        entries.extend(replicas.flat_map(|replica| current_entries(state, replica)));
         entries.retain(|entry| namespace.is_none_or(|namespace| entry.key.namespace == namespace));
         entries.extend(document::list(state, resource, namespace));
         entries
@@ -94,7 +107,7 @@ impl Handler for Events {
         let mut entries = Vec::new();
         for state in [before, after] {
             let replicas = ids.iter().filter_map(|id| state.replica(*id));
-            entries.extend(replicas.flat_map(|replica| problem_entries(state, replica)));
+            entries.extend(replicas.flat_map(|replica| current_entries(state, replica)));
         }
         entries
     }
@@ -125,14 +138,19 @@ impl Handler for Events {
 /// change, so a watch has to ask for them.
 #[must_use]
 pub fn since(state: &State, sequence: u64) -> Vec<Entry> {
-    let newer = state.events().rev().take_while(|event| event.sequence > sequence);
-    let mut entries: Vec<Entry> = newer.filter_map(|event| entry(state, &event)).collect();
+    let last = state.events().next_back().map_or(0, |event| event.sequence);
+    let newer = (sequence.saturating_add(1)..=last)
+        .rev()
+        .map_while(|number| state.event(number));
+    let mut entries: Vec<Entry> = newer
+        .filter_map(|(event, replica)| entry(state, &event, replica))
+        .collect();
     entries.reverse();
     entries
 }
 
 fn check_created(resource: &ResourceType, key: &ObjectKey) -> Result<(), Status> {
-    if sequence(key).is_none() && problem_of(key).is_none() {
+    if sequence(key).is_none() && replica_of(key).is_none() {
         return Ok(());
     }
     Err(Status::forbidden(
@@ -157,43 +175,73 @@ fn expire(write: &mut Write<'_>, resource: &ResourceType, namespace: &str) -> Re
     write.add_ops(ops)
 }
 
+/// Returns the name of a view.
+fn name(state: &State, replica: Option<&Replica>, suffix: &str) -> String {
+    let Some(replica) = replica else {
+        return format!("{NAME_MARK}{suffix}");
+    };
+    let pod = pods::name_of(state, replica);
+    let pod = truncate(&pod, POD_NAME_LENGTH_MAX).trim_end_matches(['-', '.']);
+    format!("{pod}.{NAME_MARK}{suffix}")
+}
+
+/// Returns what follows the mark in a name. Clients name an event `OBJECT.TIME`, with 16 digits, so the suffix of a view has fewer.
+fn suffix(key: &ObjectKey) -> Option<&str> {
+    let (pod, suffix) = key.name.rsplit_once(NAME_MARK)?;
+    (pod.is_empty() || pod.ends_with('.')).then_some(suffix)
+}
+
 fn sequence(key: &ObjectKey) -> Option<u64> {
-    let digits = key.name.strip_prefix(NAME_PREFIX).filter(|digits| digits.len() == 16)?;
+    let digits = suffix(key).filter(|digits| digits.len() == 14)?;
     u64::from_str_radix(digits, 16).ok()
 }
 
 fn recorded<'a>(state: &'a State, key: &ObjectKey) -> Option<(Event, Option<&'a Replica>)> {
     let found = state.event(sequence(key)?);
-    found.filter(|(event, _)| entry(state, event).is_some_and(|entry| entry.key == *key))
+    found.filter(|(event, replica)| entry(state, event, *replica).is_some_and(|entry| entry.key == *key))
 }
 
-fn entry(state: &State, event: &Event) -> Option<Entry> {
-    if state.predates_namespace(event) {
+/// Returns the entry of an event of the history. `replica` is that of a change of phase.
+fn entry(state: &State, event: &Event, replica: Option<&Replica>) -> Option<Entry> {
+    let current = event.object.replica.and_then(|replica| state.replica(replica.id));
+    // The events of its containers say more, for as long as the replica has a record.
+    let is_replaced = match event.kind {
+        EventKind::Preparing | EventKind::Starting => true,
+        EventKind::Running => current.is_some(),
+        EventKind::Stopped => current.is_some_and(|current| forced_stop(current).is_none()),
+        _ => false,
+    };
+    if is_replaced || state.predates_namespace(event) {
         return None;
     }
     let namespace = subject::namespace(&event.object)?;
+    let suffix = format!("{:014x}", event.sequence);
     Some(Entry {
-        key: ObjectKey::new(namespace, format!("{NAME_PREFIX}{:016x}", event.sequence)),
+        key: ObjectKey::new(namespace, name(state, current.or(replica), &suffix)),
         source: Key::Cluster,
     })
 }
 
-fn problem_name(reason: Reason, replica: ReplicaId) -> String {
-    format!("{NAME_PREFIX}{}.{replica}", reason.name().to_ascii_lowercase())
+/// Returns what distinguishes an event from the others of its pod. Those of a container sort in the order in which they happen.
+fn tag(event: &PodEvent) -> String {
+    let position = event.container.as_ref().map_or(0, |(position, _)| position + 1);
+    format!("{position}-{:02}", event.reason as u8)
 }
 
-/// Returns the replica if this is the name of one of its possible problems.
-fn problem_of(key: &ObjectKey) -> Option<ReplicaId> {
-    let (reason, id) = key.name.strip_prefix(NAME_PREFIX)?.split_once('.')?;
-    let is_known = Reason::ALL
-        .iter()
-        .any(|known| known.name().eq_ignore_ascii_case(reason));
-    id.parse().ok().filter(|_| is_known)
+fn current_name(state: &State, replica: &Replica, event: &PodEvent) -> String {
+    name(state, Some(replica), &format!("{}.{}", tag(event), replica.id))
 }
 
-fn problem_entries<'a>(state: &State, replica: &'a Replica) -> impl Iterator<Item = Entry> + use<'a> {
-    problems::of(state, replica).into_iter().map(move |warning| Entry {
-        key: ObjectKey::new(replica.namespace.as_str(), problem_name(warning.reason, replica.id)),
+/// Returns the replica if this is the name of an event that may follow from its status.
+fn replica_of(key: &ObjectKey) -> Option<ReplicaId> {
+    let (tag, id) = suffix(key)?.split_once('.')?;
+    let is_tag = tag.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+    id.parse().ok().filter(|_| is_tag)
+}
+
+fn current_entries<'a>(state: &'a State, replica: &'a Replica) -> impl Iterator<Item = Entry> + use<'a> {
+    pod_events::of(state, replica).into_iter().map(move |event| Entry {
+        key: ObjectKey::new(replica.namespace.as_str(), current_name(state, replica, &event)),
         source: Key::Replica(replica.id),
     })
 }
@@ -201,27 +249,33 @@ fn problem_entries<'a>(state: &State, replica: &'a Replica) -> impl Iterator<Ite
 fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut Subjects<'_>) -> Option<Object> {
     let key = &entry.key;
     let view = match entry.source {
-        Key::Cluster => recorded(state, key).map(|(event, replica)| recorded_view(subjects, &event, replica))?,
-        Key::Replica(id) => problem_view(state, state.replica(id)?, key)?,
+        Key::Cluster => recorded(state, key).map(|(event, replica)| recorded_view(state, subjects, &event, replica))?,
+        Key::Replica(id) => current_view(state, state.replica(id)?, key)?,
         _ => return document::render(state, resource, entry),
     };
-    let at = format_time(view.at.0);
-    let value = json!({
+    let first_at = format_time(view.first_at.0);
+    let host = view
+        .node
+        .filter(|_| view.source == KUBELET)
+        .and_then(|id| state.node(id));
+    let host = host.map_or("", |node| node.name.as_str());
+    let mut value = json!({
         "kind": "Event",
         "apiVersion": "v1",
-        "metadata": {"name": key.name, "namespace": key.namespace, "uid": view.uid, "creationTimestamp": at},
+        "metadata": {"name": key.name, "namespace": key.namespace, "uid": view.uid, "creationTimestamp": first_at},
         "involvedObject": view.involved,
         "reason": view.reason,
         "message": view.message,
         "source": {"component": view.source},
-        "firstTimestamp": at,
-        "lastTimestamp": at,
-        "count": 1,
+        "firstTimestamp": first_at,
+        "lastTimestamp": format_time(view.at.0),
+        "count": view.count,
         "type": if view.is_warning { "Warning" } else { "Normal" },
         "eventTime": null,
         "reportingComponent": view.source,
-        "reportingInstance": "",
+        "reportingInstance": host,
     });
+    value.set_or_omit("source.host", host);
     Some(Object {
         value,
         version: state.revision(),
@@ -229,25 +283,41 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, subjects: &mut 
     })
 }
 
-fn problem_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
-    let mut all = problems::of(state, replica).into_iter();
-    let warning = all.find(|warning| problem_name(warning.reason, replica.id) == key.name)?;
+fn current_view(state: &State, replica: &Replica, key: &ObjectKey) -> Option<View> {
+    let mut all = pod_events::of(state, replica).into_iter();
+    let event = all.find(|event| current_name(state, replica, event) == key.name)?;
+    let mut involved = subject::pod(state, replica);
+    if let Some((_, path)) = &event.container {
+        involved.set("fieldPath", path.as_str());
+    }
+    let first_at = replica.assigned_at.get().filter(|_| event.count > 1);
     Some(View {
-        uid: uid::of_view(replica.id.0, &warning.reason.name()),
-        involved: subject::pod(state, replica),
-        reason: warning.reason.name(),
-        source: match warning.reason {
+        uid: uid::of_view(replica.id.0, &tag(&event)),
+        involved,
+        reason: format!("{:?}", event.reason),
+        source: match event.reason {
             Reason::Waiting | Reason::Preempted | Reason::FailedScheduling => SCHEDULER,
             Reason::NodeNotReady => NODE_CONTROLLER,
-            Reason::Failed | Reason::BackOff | Reason::Unhealthy => KUBELET,
+            Reason::Pulled
+            | Reason::Created
+            | Reason::Started
+            | Reason::Killing
+            | Reason::FailedMount
+            | Reason::Failed
+            | Reason::BackOff
+            | Reason::Unhealthy
+            | Reason::DeadlineExceeded => KUBELET,
         },
-        message: warning.message,
-        is_warning: warning.reason != Reason::Waiting,
-        at: warning.at,
+        message: event.message,
+        node: replica.node,
+        is_warning: event.reason.is_warning(),
+        first_at: first_at.unwrap_or(event.at),
+        at: event.at,
+        count: event.count,
     })
 }
 
-fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Replica>) -> View {
+fn recorded_view(state: &State, subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Replica>) -> View {
     let cause = replica.and_then(forced_stop);
     let (reason, source) = match cause.or_else(|| standard_reason(event)) {
         Some((reason, source)) => (reason.to_string(), source),
@@ -266,15 +336,31 @@ fn recorded_view(subjects: &mut Subjects<'_>, event: &Event, replica: Option<&Re
     } else {
         message
     };
-    let (involved, message) = subjects.resolve(event, replica, message);
+    let (involved, mut message) = subjects.resolve(event, replica, message);
+    let current = event.object.replica.and_then(|replica| state.replica(replica.id));
+    let node = replica.or(current).and_then(|replica| replica.node);
+    if event.kind == EventKind::Assigned
+        && involved.text("kind") == "Pod"
+        && let Some(node) = node
+    {
+        let pod = involved.text("name");
+        message = format!(
+            "Successfully assigned {}/{pod} to {}",
+            event.object.namespace,
+            state.node_name(node)
+        );
+    }
     View {
         uid: uid::of_view(event.sequence, "Event"),
         involved,
         reason,
         source,
         message,
+        node,
         is_warning: cause.is_some() || event.kind.severity() >= Severity::Warning,
+        first_at: event.at,
         at: event.at,
+        count: 1,
     }
 }
 
@@ -285,6 +371,10 @@ fn standard_reason(event: &Event) -> Option<(&'static str, &'static str)> {
         EventKind::Running => ("Started", KUBELET),
         EventKind::Stopped if event.object.replica.is_some() => ("Killing", KUBELET),
         EventKind::Failed | EventKind::Rejected | EventKind::PullFailed => ("Failed", KUBELET),
+        EventKind::ProbeFailed => ("Unhealthy", KUBELET),
+        EventKind::ProbeWarning => ("ProbeWarning", KUBELET),
+        EventKind::PostStartFailed => ("FailedPostStartHook", KUBELET),
+        EventKind::PreStopFailed => ("FailedPreStopHook", KUBELET),
         EventKind::Pulling => ("Pulling", KUBELET),
         EventKind::Pulled => ("Pulled", KUBELET),
         EventKind::Autoscaled => ("SuccessfulRescale", "horizontal-pod-autoscaler"),

@@ -155,7 +155,8 @@ pub(crate) fn outcome(replica: &Replica) -> String {
     }
 }
 
-fn with_hint(text: String, hint: &str) -> String {
+/// Appends a hint in parentheses, unless it is empty.
+pub(crate) fn with_hint(text: String, hint: &str) -> String {
     if hint.is_empty() {
         text
     } else {

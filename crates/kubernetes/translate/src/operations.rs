@@ -116,7 +116,14 @@ pub fn put(
     }
     // An update that removes the last finalizer deletes the object.
     let revision = write.state().revision();
-    Ok(get(write.state(), resource, &key).unwrap_or(Object::new(new, revision)))
+    let Some(mut object) = get(write.state(), resource, &key) else {
+        return Ok(Object::new(new, revision));
+    };
+    // As if the kubelet overwrote the status right after this write.
+    if subresource == "status" && resource.built_in_kind() == "Pod" {
+        object.value.set("status", new.at("status").clone());
+    }
+    Ok(object)
 }
 
 /// Deletes the object whose current rendering is `old`. Returns the object if it remains until its deletion completes.

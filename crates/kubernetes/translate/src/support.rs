@@ -220,11 +220,10 @@ mod tests {
 
     #[test]
     fn a_field_without_effect_is_reported_with_its_path() {
-        let rules =
-            json!([{"verbs": ["get"], "resources": ["pods"]}, {"verbs": ["get"], "nonResourceURLs": ["/logs"]}]);
-        let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "rules": rules});
-        let warnings = check(ResourceType::named("ClusterRole"), &role).expect("the role is accepted");
+        let containers = json!([{"name": "a"}, {"name": "b", "securityContext": {"seLinuxOptions": {"level": "s0"}}}]);
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": containers}});
+        let warnings = check(ResourceType::named("Pod"), &pod).expect("the pod is accepted");
         assert_eq!(warnings.len(), 1, "{warnings:?}");
-        assert!(warnings[0].starts_with("rules[1].nonResourceURLs is stored, but"));
+        assert!(warnings[0].starts_with("spec.containers[1].securityContext.seLinuxOptions is stored, but"));
     }
 }

@@ -6,7 +6,7 @@
 use gantry_model::container::HealthResult;
 use gantry_model::phase::Health;
 use gantry_model::spec::{HealthCheck, Probe, Probes};
-use gantry_model::{Timestamp, plural};
+use gantry_model::{DurationMs, Timestamp, plural};
 use serde::{Deserialize, Serialize};
 
 use crate::health::HealthState;
@@ -162,6 +162,11 @@ impl Checks {
             // A liveness probe alone has no result yet, and nothing waits for one.
             Health::None
         }
+    }
+
+    /// Returns the grace period that a probe sets for the stop after its failure.
+    pub(crate) fn stop_grace(&self, kind: CheckKind) -> Option<DurationMs> {
+        self.probes.iter().find(|probe| probe.kind == kind)?.probe.stop_grace
     }
 
     /// Returns the number of counted health check failures since the last success.

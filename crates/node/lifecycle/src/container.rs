@@ -63,6 +63,15 @@ pub struct ContainerMachine {
     pid: Option<u32>,
     started_at: Option<Timestamp>,
     last_exit: Option<Exit>,
+    /// When the run that ended with `last_exit` had started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_run_started_at: Option<Timestamp>,
+    /// The message that this run has left.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    termination_message: String,
+    /// The message of an exit that has not been recorded yet.
+    #[serde(skip)]
+    next_termination_message: String,
     exits: u64,
     /// The health check of the next run.
     health_check: Option<HealthCheck>,
@@ -96,7 +105,12 @@ impl ContainerMachine {
                 self.message = message;
                 self.reason = Some(StateReason::ConfigError);
             }
-            ContainerEvent::PrepareBlocked(_) => {}
+            ContainerEvent::MountBlocked(message) if self.is_preparing() => {
+                self.message = message;
+                self.reason = Some(StateReason::MountError);
+            }
+            ContainerEvent::PrepareBlocked(_) | ContainerEvent::MountBlocked(_) => {}
+            ContainerEvent::LeftMessage(message) => self.next_termination_message = message,
             ContainerEvent::Started { attempt, .. }
             | ContainerEvent::StartFailed { attempt, .. }
             | ContainerEvent::Exiting { attempt }
@@ -118,7 +132,7 @@ impl ContainerMachine {
                 actions.extend(self.on_hooks_finished(kind, error, policy, now));
             }
             ContainerEvent::Recovered(found) => actions = self.on_recovered(found, policy, now),
-            ContainerEvent::Tick => actions = self.on_tick(now),
+            ContainerEvent::Tick => actions = self.on_tick(policy, now),
         }
         if self.is_ready() {
             self.check_message.clear();
@@ -182,6 +196,11 @@ impl ContainerMachine {
         self.stage == Stage::Running { in_hooks: false } && !self.is_exiting && self.checks.has_started()
     }
 
+    /// Returns whether the container runs, and waits for its post-start hooks or its startup probe.
+    pub(crate) fn is_starting(&self) -> bool {
+        matches!(self.stage, Stage::Running { in_hooks } if in_hooks || !self.checks.has_started())
+    }
+
     /// Returns whether the container may receive traffic.
     #[must_use]
     pub fn is_ready(&self) -> bool {
@@ -216,6 +235,11 @@ impl ContainerMachine {
     #[must_use]
     pub fn last_exit(&self) -> Option<Exit> {
         self.last_exit
+    }
+
+    /// Returns when the run that ended with [`Self::last_exit`] had started, and the message that it has left.
+    pub(crate) fn last_run(&self) -> (Option<Timestamp>, &str) {
+        (self.last_run_started_at, &self.termination_message)
     }
 
     /// Returns how often the container has exited.
@@ -319,10 +343,15 @@ impl ContainerMachine {
             self.goal = Goal::Stop(options);
         }
         self.finish();
+        let latest = now.after(self.grace(policy));
         match &mut self.stage {
             Stage::Running { .. } => Some(self.stop(StopCause::Requested, policy, now)),
             Stage::Stopping { .. } if is_forced => Some(self.kill(StopCause::Requested, now)),
-            Stage::Stopping { cause, .. } => {
+            Stage::Stopping { cause, kill_at, .. } => {
+                // A failed probe may have set a longer grace period.
+                if *cause == StopCause::Unhealthy {
+                    *kill_at = latest.min(*kill_at);
+                }
                 *cause = StopCause::Requested;
                 None
             }
@@ -356,7 +385,12 @@ impl ContainerMachine {
         match self.checks.record(kind, result, now) {
             Verdict::None => {}
             Verdict::Failed(message) if policy.role != Role::Standalone => {
-                return Some(self.fail(message, policy, now));
+                let stop_grace = self.checks.stop_grace(kind).unwrap_or(policy.stop_grace);
+                let policy = ContainerPolicy {
+                    stop_grace,
+                    ..policy.clone()
+                };
+                return Some(self.fail(message, &policy, now));
             }
             Verdict::Unready(message) | Verdict::Failed(message) => {
                 self.check_message = message;
@@ -383,15 +417,23 @@ impl ContainerMachine {
                 None
             }
             // A failed pre-stop hook does not prevent the stop.
-            (Stage::Stopping { in_hooks, .. }, HookKind::PreStop, _) if *in_hooks => {
-                *in_hooks = false;
-                Some(self.signal())
-            }
+            (Stage::Stopping { in_hooks: true, .. }, HookKind::PreStop, _) => Some(self.end_pre_stop(policy, now)),
             _ => None,
         }
     }
 
-    fn on_tick(&mut self, now: Timestamp) -> Vec<ContainerAction> {
+    /// Sends the stop signal after the pre-stop hooks have finished, or have used up the grace period.
+    fn end_pre_stop(&mut self, policy: &ContainerPolicy, now: Timestamp) -> ContainerAction {
+        if let Stage::Stopping { in_hooks, kill_at, .. } = &mut self.stage {
+            *in_hooks = false;
+            if let Some(least) = policy.stop_grace_min {
+                *kill_at = now.after(least).max(*kill_at);
+            }
+        }
+        self.signal()
+    }
+
+    fn on_tick(&mut self, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
         if self.wake_at().is_none_or(|at| at > now) {
             return vec![];
         }
@@ -402,8 +444,14 @@ impl ContainerMachine {
                 due.map(|check| self.operate(Operation::Check(check))).collect()
             }
             Stage::Backoff { .. } => {
-                self.restarts = self.backoff.count();
+                // The kubelet counts a restart once the new container exists.
+                if !policy.reports_details {
+                    self.restarts = self.backoff.count();
+                }
                 vec![self.prepare()]
+            }
+            Stage::Stopping { in_hooks: true, .. } if policy.stop_grace_min.is_some() => {
+                vec![self.end_pre_stop(policy, now)]
             }
             Stage::Stopping { cause, .. } => vec![self.kill(cause, now)],
             Stage::Idle | Stage::Starting | Stage::Ended(_) => vec![],
@@ -418,6 +466,7 @@ impl ContainerMachine {
     /// Enters the running stage, or stops the container immediately if a stop was requested while it was starting.
     fn run(&mut self, pid: u32, at: Timestamp, policy: &ContainerPolicy, now: Timestamp) -> Vec<ContainerAction> {
         self.has_run |= policy.role != Role::Init;
+        self.count_restart(policy);
         self.pid = Some(pid);
         self.started_at = Some(at);
         self.is_exiting = false;
@@ -433,13 +482,19 @@ impl ContainerMachine {
         actions
     }
 
+    fn count_restart(&mut self, policy: &ContainerPolicy) {
+        if policy.reports_details {
+            self.restarts = self.backoff.count();
+        }
+    }
+
     fn fail(&mut self, message: String, policy: &ContainerPolicy, now: Timestamp) -> ContainerAction {
         self.message.clone_from(&message);
         self.check_message = message;
         self.stop(StopCause::Unhealthy, policy, now)
     }
 
-    /// Begins a stop. The grace period includes the pre-stop hooks and is never extended, since fencing relies on it.
+    /// Begins a stop. The grace period includes the pre-stop hooks.
     fn stop(&mut self, cause: StopCause, policy: &ContainerPolicy, now: Timestamp) -> ContainerAction {
         let grace = self.grace(policy);
         if grace == DurationMs::ZERO {

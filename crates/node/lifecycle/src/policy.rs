@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 
 use gantry_model::spec::{
-    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, Probes, RestartPolicy, ServiceSpec,
+    Container, ContainerSpec, HealthCheck, HealthTest, Hooks, Probes, RestartCondition, RestartPolicy, ServiceSpec,
 };
 use gantry_model::{BoxedOrDefault, DurationMs, Name};
 use serde::{Deserialize, Serialize};
+
+/// The kubelet's `minimumGracePeriodInSeconds`.
+const STOP_GRACE_MIN: DurationMs = DurationMs::secs(2);
 
 /// The purpose of a container, which decides what follows its exit or a failed start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,13 +52,22 @@ pub struct ContainerPolicy {
     /// Whether a failed initial start (e.g. a failed init container) counts towards the job's backoff limit, as in
     /// Kubernetes. Otherwise the replica is rejected and rescheduled indefinitely.
     pub counts_starts: bool,
-    /// Whether a sidecar stops only after the sidecars that follow it. The wait counts against its grace period.
+    /// Whether a sidecar stops only after the sidecars that follow it. Its grace period begins with the replica's stop.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stops_in_turn: bool,
+    /// Whether the other main containers run to their end after this one has failed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fails_alone: bool,
+    /// Whether the status lists the container even if it is the only one, when the replica's own fields cannot describe it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reports_details: bool,
     /// Applied when the container exits on its own.
     pub restart: RestartPolicy,
     /// Time from the beginning of a stop until SIGKILL.
     pub stop_grace: DurationMs,
+    /// The least time between the stop signal and SIGKILL, unless `stop_grace` is zero. The shim ends a fenced container regardless.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_grace_min: Option<DurationMs>,
     /// The spec's health check, unmodified.
     pub health: Option<HealthCheck>,
     /// The probes. If any is set, no health check runs.
@@ -74,8 +86,11 @@ impl ContainerPolicy {
             role,
             counts_starts: false,
             stops_in_turn: false,
+            fails_alone: false,
+            reports_details: false,
             restart,
             stop_grace: spec.stop_grace(),
+            stop_grace_min: None,
             health: spec.healthcheck.as_deref().cloned(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),
@@ -153,12 +168,25 @@ fn member(spec: &ServiceSpec, container: &Container, role: Role) -> Member {
             policy.restart.max_attempts = Some(limit);
             policy.restart.window = DurationMs::ZERO;
         }
+    } else if spec.restart.is_first_immediate {
+        policy.restart = RestartPolicy {
+            condition: RestartCondition::Any,
+            max_attempts: None,
+            ..spec.restart.clone().into_inner()
+        };
     }
     policy.counts_starts |= spec.behavior.retries_starts_in_place;
     policy.stops_in_turn = role == Role::Sidecar && spec.behavior.sidecars_stop_in_turn;
+    policy.fails_alone =
+        role.is_main() && spec.behavior.containers_fail_alone && policy.restart.condition == RestartCondition::None;
+    policy.reports_details = spec.behavior.reports_each_container;
+    policy.stop_grace_min = spec.behavior.extends_grace_period.then_some(STOP_GRACE_MIN);
     if role == Role::Init {
         // The time that fencing allows for a shutdown does not include init containers.
-        policy.stop_grace = DurationMs::ZERO;
+        policy.stop_grace = match spec.behavior.init_containers_stop_gracefully {
+            true => policy.stop_grace.min(spec.shutdown_time()),
+            false => DurationMs::ZERO,
+        };
     }
     Member {
         name: container.name.clone(),

@@ -24,7 +24,7 @@ use gantry_model::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::container::{ContainerEvent, ContainerMachine, Ending, RecoveredContainer, Stage, StopCause, StopOptions};
-use crate::policy::{Policy, Role};
+use crate::policy::{Member, Policy, Role};
 use traffic::{Drain, Listening};
 
 pub use event::{Action, Event, ListenPhase};
@@ -88,7 +88,19 @@ pub struct Machine {
     /// The status message, if the node has evicted the replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     eviction: Option<String>,
-    /// When the sidecars that stop in turn began to do so.
+    /// How long the replica may be active.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    deadline: Option<DurationMs>,
+    /// When it became active.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    active_since: Option<Timestamp>,
+    /// Whether the deadline is the reason for `eviction`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_expired: bool,
+    /// The readiness gates whose conditions are not true.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    closed_gates: Vec<String>,
+    /// When the grace period of the sidecars that stop in turn began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     turns_since: Option<Timestamp>,
     /// Set while a stop is delayed for connections.
@@ -105,6 +117,8 @@ pub struct Machine {
 struct Checkpoint {
     state: Discriminant<State>,
     desired: (Desired, Option<Desired>),
+    deadline: Option<DurationMs>,
+    is_gated: bool,
     containers: Vec<ContainerCheckpoint>,
 }
 
@@ -130,6 +144,10 @@ impl Machine {
             unblocked: vec![false; count],
             is_fenced: false,
             eviction: None,
+            deadline: None,
+            active_since: None,
+            has_expired: false,
+            closed_gates: Vec::new(),
             turns_since: None,
             drain: None,
             listening: Listening::default(),
@@ -186,7 +204,10 @@ impl Machine {
     #[must_use]
     pub fn wake_at(&self) -> Option<Timestamp> {
         match &self.state {
-            State::Active | State::Stopping { .. } => self.indexes().filter_map(|index| self.timer(index)).min(),
+            State::Active | State::Stopping { .. } => {
+                let timers = self.indexes().filter_map(|index| self.timer(index));
+                timers.chain(self.expires_at()).min()
+            }
             State::Removing { retry_at } => *retry_at,
             State::Assigned | State::Releasing { .. } | State::Ended | State::Gone => None,
         }
@@ -222,6 +243,8 @@ impl Machine {
             Event::Desired(desired) => self.desire(desired),
             Event::DrainTimeout(timeout) => self.policy.drain_timeout = timeout,
             Event::StopTimeout(grace) => return self.on_stop_timeout(grace, now),
+            Event::Deadline(deadline) => self.deadline = deadline,
+            Event::ClosedGates(gates) => self.closed_gates = gates,
             Event::Unassigned => self.end_drain(Desired::Remove),
             Event::LeaseLost => {
                 self.is_fenced |= self.desired < Desired::Stop;
@@ -262,13 +285,11 @@ impl Machine {
 
     fn on_stop_timeout(&mut self, grace: DurationMs, now: Timestamp) -> Vec<Action> {
         self.policy.drain_timeout = self.policy.drain_timeout.min(grace);
-        for member in self
-            .policy
-            .members
-            .iter_mut()
-            .filter(|member| member.policy.role != Role::Init)
-        {
-            member.policy.stop_grace = grace;
+        for Member { policy, .. } in &mut self.policy.members {
+            policy.stop_grace = match policy.role {
+                Role::Init => grace.min(policy.stop_grace),
+                Role::Sidecar | Role::Service | Role::Job | Role::Dependent(_) | Role::Standalone => grace,
+            };
         }
         if grace > DurationMs::ZERO {
             let before = self.drains_until();
@@ -293,6 +314,7 @@ impl Machine {
             // The leader replaces only a stopped replica, but a job that has completed must not run again.
             let is_done = end.phase == Phase::Completed && self.indexes().any(|index| self.role(index) == Role::Job);
             let (phase, message) = match &self.eviction {
+                Some(message) if self.has_expired => (Phase::Failed, message),
                 Some(message) if !is_done => (Phase::Stopped, message),
                 Some(_) | None => (end.phase, &end.message),
             };
@@ -341,6 +363,12 @@ impl Machine {
         if let State::Removing { .. } = self.state {
             return self.remove();
         }
+        if let Some(deadline) = self.deadline
+            && self.expires_at().is_some_and(|at| at <= now)
+        {
+            self.has_expired = true;
+            return self.transition(Event::Evicted(format!("exceeded its deadline of {deadline}")), now);
+        }
         let mut actions = Vec::new();
         for index in self.indexes() {
             if self.timer(index).is_some() {
@@ -370,6 +398,7 @@ impl Machine {
             self.end_drain(Desired::Stop);
         }
         if self.state == State::Active {
+            self.active_since.get_or_insert(now);
             if self.desired > Desired::Run {
                 actions.extend(self.step_all(Role::is_main, &ContainerEvent::Finish, now));
             }
@@ -418,6 +447,9 @@ impl Machine {
 
     /// Stops auxiliary containers last, since the others may use them until they exit.
     fn stop_in_order(&mut self, end: Option<Termination>, now: Timestamp) -> Vec<Action> {
+        if self.policy.members.iter().any(|member| member.policy.stops_in_turn) {
+            self.turns_since.get_or_insert(now);
+        }
         let stop = ContainerEvent::Stop(StopOptions::default());
         let is_supported = |role: Role| !role.is_auxiliary();
         let mut actions = self.step_all(is_supported, &stop, now);
@@ -439,16 +471,16 @@ impl Machine {
 
     /// Returns how to stop an auxiliary container, or `None` while it waits for a later sidecar. All grace periods begin at once, so
     /// that the stop takes no longer than fencing allows.
-    fn auxiliary_stop(&mut self, index: usize, now: Timestamp) -> Option<StopOptions> {
+    fn auxiliary_stop(&self, index: usize, now: Timestamp) -> Option<StopOptions> {
         let policy = &self.policy.members[index].policy;
         if !policy.stops_in_turn || policy.stop_grace == DurationMs::ZERO {
             return Some(StopOptions::default());
         }
-        let left = policy.stop_grace - now.since(*self.turns_since.get_or_insert(now));
+        let left = policy.stop_grace - now.since(self.turns_since.unwrap_or(now));
         let is_ahead = |other: usize| self.role(other) == Role::Sidecar && self.containers[other].has_process();
         (left == DurationMs::ZERO || !self.indexes().skip(index + 1).any(is_ahead)).then_some(StopOptions {
             // Zero would repeat the kill at every step.
-            grace: Some(left.max(DurationMs(1))),
+            grace: Some(left.max(policy.stop_grace_min.unwrap_or(DurationMs(1)))),
             signal: None,
         })
     }
@@ -474,6 +506,12 @@ impl Machine {
         container
             .wake_at()
             .filter(|_| self.unblocked[index] || container.has_process())
+    }
+
+    /// Returns when the deadline ends a replica that is still meant to run.
+    fn expires_at(&self) -> Option<Timestamp> {
+        let at = self.active_since?.after(self.deadline?);
+        (self.state == State::Active && self.desired == Desired::Run).then_some(at)
     }
 
     fn is_supervising(&self) -> bool {
@@ -527,6 +565,8 @@ impl Machine {
         Checkpoint {
             state: discriminant(&self.state),
             desired: (self.desired, self.drain.as_ref().map(|drain| drain.then)),
+            deadline: self.deadline,
+            is_gated: !self.closed_gates.is_empty(),
             containers: self.containers.iter().map(container).collect(),
         }
     }

@@ -71,7 +71,9 @@ impl RestartTracker {
 }
 
 fn backoff_reset_after(policy: &RestartPolicy) -> DurationMs {
-    if policy.window == DurationMs::ZERO {
+    if policy.is_first_immediate {
+        DurationMs(policy.delay_max.0.saturating_mul(2))
+    } else if policy.window == DurationMs::ZERO {
         BACKOFF_RESET_AFTER
     } else {
         policy.window
@@ -79,7 +81,10 @@ fn backoff_reset_after(policy: &RestartPolicy) -> DurationMs {
 }
 
 fn delay_after(policy: &RestartPolicy, short_runs: u32) -> DurationMs {
-    let factor = 1u64.checked_shl(short_runs).unwrap_or(u64::MAX);
+    let Some(exponent) = short_runs.checked_sub(policy.is_first_immediate.into()) else {
+        return DurationMs::ZERO;
+    };
+    let factor = 1u64.checked_shl(exponent).unwrap_or(u64::MAX);
     DurationMs(policy.delay.0.saturating_mul(factor).min(policy.delay_max.0))
 }
 
@@ -105,6 +110,23 @@ mod tests {
         assert_eq!(delays, expected.map(Some).to_vec());
         assert_eq!(next(BACKOFF_RESET_AFTER), Some(100));
         assert_eq!(next(DurationMs(9_999)), Some(200));
+    }
+
+    #[test]
+    fn the_backoff_of_the_kubelet_begins_without_a_delay_and_resets_after_twice_the_maximum() {
+        let policy = RestartPolicy {
+            delay: DurationMs::secs(10),
+            delay_max: DurationMs::secs(300),
+            is_first_immediate: true,
+            ..RestartPolicy::default()
+        };
+        let mut tracker = RestartTracker::default();
+        let delays = [1, 1, 1, 1, 1, 1, 599, 600, 1]
+            .map(|ran| tracker.decide(&policy, true, DurationMs::secs(ran), Timestamp(0)));
+        assert_eq!(
+            delays,
+            [0, 10, 20, 40, 80, 160, 300, 0, 10].map(|delay| Some(DurationMs::secs(delay)))
+        );
     }
 
     #[test]

@@ -63,6 +63,8 @@ pub struct LaunchOptions {
     pub lease: Option<LeasePlan>,
     /// Initial terminal size in rows and columns.
     pub console_size: Option<(u16, u16)>,
+    /// The path in the container of an empty file that every user can write; see [`crate::termination`].
+    pub termination_log: Option<PathBuf>,
 }
 
 /// A range of host IDs.

@@ -32,6 +32,7 @@ mod process;
 mod seccomp;
 mod shimless;
 mod sysctl;
+pub mod termination;
 
 pub use archive::{CopyError, CopyInOptions, PathStat};
 pub use capability::bit as capability_bit;

@@ -23,7 +23,7 @@ use gantry_sys::mount::attribute::READ_ONLY;
 use serde::{Deserialize, Serialize};
 
 use crate::handle::{CONTAINER_FILE, ContainerRecord, has_live_shim};
-use crate::{LaunchError, LaunchInput, devices, mounts, namespaces, paths, process, sysctl};
+use crate::{LaunchError, LaunchInput, devices, mounts, namespaces, paths, process, sysctl, termination};
 
 /// Bundle file with the main process's plan.
 pub(crate) const PROCESS_FILE: &str = "process.json";
@@ -213,6 +213,7 @@ fn user_mounts(input: &LaunchInput<'_>) -> Result<Vec<MountPlan>, LaunchError> {
             file.recursive_attributes.set |= READ_ONLY;
         }
     }
+    all.extend(termination::mount(input)?);
     for mount in &input.mounts {
         let plan = mounts::plan(mount)?;
         // A user mount overrides a host file with the same target.

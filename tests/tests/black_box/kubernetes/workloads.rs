@@ -141,6 +141,7 @@ fn jobs_end_and_pods_say_why_they_do_not_run() {
         "create cronjob report --image=busybox:1 --schedule=@yearly -- true",
         "create job manual --from=cronjob/report",
         "run crashing --image=busybox:1 -- false",
+        r#"run ends --image=busybox:1 --restart=Never --overrides={"spec":{"securityContext":{"runAsUser":1000}}} -- busybox dd if=/etc/hosts of=/dev/termination-log"#,
         "run missing --image=busybox:1 --command -- /missing",
         &format!("run unready --image=busybox:1 --override-type=strategic --overrides={unready} -- sleep 999"),
         "run unpulled --image=127.0.0.1:1/app:1",
@@ -158,6 +159,11 @@ fn jobs_end_and_pods_say_why_they_do_not_run() {
     ] {
         until_shown(&cluster, &format!("get job {job} {outcome}"), expected);
     }
+    until_shown(
+        &cluster,
+        "get pod ends -o jsonpath={..terminated.message}",
+        "# Kubernetes-managed hosts file.",
+    );
     until_shown(&cluster, "get pod crashing", "CrashLoopBackOff");
     until_shown(&cluster, "get pod unpulled", "ImagePullBackOff");
     until_shown(&cluster, "get pod missing", "RunContainerError");

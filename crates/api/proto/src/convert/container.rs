@@ -90,6 +90,7 @@ message! { spec::RestartPolicy => api::RestartPolicy {
     delay_max as delay_max_ms = Self::default().delay_max,
     max_attempts,
     window as window_ms = Self::default().window,
+    is_first_immediate,
 } }
 
 enumeration! { spec::RestartCondition => api::RestartCondition { None, OnFailure, Any } }

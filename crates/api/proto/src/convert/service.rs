@@ -90,7 +90,9 @@ enumeration! { phase::Health => api::Health { None, Starting, Healthy, Unhealthy
 
 message! { phase::ObservedContainer => api::ObservedContainer }
 
-enumeration! { phase::StateReason => api::StateReason { ConfigError, CreateError, CheckFailing, Stopping, LeaseLost } }
+enumeration! { phase::StateReason => api::StateReason {
+    ConfigError, MountError, CreateError, CheckFailing, GateClosed, Stopping, LeaseLost, DeadlineExceeded,
+} }
 
 enumeration! { phase::RunState => api::RunState { Waiting, Running, Terminated } default Waiting }
 

@@ -18,7 +18,7 @@ message! { spec::ContainerPort => api::ContainerPort }
 
 message! { spec::Container => api::Container {
     name = Self::default().name,
-    spec, resources, sidecar, start_after, probes, hooks, shared_mounts, joins, ports,
+    spec, resources, sidecar, start_after, probes, hooks, termination_message, shared_mounts, joins, ports,
 } }
 
 message! { spec::Join => api::Join }
@@ -37,6 +37,8 @@ message! { spec::Probes => api::Probes }
 
 message! { spec::Hooks => api::Hooks }
 
+message! { spec::TerminationMessage => api::TerminationMessage }
+
 message! { spec::SharedMount => api::SharedMount }
 
 message! { spec::Probe => api::Probe {
@@ -45,16 +47,17 @@ message! { spec::Probe => api::Probe {
     timeout as timeout_ms = DurationMs::secs(1),
     success_threshold = 1,
     failure_threshold = 3,
+    stop_grace as stop_grace_ms,
 } }
 
 oneof! { spec::Hook => api::Hook, kind: api::hook::Kind { Exec(exec), Http(http), Sleep(sleep) } }
 
 oneof! { spec::ProbeAction => api::ProbeAction, kind: api::probe_action::Kind {
     Exec(exec), Http(http),
-    Tcp { port } in api::probe_action::Tcp,
+    Tcp { host, port } in api::probe_action::Tcp,
     Grpc { port, service } in api::probe_action::Grpc,
 } }
 
 message! { spec::ExecHook => api::ExecHook }
 
-message! { spec::HttpGet => api::HttpGet { port, path = "/".to_string(), tls, headers } }
+message! { spec::HttpGet => api::HttpGet { host, port, path = "/".to_string(), tls, headers, follows_redirects, ignores_status } }

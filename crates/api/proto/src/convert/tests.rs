@@ -30,7 +30,7 @@ fn absent_fields_have_the_defaults_of_the_model() {
         Ok(RestartPolicy::default())
     );
 
-    let action = ProbeAction::Tcp { port: 80 };
+    let action = ProbeAction::Tcp { host: None, port: 80 };
     let probe = api::Probe {
         action: action.to_proto(),
         ..api::Probe::default()

@@ -54,7 +54,13 @@ pub fn assumed_replica(op: &Op) -> Option<ReplicaId> {
 /// Estimates the encoded size of an operation in bytes.
 pub fn estimated_size(op: &Op) -> usize {
     match op {
-        Op::Observe { observed, .. } => 384 + observed.message.len(),
+        Op::Observe { observed, .. } => {
+            let messages = observed
+                .containers
+                .iter()
+                .map(|container| container.termination_message.len());
+            384 + observed.message.len() + messages.sum::<usize>()
+        }
         Op::AddImageLocation { image, .. } => {
             let manifest = &image.manifest;
             let volumes: usize = manifest.volumes.iter().map(|path| path.len() + 3).sum();

@@ -197,6 +197,8 @@ fn replica_assignment(state: &State, node: NodeId, id: ReplicaId) -> Option<Repl
 
 fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssignment> {
     let disk = node.facts.generic.iter().find(|resource| resource.kind == "disk");
+    let conditions = replica.metadata().conditions.iter();
+    let true_conditions = conditions.filter(|condition| condition.status == Some(true));
     Arc::new(PodAssignment {
         host_ip: node.address.parse::<SocketAddr>().ok().map(|address| address.ip()),
         node_cpu: node.facts.cpu,
@@ -205,6 +207,7 @@ fn pod_assignment(state: &State, node: &Node, replica: &Replica) -> Arc<PodAssig
         ca_certificate: state.cluster().map(ClusterRecord::trusted_pem).unwrap_or_default(),
         labels: replica.metadata().labels.clone(),
         annotations: replica.metadata().annotations.clone(),
+        conditions: true_conditions.map(|condition| condition.kind.clone()).collect(),
     })
 }
 
@@ -218,7 +221,7 @@ pub(super) fn stop_timeout(state: &State, replica: &Replica) -> Option<DurationM
     let is_ending = service.deleting || service.suspension == Some(Suspension::Stopped);
     let is_requested = is_ending || reason.is(StopCause::Replaced) || reason.is(StopCause::ScaledIn);
     let of_service = service.metadata.stop_timeout.filter(|_| is_requested);
-    let timeout = replica.metadata().stop_timeout.or(of_service)?;
+    let timeout = replica.metadata().stop_timeout.into_iter().chain(of_service).min()?;
     // Fencing relies on the grace periods of the spec.
     let spec = &state.revision_of(replica.service, replica.revision)?.spec;
     let fenced = spec.template.long_running().filter(|_| spec.is_leased());

@@ -39,7 +39,7 @@ pub fn assignment_hashes(
         let current = referenced.filter_map(|(kind, name)| state.data_named(*kind, &replica.namespace, name));
         data.extend(current.map(|record| AssignmentKey::Data(record.id)));
         if replica.node == Some(node) && replica.address.is_some() {
-            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.needs_metrics)
+            let mark = replica_mark(replica.desired, stop_timeout(state, replica), revision.settings)
                 | u64::from(credentials_mark(state, revision.has_credentials));
             hashes.push((AssignmentKey::Replica(replica.id), mark | metadata_mark(replica)));
         }

@@ -11,6 +11,7 @@ use gantry_model::assignment::{Assignment, AssignmentKey, Endpoint, FrontendAssi
 use gantry_model::id_map::{IdHasher, mix};
 use gantry_model::object::Replica;
 use gantry_model::phase::Desired;
+use gantry_model::spec::ServiceSpec;
 use gantry_model::{DurationMs, ServiceId, SmallMap};
 use gantry_state::State;
 
@@ -38,18 +39,20 @@ impl HashedAssignment {
 }
 
 fn mark(replica: &ReplicaAssignment) -> u64 {
-    replica_mark(
-        replica.desired,
-        replica.stop_timeout,
-        replica.spec.needs_replica_metrics(),
-    )
+    replica_mark(replica.desired, replica.stop_timeout, settings_mark(&replica.spec))
 }
 
 /// Encodes all mutable fields of a replica's assignment that matter to its agent. `is_watched` arrives with the stop.
-pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, needs_metrics: bool) -> u64 {
+pub fn replica_mark(desired: Desired, stop_timeout: Option<DurationMs>, settings: u64) -> u64 {
     let timeout = stop_timeout.map_or(0, |timeout| timeout.0.saturating_add(1));
     // The bits in between belong to the other marks.
-    desired as u64 | u64::from(needs_metrics) << 7 | timeout << 40
+    desired as u64 | settings.wrapping_add(timeout << 40)
+}
+
+/// Encodes the settings that can change within a revision, for [`replica_mark`].
+pub fn settings_mark(spec: &ServiceSpec) -> u64 {
+    let deadline = spec.job.replica_deadline.map_or(0, |deadline| deadline.0 / 1000 + 1);
+    u64::from(spec.needs_replica_metrics()) << 7 | deadline << 40
 }
 
 /// Returns the bits of a replica's hash that change with a pod's CA certificates. [`replica_mark`] leaves them zero.

@@ -20,7 +20,7 @@ use super::members::{Members, Networks};
 use super::network_policy::PolicyCache;
 use super::peers::{Peers, changes_peer, peer_assignment};
 use super::referrers::Referrers;
-use super::sent::HashedAssignment;
+use super::sent::{HashedAssignment, settings_mark};
 
 /// Previous versions retained per service. Nodes are updated at different times, so each may have a different version
 /// of a rapidly changing service.
@@ -32,8 +32,8 @@ const DELTA_REPLICAS_MIN: usize = 8;
 /// The parts of a revision on which the keys and hashes of a node's assignments depend.
 #[derive(Debug)]
 pub struct RevisionSummary {
-    /// Whether agents must measure its replicas.
-    pub needs_metrics: bool,
+    /// See [`settings_mark`].
+    pub settings: u64,
     /// Whether its replicas get the CA certificates.
     pub has_credentials: bool,
     /// The configs and secrets that its replicas mount.
@@ -128,7 +128,7 @@ impl SharedAssignments {
         if self.revisions.get(&key).is_none() {
             let spec = &state.revision_of(service, number)?.spec;
             let summary = RevisionSummary {
-                needs_metrics: spec.needs_replica_metrics(),
+                settings: settings_mark(spec),
                 has_credentials: spec.template.uses_assigned_values(),
                 data: spec.mounted_data().collect(),
                 referenced: spec.referenced_data().collect::<BTreeSet<_>>().into_iter().collect(),

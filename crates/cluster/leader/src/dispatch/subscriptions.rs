@@ -26,6 +26,7 @@ use super::ingress;
 use super::network_policy::PolicyNamespaces;
 use super::node_access;
 use super::peers::changes_peer;
+use super::sent::settings_mark;
 use super::shared::SharedAssignments;
 use crate::record_once;
 
@@ -487,12 +488,12 @@ fn note_node_access(state: &State, change: &Change, fanout: &mut ChangeFanout) {
     }
 }
 
-/// Resends the replicas of a service whose agents must start or stop measuring them, or get a new stop timeout.
+/// Resends the replicas of a service whose agents must start or stop measuring them, or get a new deadline or stop timeout.
 fn note_replica_settings(state: &State, id: ServiceId, change: &Change, fanout: &mut ChangeFanout) {
     if service_in(&change.before)
         .zip(service_in(&change.after))
         .is_some_and(|(before, after)| {
-            before.spec.needs_replica_metrics() != after.spec.needs_replica_metrics()
+            settings_mark(&before.spec) != settings_mark(&after.spec)
                 || (after.metadata.stop_timeout.is_some()
                     && before.metadata.stop_timeout != after.metadata.stop_timeout)
         })

@@ -3,7 +3,10 @@
 //! An agent resends everything to a new leader, so only new information is written. Reports are not acknowledged: any
 //! lost with a session or a leader are resent to the next one.
 
-use gantry_model::limits::{CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, truncate};
+use gantry_model::limits::{
+    CONTAINER_MESSAGE_BYTES_MAX, CONTAINERS_MAX, MESSAGE_BYTES_MAX, TERMINATION_MESSAGE_BYTES_MAX,
+    TERMINATION_MESSAGES_BYTES_MAX, truncate,
+};
 use gantry_model::phase::{Desired, Observed};
 use gantry_model::{NodeId, ReplicaId};
 use gantry_state::{Key, Op, State};
@@ -29,8 +32,11 @@ pub fn report(state: &State, node: NodeId, id: ReplicaId, report: Report) -> Opt
             }
             if !observed.containers.is_empty() {
                 observed.containers.truncate(2 * CONTAINERS_MAX);
+                let share =
+                    (TERMINATION_MESSAGES_BYTES_MAX / observed.containers.len()).min(TERMINATION_MESSAGE_BYTES_MAX);
                 for container in observed.containers.iter_mut() {
                     container.message = truncate(&container.message, CONTAINER_MESSAGE_BYTES_MAX).into();
+                    container.termination_message = truncate(&container.termination_message, share).into();
                 }
             }
             replica.observed.is_superseded_by(&observed).then_some(Op::Observe {

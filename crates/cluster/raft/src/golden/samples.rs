@@ -143,7 +143,7 @@ fn specs(package: &Path) -> Vec<ServiceSpec> {
     container.spec.run_as_non_root = true;
     container.spec.create_subpaths = true;
     container.probes.startup = Some(Probe::with_defaults(ProbeAction::Exec(vec!["true".to_string()])));
-    container.probes.liveness = Some(Probe::with_defaults(ProbeAction::Tcp { port: 80 }));
+    container.probes.liveness = Some(Probe::with_defaults(ProbeAction::Tcp { host: None, port: 80 }));
     container.hooks.post_start = vec![Hook::Exec(ExecHook {
         privileged: true,
         ..ExecHook::default()

@@ -254,7 +254,7 @@ fn restart_of_a_sidecar_fails_a_rollout() {
 
 #[test]
 fn liveness_probe_or_unprobed_container_does_not_prove_a_replica() {
-    let probe = Probe::with_defaults(ProbeAction::Tcp { port: 80 });
+    let probe = Probe::with_defaults(ProbeAction::Tcp { host: None, port: 80 });
     let mut liveness = replicated(1);
     let mut partial = with_helper(true);
     liveness.template.containers[0].probes.liveness = Some(probe.clone());

@@ -36,6 +36,18 @@ pub struct Behavior {
     pub retries_starts_in_place: bool,
     /// Sidecars stop one after the other, the last first. Otherwise they stop together.
     pub sidecars_stop_in_turn: bool,
+    /// An init container gets the stop signal and its grace period. Otherwise it is killed.
+    pub init_containers_stop_gracefully: bool,
+    /// A container has 2 s between the stop signal and SIGKILL, even if hooks or other containers have used up the grace period.
+    pub extends_grace_period: bool,
+    /// If a container that is never restarted fails, the others run to their end. Otherwise they are stopped.
+    pub containers_fail_alone: bool,
+    /// The status describes even a single container, and its failed probes and hooks are events of their own kinds.
+    pub reports_each_container: bool,
+    /// `/etc/hosts` has the kubelet's format, and there is no `/.dockerenv`.
+    pub managed_hosts_file: bool,
+    /// Each replica gives all files of its volumes to `fs_group`. Otherwise it does so only if a volume's root has another group or mode.
+    pub always_applies_fs_group: bool,
     /// A replica of a job that its node has stopped, or that was lost with it, counts against the backoff limit.
     pub interruptions_count_as_failures: bool,
     /// The deadline of a job begins again when the job is resumed.

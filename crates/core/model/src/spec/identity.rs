@@ -24,6 +24,9 @@ pub struct Identity {
     /// The headless frontend under which the host name resolves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subdomain: Option<String>,
+    /// Whether the host name in the containers includes the subdomain and the cluster's domain.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_hostname_qualified: bool,
     /// The service account whose tokens the replicas can mount.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_account: Option<String>,

@@ -19,6 +19,9 @@ pub struct JobSpec {
     /// The job fails if it is not complete within this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline: Option<DurationMs>,
+    /// A replica fails once it has been on its node for this long, in a service of any mode. A change applies to running replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica_deadline: Option<DurationMs>,
     /// The job is deleted this long after it finishes. `None` keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<DurationMs>,

@@ -1,6 +1,6 @@
 //! Probes and lifecycle hooks of a container, with Kubernetes' semantics and defaults.
 //!
-//! **Invariant:** a network action has no host. It connects to the replica itself, from inside its network namespace.
+//! **Invariant:** a network action connects from inside the replica's network namespace, also if it names another host.
 
 use std::fmt;
 
@@ -53,6 +53,9 @@ pub struct Probe {
     pub success_threshold: u32,
     /// Consecutive failures after which the probe fails.
     pub failure_threshold: u32,
+    /// Replaces the grace period of a container that is stopped because this probe has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_grace: Option<DurationMs>,
 }
 
 impl Probe {
@@ -66,6 +69,7 @@ impl Probe {
             timeout: DurationMs::secs(1),
             success_threshold: 1,
             failure_threshold: 3,
+            stop_grace: None,
         }
     }
 }
@@ -80,6 +84,9 @@ pub enum ProbeAction {
     Http(HttpGet),
     /// Opens a TCP connection.
     Tcp {
+        /// The name or address to connect to instead of the replica.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        host: Option<String>,
         /// The replica's port.
         port: u16,
     },
@@ -93,10 +100,13 @@ pub enum ProbeAction {
     },
 }
 
-/// An HTTP `GET` request to the replica. A status from 200 to 399 is a success; redirects are not followed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// An HTTP `GET` request. A status from 200 to 399 is a success.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HttpGet {
+    /// The name or address to connect to instead of the replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
     /// The replica's port.
     pub port: u16,
     /// Path and query, starting with `/`.
@@ -107,11 +117,18 @@ pub struct HttpGet {
     /// Request headers: name and value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<(String, String)>,
+    /// Whether redirects to the same host are followed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_redirects: bool,
+    /// Whether every response is a success, whatever its status.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignores_status: bool,
 }
 
 impl fmt::Display for HttpGet {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "GET {} on port {}", self.path, self.port)
+        write!(formatter, "GET {} on port {}", self.path, self.port)?;
+        self.host.iter().try_for_each(|host| write!(formatter, " of {host}"))
     }
 }
 

@@ -21,6 +21,9 @@ pub struct RestartPolicy {
     /// container has run this long, or 10 s if zero.
     #[serde(default)]
     pub window: DurationMs,
+    /// Whether the backoff is the kubelet's: the first restart is immediate, and a run of twice `delay_max` resets the delay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_first_immediate: bool,
 }
 
 /// Which exits trigger a restart.
@@ -44,6 +47,7 @@ impl Default for RestartPolicy {
             delay_max: DurationMs::secs(60),
             max_attempts: None,
             window: DurationMs::ZERO,
+            is_first_immediate: false,
         }
     }
 }

@@ -49,6 +49,9 @@ pub struct ReplicaTemplate {
     /// The group that owns the files of shared volumes and of node-local volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fs_group: Option<u32>,
+    /// The types of the [conditions](crate::object::ReplicaCondition) that must be true for a replica to be ready.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub readiness_gates: BoxedOrDefault<Vec<String>>,
     /// The names and the account of the replicas.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub identity: BoxedOrDefault<Identity>,
@@ -86,12 +89,26 @@ pub struct Container {
     /// Lifecycle hooks.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub hooks: BoxedOrDefault<Hooks>,
+    /// Where it leaves a message about its exit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub termination_message: Option<Box<TerminationMessage>>,
     /// Mounts of the template's volumes.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub shared_mounts: BoxedOrDefault<Vec<SharedMount>>,
     /// The volumes and namespaces of other containers that it uses.
     #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
     pub joins: BoxedOrDefault<Vec<Join>>,
+}
+
+/// The file in which a container leaves a message about its exit, as Kubernetes' `terminationMessagePath`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TerminationMessage {
+    /// Absolute path inside the container. Every user can write the file.
+    pub path: String,
+    /// Whether the end of the log is the message of a container that fails and leaves the file empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub falls_back_to_log: bool,
 }
 
 /// A volume with the lifetime of one replica, like Kubernetes' `emptyDir`. It survives container restarts.
@@ -103,7 +120,7 @@ pub struct SharedVolume {
     /// Whether the volume is a tmpfs instead of a directory on the node's disk.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,
-    /// Maximum size of a volume in memory; half of the node's memory when absent.
+    /// Maximum size. In memory, the default is half of the node's memory. On disk, a replica that exceeds it is evicted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<ByteSize>,
     /// The files that the node writes into it. Such a volume is in memory, and is mounted read-only.
@@ -145,6 +162,7 @@ impl From<Container> for ReplicaTemplate {
             volumes: BoxedOrDefault::default(),
             drain_timeout: None,
             fs_group: None,
+            readiness_gates: BoxedOrDefault::default(),
             identity: BoxedOrDefault::default(),
         }
     }
@@ -260,12 +278,13 @@ impl ReplicaTemplate {
         self.projected_files().filter_map(|file| file.source.token()).collect()
     }
 
-    /// Returns whether a variable or file may need a value that [the leader assigns](crate::assignment::PodAssignment).
+    /// Returns whether a variable, file or readiness gate may need a value that [the leader assigns](crate::assignment::PodAssignment).
     #[must_use]
     pub fn uses_assigned_values(&self) -> bool {
         let mut values = self.all().flat_map(|container| container.spec.environment.sources());
         values.any(|value| matches!(value, ValueSource::Field(_)))
             || self.projected_files().any(|file| file.source.reference().is_none())
+            || !self.readiness_gates.is_empty()
     }
 
     /// Returns a container's id on the node: the replica's id for the first container, and otherwise one derived from it
@@ -351,6 +370,7 @@ impl Container {
             ports: BoxedOrDefault::default(),
             probes: BoxedOrDefault::default(),
             hooks: BoxedOrDefault::default(),
+            termination_message: None,
             shared_mounts: BoxedOrDefault::default(),
             joins: BoxedOrDefault::default(),
         }

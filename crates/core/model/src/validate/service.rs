@@ -301,6 +301,9 @@ fn is_token(text: &str) -> bool {
 
 fn job(at: Field<'_>, spec: &ServiceSpec) {
     at.key("job").key("deadline").duration(spec.job.deadline);
+    at.key("job")
+        .key("replica_deadline")
+        .duration(spec.job.replica_deadline);
     at.key("job").key("ttl").duration(spec.job.ttl);
     if spec.is_one_off() {
         one_off(at.key("job").key("one_off"), spec);

@@ -24,6 +24,10 @@ const JOINS_MAX: usize = 64;
 pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
     check_labels(at.key("labels"), &template.labels);
     at.key("drain_timeout").duration(template.drain_timeout);
+    at.key("readiness_gates")
+        .list(&template.readiness_gates, ITEMS_MAX, |at, gate| {
+            at.length(gate.len(), PATH_BYTES_MAX);
+        });
     check_identity(at.key("identity"), &template.identity);
     check_references(at, template);
     if template.containers.is_empty() {
@@ -61,9 +65,6 @@ pub(super) fn check_template(at: Field<'_>, template: &ReplicaTemplate) {
         if !names.insert(volume.name.clone()) {
             at.key("name")
                 .reject(format_args!("duplicate shared volume '{}'", volume.name));
-        }
-        if volume.size.is_some() && !volume.memory {
-            at.key("size").reject("only a volume in memory can have a size");
         }
         if let Some(projection) = &volume.projection {
             if !volume.memory {
@@ -104,6 +105,9 @@ fn container(at: Field<'_>, container: &Container, template: &ReplicaTemplate, n
         .key("post_start")
         .list(&container.hooks.post_start, HOOKS_MAX, hook);
     hooks.key("pre_stop").list(&container.hooks.pre_stop, HOOKS_MAX, hook);
+    if let Some(message) = &container.termination_message {
+        target(at.key("termination_message").key("path"), &message.path);
+    }
     shared_mounts(at.key("shared_mounts"), container, template);
     joins(at.key("joins"), container, template);
 }
@@ -171,6 +175,7 @@ fn shared_mounts(at: Field<'_>, container: &Container, template: &ReplicaTemplat
 
 fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
     at.key("initial_delay").duration(probe.initial_delay);
+    at.key("stop_grace").duration(probe.stop_grace);
     at.key("period").within(probe.period, PERIOD_MIN..=DURATION_MAX);
     at.key("timeout").within(probe.timeout, DurationMs(1)..=DURATION_MAX);
     at.key("failure_threshold")
@@ -186,7 +191,12 @@ fn probe(at: Field<'_>, probe: &Probe, is_readiness: bool) {
     match &probe.action {
         ProbeAction::Exec(words) => command(at.key("exec"), words),
         ProbeAction::Http(request) => http(at.key("http"), request),
-        ProbeAction::Tcp { port } => at.key("tcp").key("port").port(*port),
+        ProbeAction::Tcp { host, port } => {
+            at.key("tcp").key("port").port(*port);
+            at.key("tcp")
+                .key("host")
+                .length(host.as_ref().map_or(0, String::len), IDENTIFIER_BYTES_MAX);
+        }
         ProbeAction::Grpc { port, service } => {
             at.key("grpc").key("port").port(*port);
             at.key("grpc")
@@ -230,6 +240,8 @@ fn command(at: Field<'_>, words: &[String]) {
 
 fn http(at: Field<'_>, request: &HttpGet) {
     at.key("port").port(request.port);
+    at.key("host")
+        .length(request.host.as_ref().map_or(0, String::len), IDENTIFIER_BYTES_MAX);
     at.key("path").length(request.path.len(), PATH_BYTES_MAX);
     if !request.path.starts_with('/') || !request.path.bytes().all(|byte| byte.is_ascii_graphic()) {
         at.key("path")

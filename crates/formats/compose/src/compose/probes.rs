@@ -26,6 +26,7 @@ fn probe(at: &Cursor<'_>) -> Option<Probe> {
         "exec" => ProbeAction::Exec(at.read("exec", command_line)?),
         "http" => ProbeAction::Http(at.read("http", http)?),
         "tcp" => ProbeAction::Tcp {
+            host: None,
             port: at.read("tcp", |at| port(at, keys::PROBE_TCP))?,
         },
         _ => at.read("grpc", |at| {
@@ -42,7 +43,7 @@ fn probe(at: &Cursor<'_>) -> Option<Probe> {
         timeout: at.read("timeout", parsed).unwrap_or(default.timeout),
         success_threshold: at.read("success_threshold", count).unwrap_or(default.success_threshold),
         failure_threshold: at.read("failure_threshold", count).unwrap_or(default.failure_threshold),
-        action: default.action,
+        ..default
     })
 }
 
@@ -78,6 +79,7 @@ fn http(at: &Cursor<'_>) -> Option<HttpGet> {
             .into_iter()
             .map(|(name, value)| (name, value.unwrap_or_default()))
             .collect(),
+        ..HttpGet::default()
     })
 }
 

@@ -135,6 +135,7 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
     spec.job = JobSpec {
         backoff_limit: at.read("backoff_limit", count),
         deadline: at.read("deadline", parsed),
+        replica_deadline: None,
         ttl: at.read("ttl", parsed),
         one_off: None,
     }

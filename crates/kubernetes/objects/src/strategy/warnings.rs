@@ -24,7 +24,7 @@ const DEPRECATED_LABELS: [(&str, &str); 5] = [
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
 ];
 
-/// Prefixes of the annotations of pods that Gantry does not read, with the fields of `securityContext` that replace them.
+/// Prefixes of the deprecated annotations of pods, with the fields of `securityContext` that replace them.
 const REPLACED_ANNOTATIONS: [(&str, &str); 3] = [
     ("container.apparmor.security.beta.kubernetes.io/", "appArmorProfile"),
     ("container.seccomp.security.alpha.kubernetes.io/", "seccompProfile"),
@@ -88,8 +88,13 @@ fn replaced_annotations(object: &Value, path: &str) -> Vec<String> {
         let (_, field) = REPLACED_ANNOTATIONS
             .iter()
             .find(|(prefix, _)| key.starts_with(prefix))?;
+        let effect = if *field == "seccompProfile" {
+            " and has no effect"
+        } else {
+            ""
+        };
         Some(format!(
-            "{path}[{key:.320}]: is deprecated and has no effect; use securityContext.{field}"
+            "{path}[{key:.320}]: is deprecated{effect}; use securityContext.{field}"
         ))
     })
     .collect()

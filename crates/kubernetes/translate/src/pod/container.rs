@@ -4,7 +4,7 @@ use gantry_kube_objects::{FieldError, Json};
 use gantry_model::container::PullPolicy;
 use gantry_model::spec::{
     Container, ContainerPort, ContainerSpec, DnsPolicy, Expansion, GenericResource, HealthCheck, HealthTest, Protocol,
-    PullOptions, Resources, ServiceLinks, WritableLayer,
+    PullOptions, Resources, ServiceLinks, TerminationMessage, WritableLayer,
 };
 use gantry_model::{ByteSize, DurationMs, ImageReference, MilliCpu};
 use serde_json::Value;
@@ -14,9 +14,8 @@ use super::{Translation, absolute, amount, number, optional_text, seconds};
 /// The default of `terminationGracePeriodSeconds`.
 const GRACE_PERIOD_DEFAULT: DurationMs = DurationMs::secs(30);
 
-/// The request from which the CPU weight of a container without one is computed. With the minimum weight, as in Kubernetes, it would
-/// get no CPU time beside a busy Compose service.
-const CPU_WEIGHT_DEFAULT: MilliCpu = MilliCpu(100);
+/// The default of `terminationMessagePath`.
+const TERMINATION_LOG: &str = "/dev/termination-log";
 
 /// The fields of a pod of which every container gets a copy.
 const INHERITED: [&str; 3] = ["securityContext", "dnsConfig", "hostAliases"];
@@ -57,6 +56,7 @@ impl Translation<'_> {
         container.resources = self.resources(path, source);
         container.probes = self.probes(path, source).into();
         container.hooks = self.hooks(path, source).into();
+        container.termination_message = Some(Box::new(termination_message(source)));
         self.environment(path, source, &mut container.spec);
         self.security(path, source, &mut container.spec);
         self.mounts(path, source, container);
@@ -78,14 +78,13 @@ impl Translation<'_> {
 
     fn resources(&mut self, path: &str, source: &Value) -> Resources {
         let cpu = MilliCpu(request(source, "cpu").unwrap_or(0));
-        let weight = if cpu.0 == 0 { CPU_WEIGHT_DEFAULT } else { cpu };
         let mut resources = Resources {
             cpu_limit: limit(source, "cpu").map(MilliCpu),
             memory_limit: limit(source, "memory").map(ByteSize),
             cpu_reservation: cpu,
             memory_reservation: ByteSize(request(source, "memory").unwrap_or(0)),
             // One core is 1024, within the kernel's bounds.
-            cpu_shares: Some((weight.0.saturating_mul(1024) / 1000).clamp(2, 262_144)),
+            cpu_shares: Some((cpu.0.saturating_mul(1024) / 1000).clamp(2, 262_144)),
             ..Resources::default()
         };
         let mut names = source.string_map("resources.limits");
@@ -132,6 +131,14 @@ fn process(pod: &Value, source: &Value) -> ContainerSpec {
         writable_layer: WritableLayer::Discard,
         writable_layer_limit: limit(source, "ephemeral-storage").map(ByteSize),
         ..ContainerSpec::default()
+    }
+}
+
+fn termination_message(source: &Value) -> TerminationMessage {
+    let path = optional_text(source, "terminationMessagePath");
+    TerminationMessage {
+        path: absolute(path.as_deref().unwrap_or(TERMINATION_LOG)),
+        falls_back_to_log: source.text("terminationMessagePolicy") == "FallbackToLogsOnError",
     }
 }
 

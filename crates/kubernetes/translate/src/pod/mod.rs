@@ -30,10 +30,18 @@ pub use crate::input::Input;
 /// The default of a token's `expirationSeconds`, as in kube-apiserver.
 pub(crate) const TOKEN_LIFETIME_DEFAULT: DurationMs = DurationMs::secs(3600);
 
-/// The delay before the first restart of a container. It and its maximum are those of the kubelet's
-/// `ReduceDefaultCrashLoopBackOffDecay`.
-const RESTART_DELAY: DurationMs = DurationMs::secs(1);
-const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(60);
+/// The kubelet's delay before the second restart of a container, and its maximum.
+const RESTART_DELAY: DurationMs = DurationMs::secs(10);
+const RESTART_DELAY_MAX: DurationMs = DurationMs::secs(300);
+
+/// The conditions that follow from the status of a replica.
+pub(crate) const COMPUTED_CONDITIONS: [&str; 5] = [
+    "PodScheduled",
+    "PodReadyToStartContainers",
+    "Initialized",
+    "ContainersReady",
+    "Ready",
+];
 
 /// The annotation of a pod that sets how long its stop signal waits for requests in flight.
 const ANNOTATION_DRAIN_TIMEOUT: &str = "gantry.io/drain-timeout";
@@ -134,6 +142,10 @@ impl<'a> Translation<'a> {
         translation.spec.template.fs_group = number(pod, "securityContext.fsGroup");
         translation.spec.behavior = behavior(input).into();
         translation.spec.restart = restart_policy(pod).into();
+        if let Some(deadline) = active_deadline(pod) {
+            translation.spec.job.replica_deadline = Some(deadline);
+        }
+        translation.spec.template.readiness_gates = readiness_gates(pod).into();
         translation.spec.template.containers = translation.containers("containers");
         translation.spec.template.init_containers = translation.containers("initContainers");
         translation.spec.template.drain_timeout = translation.drain_timeout();
@@ -200,6 +212,7 @@ fn identity(input: &Input<'_>) -> Identity {
         naming: Some(input.naming.clone()),
         hostname: optional_text(pod, "hostname"),
         subdomain: optional_text(pod, "subdomain"),
+        is_hostname_qualified: pod.is_true("setHostnameAsFQDN"),
         service_account: Some(service_account(pod).to_string()),
     }
 }
@@ -220,11 +233,34 @@ fn behavior(input: &Input<'_>) -> Behavior {
         retries_rejected_pulls: true,
         retries_starts_in_place: true,
         sidecars_stop_in_turn: true,
+        init_containers_stop_gracefully: true,
+        extends_grace_period: true,
+        containers_fail_alone: true,
+        reports_each_container: true,
+        managed_hosts_file: true,
+        always_applies_fs_group: input.template.text("spec.securityContext.fsGroupChangePolicy") != "OnRootMismatch",
         interruptions_count_as_failures: true,
         resume_restarts_deadline: true,
         limits_bind_replicas: input.resource.kind != "Pod",
         ended_job_releases_quota: true,
     }
+}
+
+/// Returns the `activeDeadlineSeconds` of a `PodSpec`.
+pub(crate) fn active_deadline(pod: &Value) -> Option<DurationMs> {
+    seconds(pod, "activeDeadlineSeconds").map(|deadline| deadline.min(DURATION_MAX))
+}
+
+/// A computed condition is true whenever the containers are ready, so it needs no gate.
+fn readiness_gates(pod: &Value) -> Vec<String> {
+    let gates = pod
+        .items("readinessGates")
+        .iter()
+        .map(|gate| gate.text("conditionType"));
+    gates
+        .filter(|gate| !COMPUTED_CONDITIONS.contains(gate))
+        .map(str::to_string)
+        .collect()
 }
 
 fn restart_policy(pod: &Value) -> RestartPolicy {
@@ -236,6 +272,7 @@ fn restart_policy(pod: &Value) -> RestartPolicy {
         },
         delay: RESTART_DELAY,
         delay_max: RESTART_DELAY_MAX,
+        is_first_immediate: true,
         ..RestartPolicy::default()
     }
 }

@@ -8,7 +8,11 @@ use gantry_model::limits::ARGUMENT_BYTES_MAX;
 use gantry_model::spec::{ExecHook, Hook, Hooks, HttpGet, Probe, ProbeAction, Probes, expand_variables};
 use serde_json::Value;
 
-use super::{Translation, absolute, number, seconds};
+use super::{Translation, absolute, number, optional_text, seconds};
+
+/// The `User-Agent` of the kubelet's probes and hooks, by which servers recognize them.
+const PROBE_AGENT: &str = "kube-probe/1.34";
+const HOOK_AGENT: &str = "kube-lifecycle/1.34";
 
 impl Translation<'_> {
     pub(super) fn probes(&mut self, path: &str, container: &Value) -> Probes {
@@ -32,10 +36,11 @@ impl Translation<'_> {
         let action = if probe.has("exec") {
             ProbeAction::Exec(self.command(path, probe, container)?)
         } else if probe.has("httpGet") {
-            ProbeAction::Http(self.request(path, probe.at("httpGet"), container)?)
+            ProbeAction::Http(self.request(path, probe.at("httpGet"), container, PROBE_AGENT)?)
         } else if probe.has("tcpSocket") {
             let port = self.port(&format!("{path}.tcpSocket"), probe.at("tcpSocket"), container)?;
-            ProbeAction::Tcp { port }
+            let host = optional_text(probe, "tcpSocket.host");
+            ProbeAction::Tcp { host, port }
         } else {
             ProbeAction::Grpc {
                 port: number(probe, "grpc.port")?,
@@ -51,6 +56,7 @@ impl Translation<'_> {
             timeout: duration("timeoutSeconds").unwrap_or(defaults.timeout),
             success_threshold: count("successThreshold").unwrap_or(defaults.success_threshold),
             failure_threshold: count("failureThreshold").unwrap_or(defaults.failure_threshold),
+            stop_grace: duration("terminationGracePeriodSeconds"),
             action: defaults.action,
         })
     }
@@ -84,23 +90,34 @@ impl Translation<'_> {
                 ..ExecHook::default()
             }))
         } else if hook.has("httpGet") {
-            self.request(path, hook.at("httpGet"), container).map(Hook::Http)
+            let request = self.request(path, hook.at("httpGet"), container, HOOK_AGENT)?;
+            Some(Hook::Http(HttpGet {
+                ignores_status: true,
+                ..request
+            }))
         } else {
             seconds(hook, "sleep.seconds").map(Hook::Sleep)
         }
     }
 
-    fn request(&mut self, path: &str, request: &Value, container: &Value) -> Option<HttpGet> {
+    fn request(&mut self, path: &str, request: &Value, container: &Value, agent: &str) -> Option<HttpGet> {
         let header = |header: &Value| (header.text("name").to_string(), header.text("value").to_string());
         let encode = |byte: u8| match byte.is_ascii_graphic() {
             true => char::from(byte).to_string(),
             false => format!("%{byte:02X}"),
         };
+        let mut headers: Vec<(String, String)> = request.items("httpHeaders").iter().map(header).collect();
+        if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
+            headers.push(("User-Agent".to_string(), agent.to_string()));
+        }
         Some(HttpGet {
+            host: optional_text(request, "host"),
             port: self.port(&format!("{path}.httpGet"), request, container)?,
             path: absolute(request.text("path")).bytes().map(encode).collect(),
             tls: request.text("scheme") == "HTTPS",
-            headers: request.items("httpHeaders").iter().map(header).collect(),
+            headers,
+            follows_redirects: true,
+            ignores_status: false,
         })
     }
 

@@ -6,6 +6,9 @@ use serde_json::Value;
 
 use super::{Translation, number, optional_text};
 
+/// The prefix of the deprecated annotation that sets the AppArmor profile of a container.
+const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
+
 impl Translation<'_> {
     pub(super) fn security(&mut self, path: &str, source: &Value, spec: &mut ContainerSpec) {
         let pod = self.pod;
@@ -33,7 +36,11 @@ impl Translation<'_> {
         spec.system_paths_unconfined = own.text("procMount") == "Unmasked";
         spec.cap_add = own.strings("capabilities.add");
         spec.cap_drop = own.strings("capabilities.drop");
+        let annotation = format!("{APPARMOR_ANNOTATION}{}", source.text("name"));
+        let annotated = self.input.template.at("metadata.annotations")[annotation].as_str();
+        let annotated = annotated.filter(|_| !own.has("appArmorProfile"));
         spec.apparmor_profile = match effective("appArmorProfile").text("type") {
+            _ if annotated.is_some() => annotated.and_then(annotated_profile),
             "Unconfined" => Some("unconfined".to_string()),
             _ => optional_text(effective("appArmorProfile"), "localhostProfile"),
         };
@@ -77,6 +84,14 @@ impl Translation<'_> {
             self.warn(&path, "sidecars keep their own PID namespace");
         }
     }
+}
+
+/// Returns the profile that an annotation names; `None` for the default.
+fn annotated_profile(value: &str) -> Option<String> {
+    let name = value
+        .strip_prefix("localhost/")
+        .or((value == "unconfined").then_some(value));
+    name.map(str::to_string)
 }
 
 fn kernel(pod: &Value, spec: &mut ContainerSpec) {

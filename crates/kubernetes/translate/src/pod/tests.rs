@@ -105,6 +105,25 @@ fn probes_expand_literal_variables_and_hooks_expand_nothing() {
 }
 
 #[test]
+fn probes_and_hooks_behave_like_those_of_the_kubelet() {
+    let spec = valid(json!({"containers": [{
+        "name": "a",
+        "livenessProbe": {"tcpSocket": {"host": "db", "port": 80}, "terminationGracePeriodSeconds": 3},
+        "lifecycle": {"preStop": {"httpGet": {"host": "192.0.2.1", "port": 80}}},
+    }]}));
+    let first = spec.template.first();
+    let liveness = first.probes.liveness.as_ref().unwrap();
+    let host = Some("db".to_string());
+    assert_eq!(liveness.action, ProbeAction::Tcp { host, port: 80 });
+    assert_eq!(liveness.stop_grace, Some(DurationMs::secs(3)));
+    let Hook::Http(request) = &first.hooks.pre_stop[0] else {
+        panic!("not a request")
+    };
+    assert_eq!(request.host.as_deref(), Some("192.0.2.1"));
+    assert!(request.follows_redirects && request.ignores_status);
+}
+
+#[test]
 fn ports_of_sidecars_resolve_and_those_of_init_containers_do_not() {
     let spec = valid(json!({"containers": [{"name": "a"}], "initContainers": [
         {"name": "b", "ports": [{"name": "setup", "containerPort": 1}]},
@@ -206,9 +225,10 @@ fn service_account_supplies_defaults() {
 fn unsupported_values_are_reported_with_their_paths() {
     let pod = json!({
         "securityContext": {"seccompProfile": {"type": "Localhost"}},
-        "volumes": [{"name": "disk", "csi": {}}, {"name": "tmp", "emptyDir": {"sizeLimit": "1Gi"}}],
+        "volumes": [{"name": "disk", "csi": {}}, {"name": "tmp", "emptyDir": {}}],
         "containers": [{
             "name": "a",
+            "resources": {"limits": {"hugepages-2Mi": "2Mi"}},
             "startupProbe": {"tcpSocket": {"port": "absent"}},
             "volumeMounts": [{"name": "disk", "mountPath": "/a"}, {"name": "tmp", "mountPath": "/b"}],
         }],
@@ -220,7 +240,7 @@ fn unsupported_values_are_reported_with_their_paths() {
         "spec.volumes[0].csi",
     ];
     assert_eq!(errors, expected);
-    assert!(warnings[0].starts_with("spec.volumes[1].emptyDir.sizeLimit: "));
+    assert!(warnings[0].starts_with("spec.containers[0].resources: "));
 }
 
 #[test]

@@ -122,14 +122,13 @@ impl Translation<'_> {
         let size = amount("memory", source.at("sizeLimit")).filter(|size| *size > 0);
         match source.text("medium") {
             "Memory" => return self.declare(name, true, size.map(ByteSize), None),
-            "" if size.is_some() => self.warn(&format!("{path}.sizeLimit"), "is enforced only for the medium Memory"),
             "" => {}
             _ => {
                 let error = FieldError::unsupported(format!("{path}.medium"), source.at("medium"), &["", "Memory"]);
                 self.errors.push(error);
             }
         }
-        self.declare(name, false, None, None);
+        self.declare(name, false, size.map(ByteSize), None);
     }
 
     fn nfs(&mut self, path: &str, name: Name, source: &Value) -> MountKind {

@@ -5,9 +5,9 @@
 
 mod history;
 mod objects;
+pub(crate) mod pod_events;
 mod pod_status;
 pub mod pods;
-pub(crate) mod problems;
 mod replica_sets;
 mod revisions;
 mod service;

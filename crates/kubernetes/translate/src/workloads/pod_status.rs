@@ -14,34 +14,48 @@ use crate::messages;
 /// The exit code of a container that could not be started, as containerd reports it.
 const START_ERROR: i32 = 128;
 
+/// The exit code of a container whose end was not observed, as the kubelet reports it.
+const STATUS_UNKNOWN: i32 = 137;
+
+const GATES_NOT_READY: &str = "ReadinessGatesNotReady";
+
 struct Pod<'a> {
     service: &'a Service,
     spec: &'a ServiceSpec,
     replica: &'a Replica,
-    is_initialized: bool,
+    containers: &'a [ObservedContainer],
 }
 
 /// Returns the status of a replica of `service` that runs `spec`.
 pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node: Option<&Node>) -> Value {
     let observed = &replica.observed;
     let containers = observed.container_statuses(&spec.template);
-    let has_started = |observed: &ObservedContainer| {
-        observed.started_at.is_some() && spec.template.containers.iter().any(|main| main.name == observed.name)
-    };
     let pod = Pod {
         service,
         spec,
         replica,
-        is_initialized: spec.template.init_containers.is_empty() || containers.iter().any(has_started),
+        containers: &containers,
+    };
+    // The replica runs once one of its containers has started, and the pod once all have.
+    let is_unstarted = |status: &ObservedContainer| {
+        let is_main = spec.template.containers.iter().any(|main| main.name == status.name);
+        let has_failed = status.restarts > 0 || (status.reason.is_none() && !status.message.is_empty());
+        is_main && status.state == RunState::Waiting && status.started_at.is_none() && !has_failed
     };
     let phase = match observed.phase {
-        Phase::Running if pod.is_initialized => "Running",
+        Phase::Running if observed.ready || !observed.containers.iter().any(is_unstarted) => "Running",
         Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running => "Pending",
         Phase::Completed => "Succeeded",
         Phase::Stopped | Phase::Failed | Phase::Rejected | Phase::Lost => "Failed",
     };
     let mut status = json!({"phase": phase, "conditions": pod.conditions(node), "qosClass": qos_class(spec)});
-    if phase == "Failed" {
+    if phase == "Failed" && observed.reason == Some(StateReason::DeadlineExceeded) {
+        status.set("reason", "DeadlineExceeded");
+        status.set(
+            "message",
+            "Pod was active on the node longer than the specified deadline",
+        );
+    } else if phase == "Failed" {
         status.set_or_omit("message", messages::outcome(replica));
     }
     if let Some(node) = node {
@@ -70,6 +84,14 @@ pub(super) fn of(service: &Service, spec: &ServiceSpec, replica: &Replica, node:
     status
 }
 
+/// Records the generation of the pod in a status and its conditions.
+pub(super) fn set_generation(status: &mut Value, generation: i64) {
+    status.set("observedGeneration", generation);
+    for condition in status.items_mut("conditions") {
+        condition.set("observedGeneration", generation);
+    }
+}
+
 fn qos_class(spec: &ServiceSpec) -> &'static str {
     let amounts = spec.template.all().flat_map(|container| {
         let resources = &container.resources;
@@ -96,7 +118,7 @@ fn condition(kind: &str, since: Timestamp, obstacle: Option<(&str, &str)>) -> Va
     let mut condition =
         json!({"type": kind, "status": status, "lastProbeTime": null, "lastTransitionTime": format_time(since.0)});
     if let Some((reason, message)) = obstacle {
-        condition.set("reason", reason);
+        condition.set_or_omit("reason", reason);
         condition.set_or_omit("message", message);
     }
     condition
@@ -130,10 +152,14 @@ pub(super) fn waiting(
     let is_next = |container: &Container| {
         container.name == observed.name && service.next_pull() == Some(container.spec.image.as_str())
     };
+    let creating = match spec.template.init_containers.is_empty() {
+        true => Waiting::ContainerCreating,
+        false => Waiting::PodInitializing,
+    };
     let mut containers = spec.template.init_containers.iter().chain(&spec.template.containers);
     if awaits_images(spec, replica) && containers.any(is_next) {
         let reason = match service.pull.attempts {
-            0 => Waiting::ContainerCreating,
+            0 => creating,
             1 => Waiting::ErrImagePull,
             _ => Waiting::ImagePullBackOff,
         };
@@ -141,17 +167,57 @@ pub(super) fn waiting(
     }
     let reason = match observed.reason {
         Some(StateReason::ConfigError) => Waiting::CreateContainerConfigError,
+        Some(StateReason::MountError) => creating,
         _ if observed.last_exit.is_some() => Waiting::CrashLoopBackOff,
         // It was restarted without having exited, so its start has failed.
         _ if observed.restarts > 0 => Waiting::RunContainerError,
         Some(StateReason::CreateError) => Waiting::CreateContainerError,
-        _ if !spec.template.init_containers.is_empty() => return (Waiting::PodInitializing, String::new()),
-        _ => Waiting::ContainerCreating,
+        _ if creating == Waiting::PodInitializing => return (creating, String::new()),
+        _ => creating,
     };
     (reason, observed.message.to_string())
 }
 
+fn has_succeeded(observed: &ObservedContainer) -> bool {
+    observed.state == RunState::Terminated && observed.last_exit.is_some_and(|exit| exit.code == 0)
+}
+
 impl Pod<'_> {
+    /// Returns the names of those of these containers whose status is selected, separated by spaces.
+    fn names<'c>(
+        &self,
+        containers: impl Iterator<Item = &'c Container>,
+        is_selected: impl Fn(&Container, &ObservedContainer) -> bool,
+    ) -> String {
+        let selected = containers.filter(|container| {
+            let mut statuses = self.containers.iter();
+            statuses.any(|status| status.name == container.name && is_selected(container, status))
+        });
+        Vec::from_iter(selected.map(|container| container.name.as_str())).join(" ")
+    }
+
+    /// Returns the message of the condition `Initialized`, unless that is true.
+    fn initialization(&self) -> Option<String> {
+        let template = &self.spec.template;
+        let is_pending = |container: &Container, status: &ObservedContainer| match container.sidecar {
+            true => status.state != RunState::Running || status.is_starting,
+            false => !has_succeeded(status),
+        };
+        let pending = self.names(template.init_containers.iter(), is_pending);
+        let is_blocked = !pending.is_empty() && self.replica.observed.started_at.is_none();
+        is_blocked.then(|| format!("containers with incomplete status: [{pending}]"))
+    }
+
+    /// Returns the message of the conditions of a pod that is not ready because of its containers.
+    fn unready_containers(&self) -> String {
+        let unready = self.names(self.spec.template.long_running(), |_, status| !status.ready);
+        let why = self.replica.observed.message.as_str();
+        match unready.is_empty() {
+            true => why.to_string(),
+            false => messages::with_hint(format!("containers with unready status: [{unready}]"), why),
+        }
+    }
+
     fn conditions(&self, node: Option<&Node>) -> Vec<Value> {
         let replica = self.replica;
         let observed = &self.replica.observed;
@@ -172,6 +238,7 @@ impl Pod<'_> {
         };
         let exited_at = observed.last_exit.map(|exit| exit.at);
         let down = node.filter(|node| node.status == NodeStatus::Down);
+        let message;
         let (since, unready) = match replica.status(down.is_some()) {
             ReplicaStatus::Ended(Phase::Completed) => (exited_at, Some(("PodCompleted", ""))),
             ReplicaStatus::Ended(_) => (exited_at, Some(("PodFailed", ""))),
@@ -182,21 +249,37 @@ impl Pod<'_> {
             ReplicaStatus::Ready | ReplicaStatus::Held => {
                 (observed.ready_since.get().max(observed.last_started_at()), None)
             }
-            _ => (
-                replica.desired_since.get().or(exited_at),
-                Some(("ContainersNotReady", observed.message.as_str())),
-            ),
+            _ if observed.reason == Some(StateReason::GateClosed) && replica.is_active() => {
+                (Some(observed.at), Some((GATES_NOT_READY, observed.message.as_str())))
+            }
+            _ => {
+                message = self.unready_containers();
+                (
+                    replica.desired_since.get().or(exited_at),
+                    Some(("ContainersNotReady", message.as_str())),
+                )
+            }
         };
         let since = since.unwrap_or(assigned_at);
-        let uninitialized = ("ContainersNotInitialized", "");
+        let initialization = self.initialization();
+        let uninitialized = initialization
+            .as_deref()
+            .map(|message| ("ContainersNotInitialized", message));
+        let has_started = observed.phase >= Phase::Starting || observed.last_started_at().is_some();
+        let has_sandbox = has_started && !observed.phase.is_terminal();
         vec![
             condition(
-                "Initialized",
+                "PodReadyToStartContainers",
                 assigned_at,
-                (!self.is_initialized).then_some(uninitialized),
+                (!has_sandbox).then_some(("", "")),
             ),
+            condition("Initialized", assigned_at, uninitialized),
             condition("Ready", since, unready),
-            condition("ContainersReady", since, unready),
+            condition(
+                "ContainersReady",
+                since,
+                unready.filter(|(reason, _)| *reason != GATES_NOT_READY),
+            ),
             condition("PodScheduled", assigned_at, None),
         ]
     }
@@ -210,28 +293,26 @@ impl Pod<'_> {
             .iter()
             .any(|init| init.name == container.name)
             && !container.sidecar;
-        let has_succeeded =
-            observed.state == RunState::Terminated && observed.last_exit.is_some_and(|exit| exit.code == 0);
         let mut status = json!({
             "name": container.name.as_str(),
             "state": {},
             "lastState": {},
-            "ready": if is_init { has_succeeded } else { observed.ready && is_running },
+            "ready": if is_init { has_succeeded(observed) } else { observed.ready && is_running },
             "restartCount": observed.restarts,
             "image": container.spec.image,
             "imageID": container.spec.image_digest.as_deref().unwrap_or_default(),
-            "started": is_running,
+            "started": is_running && !observed.is_starting,
         });
         if observed.started_at.is_some() {
-            let id = self.spec.template.container_id(self.replica.id, &container.name);
-            status.set("containerID", format!("gantry://{id}"));
+            status.set("containerID", self.container_id(observed));
         }
-        if observed.state == RunState::Terminated || self.replica.observed.phase.is_terminal() {
-            status.set("state.terminated", self.terminated(observed, observed.last_exit));
+        let has_ended = observed.state == RunState::Terminated || self.replica.observed.phase.is_terminal();
+        if let Some(terminated) = has_ended.then(|| self.end(observed)).flatten() {
+            status.set("state.terminated", terminated);
             return status;
         }
-        if observed.last_exit.is_some() {
-            status.set("lastState.terminated", self.terminated(observed, observed.last_exit));
+        if let Some(exit) = observed.last_exit {
+            status.set("lastState.terminated", self.terminated(observed, exit));
         }
         match observed.started_at.filter(|_| is_running) {
             Some(at) => status.set("state.running.startedAt", format_time(at.0)),
@@ -244,22 +325,43 @@ impl Pod<'_> {
         status
     }
 
-    fn terminated(&self, observed: &ObservedContainer, exit: Option<Exit>) -> Value {
-        let Some(exit) = exit else {
-            let message = self.replica.observed.message.as_str();
-            let at = format_time(self.replica.observed.at.0);
-            return json!({"exitCode": START_ERROR, "reason": "StartError", "message": message, "startedAt": null, "finishedAt": at});
+    fn container_id(&self, observed: &ObservedContainer) -> String {
+        format!(
+            "gantry://{}",
+            self.spec.template.container_id(self.replica.id, &observed.name)
+        )
+    }
+
+    /// Returns the state of a container that has ended, unless no attempt was made to start it.
+    fn end(&self, observed: &ObservedContainer) -> Option<Value> {
+        let replica = &self.replica.observed;
+        let was_stopped = replica.phase == Phase::Stopped || replica.reason == Some(StateReason::DeadlineExceeded);
+        let (code, reason) = match (observed.last_exit, observed.started_at) {
+            (Some(exit), _) => return Some(self.terminated(observed, exit)),
+            (None, Some(_)) => (STATUS_UNKNOWN, "ContainerStatusUnknown"),
+            (None, None) if was_stopped || observed.message.is_empty() => return None,
+            (None, None) => (START_ERROR, "StartError"),
         };
+        let at = format_time(replica.at.0);
+        Some(
+            json!({"exitCode": code, "reason": reason, "message": replica.message.as_str(), "startedAt": null, "finishedAt": at}),
+        )
+    }
+
+    fn terminated(&self, observed: &ObservedContainer, exit: Exit) -> Value {
         let reason = match exit.code {
             0 => "Completed",
             _ if exit.oom_killed => "OOMKilled",
             _ => "Error",
         };
-        // After a restart, the start of the earlier run is no longer known.
+        let latest_start = observed.started_at.filter(|at| *at <= exit.at);
         let started_at = observed
-            .started_at
-            .filter(|at| *at <= exit.at)
+            .last_run_started_at
+            .or(latest_start)
             .map(|at| format_time(at.0));
-        json!({"exitCode": exit.code, "reason": reason, "startedAt": started_at, "finishedAt": format_time(exit.at.0)})
+        let mut state = json!({"exitCode": exit.code, "reason": reason, "startedAt": started_at, "finishedAt": format_time(exit.at.0)});
+        state.set_or_omit("message", observed.termination_message.as_str());
+        state.set("containerID", self.container_id(observed));
+        state
     }
 }

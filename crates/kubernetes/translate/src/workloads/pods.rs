@@ -331,7 +331,10 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     if let Some(node) = node {
         object.value.set("spec.nodeName", node.name.as_str());
     }
-    let status = pod_status::of(service, spec_of(state, replica)?, replica, node);
+    let mut status = pod_status::of(service, spec_of(state, replica)?, replica, node);
+    if node.is_some() {
+        pod_status::set_generation(&mut status, object.value.integer("metadata.generation").unwrap_or(1));
+    }
     object.value.set("status", status);
     metadata::show_conditions(&mut object.value, replica);
     object.written = object.written.max(replica.metadata().version);
@@ -362,7 +365,8 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     pod.set("metadata.creationTimestamp", format_time(replica.created_at.0));
     if replica.desired > Desired::Run || (service.deleting && !outlives_service(state, service, replica)) {
         let requested_at = replica.desired_since.get().or(service.metadata.deleted_at);
-        let grace = replica.metadata().stop_timeout.unwrap_or_else(|| spec.shutdown_time());
+        let requested = replica.metadata().stop_timeout;
+        let grace = requested.unwrap_or_else(|| spec.template.first().spec.stop_grace());
         let due: Timestamp = requested_at.unwrap_or(service.updated_at).after(grace);
         pod.set("metadata.deletionTimestamp", format_time(due.0));
         pod.set("metadata.deletionGracePeriodSeconds", grace.0 / 1000);

@@ -177,11 +177,6 @@ impl Workload<'_> {
         spec.job.backoff_limit = Some(number(settings, "backoffLimit").unwrap_or(6));
         spec.job.deadline = seconds(settings, "activeDeadlineSeconds");
         spec.job.ttl = seconds(settings, "ttlSecondsAfterFinished");
-        if settings.has("template.spec.activeDeadlineSeconds") {
-            write.warn(format!(
-                "{path}.template.spec.activeDeadlineSeconds is ignored: set {path}.activeDeadlineSeconds"
-            ));
-        }
         Ok(spec)
     }
 
@@ -230,21 +225,17 @@ impl Workload<'_> {
             None => self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?,
         };
         let policy = settings.text("restartPolicy");
-        let deadline = seconds(settings, "activeDeadlineSeconds");
+        spec.job.replica_deadline = pod::active_deadline(settings);
         if matches!(policy, "Never" | "OnFailure") {
             spec.mode = Mode::ReplicatedJob {
                 completions: 1,
                 parallelism: 1,
             };
-            spec.job.deadline = deadline;
             spec.job.one_off = (policy == "Never").then(|| OneOff {
                 service: self.service_name.clone(),
                 attached: false,
             });
             return Ok(spec);
-        }
-        if deadline.is_some() {
-            write.warn("spec.activeDeadlineSeconds is ignored with restartPolicy Always");
         }
         // Stop-first, because the successor has the same name.
         let update = update_config("Pod", settings, &spec);

@@ -85,8 +85,10 @@ fn a_token_ends_with_the_grace_period_of_its_pod_whatever_the_node_reports() {
     for (object, options, valid_seconds) in [
         ("Pod/a", forced, 0),
         ("Pod/a", DeleteOptions::default(), 60),
-        ("StatefulSet/a", forced, 60),
-        ("Deployment/a", forced, 60),
+        ("StatefulSet/a", forced, 0),
+        ("StatefulSet/a", DeleteOptions::default(), 60),
+        ("Deployment/a", forced, 0),
+        ("Deployment/a", DeleteOptions::default(), 60),
     ] {
         for is_reachable in [true, false] {
             let mut cluster = Cluster::new();

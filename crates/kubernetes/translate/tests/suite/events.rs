@@ -40,6 +40,14 @@ fn a_container_that_does_not_run_has_a_reason_and_a_warning_until_it_does() {
             "Failed: container main: secret not found",
         ),
         (
+            Some(StateReason::MountError),
+            "volume tls: secret not found",
+            0,
+            None,
+            "ContainerCreating",
+            "FailedMount: container main: volume tls",
+        ),
+        (
             Some(StateReason::CreateError),
             "no mount; retrying in 1s",
             0,

@@ -17,6 +17,7 @@ mod node_failures;
 mod ownership;
 mod placement;
 mod pod_metadata;
+mod pod_status;
 mod quotas;
 mod roles;
 mod safety;

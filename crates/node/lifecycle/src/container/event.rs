@@ -86,6 +86,8 @@ pub enum ContainerEvent {
     PrepareFailed(Failure),
     /// Preparation waits for the given reason, without a limit, and the owner of the machine repeats it.
     PrepareBlocked(String),
+    /// The same, if the source of a volume is missing.
+    MountBlocked(String),
     /// The container's init process has executed its program.
     Started {
         /// The start attempt.
@@ -108,6 +110,8 @@ pub enum ContainerEvent {
         /// The start attempt.
         attempt: Attempt,
     },
+    /// The termination message of the exit that is reported next.
+    LeftMessage(String),
     /// The container exited.
     Exited {
         /// The start attempt.

@@ -52,6 +52,8 @@ impl ContainerMachine {
         self.pid = None;
         self.is_paused = false;
         self.last_exit = Some(exit);
+        self.last_run_started_at = self.started_at;
+        self.termination_message = std::mem::take(&mut self.next_termination_message);
         self.exits += 1;
         self.started_at.map_or(DurationMs::ZERO, |start| exit.at.since(start))
     }
@@ -64,6 +66,7 @@ impl ContainerMachine {
         policy: &ContainerPolicy,
         now: Timestamp,
     ) {
+        self.count_restart(policy);
         let failed = reason.is_err();
         let (Ok(reason) | Err(reason)) = reason;
         if !self.is_wanted() {
@@ -73,7 +76,11 @@ impl ContainerMachine {
             return self.end(Ending::Completed, reason);
         }
         match self.backoff.decide(&policy.restart, failed, ran, now) {
-            Some(delay) => {
+            Some(mut delay) => {
+                // When the kubelet has stopped a container itself, its delay counts from the exit before.
+                if policy.restart.is_first_immediate && matches!(self.stage, Stage::Stopping { .. }) {
+                    delay -= ran;
+                }
                 self.message = format!("{reason}; restarting in {delay}");
                 self.reason = None;
                 self.stage = Stage::Backoff {

@@ -15,6 +15,10 @@ pub enum Event {
     DrainTimeout(DurationMs),
     /// Replaces the grace period for the stop that follows, and limits its drain. Zero also cuts short a stop in progress.
     StopTimeout(DurationMs),
+    /// Sets how long after its first [`Event::Desired`] the replica drains, stops and fails.
+    Deadline(Option<DurationMs>),
+    /// Sets the readiness gates that are closed. The replica is ready only if there are none.
+    ClosedGates(Vec<String>),
     /// The replica is no longer assigned to the node. It is removed without draining.
     Unassigned,
     /// The node lost the lease that the replica runs under. The replica stops without draining and is replaced.

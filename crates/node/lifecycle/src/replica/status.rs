@@ -19,7 +19,7 @@ impl Machine {
         if self.state == State::Assigned {
             return;
         }
-        let is_ready = self.state == State::Active && self.indexes().all(|index| self.allows_traffic(index));
+        let is_ready = self.has_ready_containers() && self.closed_gates.is_empty();
         if is_ready {
             self.ready_since.get_or_insert(now);
         }
@@ -43,11 +43,28 @@ impl Machine {
         observed.last_exit = self.last_exit().into();
         let counted = self.select(|role| !role.is_auxiliary());
         observed.restarts = counted.map(ContainerMachine::restarts).fold(0, u32::saturating_add);
-        if self.containers.len() > 1 {
-            let statuses: Vec<_> = self.indexes().map(|index| self.container_status(index)).collect();
-            observed.containers = statuses.into();
-        }
+        let listed = self.indexes().filter(|_| self.lists_containers());
+        observed.containers = Vec::from_iter(listed.map(|index| self.container_status(index))).into();
         self.observed = observed;
+    }
+
+    /// Returns whether the replica's own fields cannot describe its containers. They can in the steady state, which saves memory.
+    fn lists_containers(&self) -> bool {
+        let ([only], [member]) = (&self.containers[..], &self.policy.members[..]) else {
+            return true;
+        };
+        let has_details = only.restarts() > 0 || !only.last_run().1.is_empty() || only.is_starting();
+        member.policy.reports_details && has_details
+    }
+
+    fn has_ready_containers(&self) -> bool {
+        self.state == State::Active && self.indexes().all(|index| self.allows_traffic(index))
+    }
+
+    /// Returns the readiness gate that is all that keeps the replica from being ready.
+    fn awaited_gate(&self) -> Option<&String> {
+        let gate = self.closed_gates.first()?;
+        (self.has_ready_containers() && self.listening != Listening::NotYet).then_some(gate)
     }
 
     /// A container that has completed is not needed to serve.
@@ -105,7 +122,8 @@ impl Machine {
     /// Returns what the status message reports. Each of several containers has its own reason.
     fn reason(&self) -> Option<StateReason> {
         match (&self.state, &self.containers[..]) {
-            _ if self.eviction.is_some() => None,
+            _ if self.eviction.is_some() => self.has_expired.then_some(StateReason::DeadlineExceeded),
+            _ if self.awaited_gate().is_some() => Some(StateReason::GateClosed),
             (State::Active, [only]) => only.reason(),
             (State::Assigned | State::Active, _) => None,
             _ if self.is_fenced => Some(StateReason::LeaseLost),
@@ -126,6 +144,9 @@ impl Machine {
     fn active_message(&self) -> Option<String> {
         if let Some(drain) = self.drain.as_ref().filter(|drain| !drain.message.is_empty()) {
             return Some(drain.message.clone());
+        }
+        if let Some(gate) = self.awaited_gate() {
+            return Some(format!("waiting for the condition of readiness gate {gate}"));
         }
         let unready = || self.indexes().filter(|index| !self.allows_traffic(*index));
         let is_main = |index: &usize| self.role(*index).is_main();
@@ -193,6 +214,7 @@ impl Machine {
 
     fn container_status(&self, index: usize) -> ObservedContainer {
         let container = &self.containers[index];
+        let (last_run_started_at, termination_message) = container.last_run();
         ObservedContainer {
             name: self.policy.members[index].name.clone(),
             state: match container.stage() {
@@ -201,9 +223,12 @@ impl Machine {
                 Stage::Ended(_) => RunState::Terminated,
             },
             ready: self.role(index) != Role::Init && container.is_ready(),
+            is_starting: container.is_starting(),
             restarts: container.restarts(),
             started_at: container.started_at(),
             last_exit: container.last_exit(),
+            last_run_started_at,
+            termination_message: termination_message.into(),
             health: container.health(),
             message: container.message().into(),
             reason: container.reason(),
@@ -215,6 +240,7 @@ impl Machine {
     pub(super) fn failure(&self) -> Option<Termination> {
         self.indexes().find_map(|index| {
             let phase = match self.containers[index].stage() {
+                _ if self.policy.members[index].policy.fails_alone && !self.have_ended(Role::is_main) => return None,
                 Stage::Ended(Ending::Rejected) if self.phase() < Phase::Running => Phase::Rejected,
                 Stage::Ended(Ending::Rejected | Ending::Failed) => Phase::Failed,
                 _ => return None,

@@ -34,7 +34,7 @@ fn containers() -> impl Strategy<Value = ContainerPolicy> {
         let probe = Probe {
             period: DurationMs(period),
             failure_threshold: threshold,
-            ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
+            ..Probe::with_defaults(ProbeAction::Tcp { host: None, port: 80 })
         };
         let mut policy = policy_for(Role::Service);
         policy.stop_grace = DurationMs::secs(grace);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gantry_lifecycle::{
     Action, CheckKind, ContainerEvent, ContainerPolicy, Event, HookKind, Machine, Policy, RecoveredContainer, Role,
 };
-use gantry_model::phase::{Desired, Exit, Health, Observed, Phase, RunState};
+use gantry_model::phase::{Desired, Exit, Health, Observed, Phase, RunState, StateReason};
 use gantry_model::spec::{Hook, Probe, ProbeAction, RestartCondition};
 use gantry_model::{DurationMs, Timestamp};
 
@@ -91,7 +91,7 @@ impl Fixture {
 fn probe(failure_threshold: u32) -> Probe {
     Probe {
         failure_threshold,
-        ..Probe::with_defaults(ProbeAction::Tcp { port: 80 })
+        ..Probe::with_defaults(ProbeAction::Tcp { host: None, port: 80 })
     }
 }
 
@@ -484,4 +484,77 @@ fn liveness_probe_reports_no_health_before_it_succeeds() {
         fixture.check(0, CheckKind::Liveness, is_success);
         assert_eq!((fixture.observed().ready, fixture.observed().health), (true, health));
     }
+}
+
+#[test]
+fn a_closed_gate_keeps_a_replica_with_ready_containers_unready() {
+    let gates = |names: &[&str]| Event::ClosedGates(names.iter().map(ToString::to_string).collect());
+    let mut fixture = Fixture::of(&[Role::Service]);
+    fixture.step(gates(&["a"]));
+    fixture.start(0);
+    assert_eq!(
+        fixture.status(),
+        (false, "waiting for the condition of readiness gate a")
+    );
+    assert!(fixture.observed().ready_since.is_none());
+    fixture.step(gates(&[]));
+    assert_eq!(fixture.status(), (true, ""));
+    fixture.step(gates(&["a"]));
+    assert_eq!(fixture.observed().reason, Some(StateReason::GateClosed));
+}
+
+#[test]
+fn a_replica_fails_at_its_latest_deadline() {
+    let mut fixture = Fixture::of(&[Role::Service]);
+    let due = fixture.now.after(DurationMs::secs(5));
+    fixture.start(0);
+    for seconds in [60, 5] {
+        fixture.step(Event::Deadline(Some(DurationMs::secs(seconds))));
+    }
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("G0", due));
+    assert_eq!(fixture.exit(0, 0), "L");
+    assert_eq!(fixture.outcome(), (Phase::Failed, "exceeded its deadline of 5s"));
+    assert_eq!(fixture.observed().reason, Some(StateReason::DeadlineExceeded));
+}
+
+#[test]
+fn a_single_container_is_listed_with_its_termination_message_and_a_restart_counts_at_its_start() {
+    let mut fixture = Fixture::new(replica(vec![ContainerPolicy {
+        reports_details: true,
+        ..policy_for(Role::Service)
+    }]));
+    fixture.start(0);
+    assert!(fixture.observed().containers.is_empty());
+    fixture.step(Event::Container(0, ContainerEvent::LeftMessage("full".to_string())));
+    fixture.exit(0, 1);
+    assert_eq!((fixture.wake().as_str(), fixture.observed().restarts), ("P0", 0));
+    fixture.start(0);
+    let status = &fixture.observed().containers[0];
+    assert_eq!((status.termination_message.as_str(), status.restarts), ("full", 1));
+}
+
+#[test]
+fn a_container_that_fails_alone_lets_the_others_end() {
+    let mut policy = policy_for(Role::Job);
+    policy.fails_alone = true;
+    policy.restart.condition = RestartCondition::None;
+    let mut fixture = Fixture::new(replica(vec![policy; 2]));
+    fixture.start(0);
+    fixture.start(1);
+    assert_eq!(fixture.exit(0, 1), "");
+    assert_eq!(fixture.exit(1, 0), "L");
+    assert_eq!(fixture.outcome().0, Phase::Failed);
+}
+
+#[test]
+fn a_container_gets_the_stop_signal_after_a_hook_has_used_up_its_grace_period() {
+    let mut policy = policy_for(Role::Service);
+    policy.stop_grace_min = Some(DurationMs::secs(2));
+    policy.hooks.pre_stop.push(Hook::Sleep(DurationMs::secs(60)));
+    let mut fixture = Fixture::new(replica(vec![policy]));
+    fixture.start(0);
+    let due = fixture.now.after(DurationMs::secs(12));
+    assert_eq!(fixture.step(STOP), "H0");
+    assert_eq!(fixture.wake(), "G0");
+    assert_eq!((fixture.wake().as_str(), fixture.now), ("K0", due));
 }

@@ -183,6 +183,8 @@ impl<'a> Checker<'a> {
             drain_timeout: _,
             // It is not applied to host paths or devices.
             fs_group: _,
+            // They only keep traffic from the replica.
+            readiness_gates: _,
             // Names and accounts are those of the namespace.
             identity: _,
         } = template;
@@ -206,6 +208,8 @@ impl<'a> Checker<'a> {
                 ports: _,
                 sidecar: _,
                 start_after: _,
+                // The node creates the file for the container.
+                termination_message: _,
             } = container;
             self.container = (index > 0).then_some(name);
             self.container(spec);
@@ -222,7 +226,7 @@ impl<'a> Checker<'a> {
                 self.join(join);
             }
             for (_, probe) in probes.iter() {
-                Self::probe(probe);
+                self.probe(probe);
             }
             let Hooks { post_start, pre_stop } = &**hooks;
             for hook in post_start.iter().chain(pre_stop) {
@@ -244,8 +248,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// A probe runs with the privileges of its container, or connects to it from inside its network namespace.
-    fn probe(probe: &Probe) {
+    /// A probe runs with the privileges of its container, or connects from inside its network namespace.
+    fn probe(&mut self, probe: &Probe) {
         let Probe {
             action,
             initial_delay: _,
@@ -253,16 +257,34 @@ impl<'a> Checker<'a> {
             timeout: _,
             success_threshold: _,
             failure_threshold: _,
+            stop_grace: _,
         } = probe;
-        let (ProbeAction::Exec(_)
-        | ProbeAction::Http(HttpGet {
+        match action {
+            ProbeAction::Http(request) => self.request(request),
+            ProbeAction::Tcp { host, port: _ } => self.host(host.as_deref()),
+            ProbeAction::Exec(_) | ProbeAction::Grpc { port: _, service: _ } => {}
+        }
+    }
+
+    fn request(&mut self, request: &HttpGet) {
+        let HttpGet {
+            host,
             port: _,
             path: _,
             tls: _,
             headers: _,
-        })
-        | ProbeAction::Tcp { port: _ }
-        | ProbeAction::Grpc { port: _, service: _ }) = action;
+            // A redirect cannot change the host.
+            follows_redirects: _,
+            ignores_status: _,
+        } = request;
+        self.host(host.as_deref());
+    }
+
+    /// Forbidden as in Kubernetes 1.34. The node resolves the name.
+    fn host(&mut self, host: Option<&str>) {
+        if let Some(host) = host {
+            self.reject(format!("probe or hook with host '{host}'"));
+        }
     }
 
     fn hook(&mut self, hook: &Hook) {
@@ -281,7 +303,8 @@ impl<'a> Checker<'a> {
                     "hook without a numeric non-root user",
                 );
             }
-            Hook::Http(_) | Hook::Sleep(_) => {}
+            Hook::Http(request) => self.request(request),
+            Hook::Sleep(_) => {}
         }
     }
 

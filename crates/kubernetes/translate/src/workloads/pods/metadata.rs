@@ -11,16 +11,8 @@ use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::{add_ordinal, prototype_of, replica_named, spec_of};
+use crate::pod::COMPUTED_CONDITIONS;
 use crate::{ObjectKey, Write, document, status_of, uid};
-
-/// The conditions that follow from the status of a replica.
-const COMPUTED_CONDITIONS: [&str; 5] = [
-    "PodScheduled",
-    "PodReadyToStartContainers",
-    "Initialized",
-    "ContainersReady",
-    "Ready",
-];
 
 /// Adds the metadata of a replica to a pod that has that of its template.
 pub(super) fn show(pod: &mut Value, replica: &Replica) {
@@ -168,7 +160,7 @@ impl Update<'_> {
         });
         if old != new {
             write.warn(
-                "status: Gantry computes the phase and the standard conditions, so only other conditions are stored",
+                "status: the node reports the phase and the standard conditions, and overwrites this change at once",
             );
         }
         let conditions = self.new.items("status.conditions").iter();

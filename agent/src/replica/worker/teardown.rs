@@ -1,0 +1,93 @@
+//! The last actions of a worker: releasing a replica that has ended, and removing it from the node.
+
+use std::sync::Arc;
+
+use gantry_lifecycle::Event;
+use gantry_model::assignment::ReplicaAssignment;
+use gantry_model::{ApiError, ReplicaId};
+
+use super::Worker;
+use crate::container::process;
+use crate::host::blocking;
+use crate::node::context::Shared;
+use crate::replica::traffic;
+
+impl Worker {
+    pub(super) fn release(&mut self) {
+        self.tasks.abort_all();
+        self.launches.clear();
+        let shared = Arc::clone(&self.shared);
+        let item = self.record.item.clone();
+        self.wait_for(async move {
+            if let Err(error) = process::with_retries(|| release(&shared, &item)).await {
+                tracing::warn!(%error, replica = %item.id, "failed to release replica");
+            }
+            Some(Event::Released)
+        });
+    }
+
+    pub(super) fn remove(&mut self) {
+        self.tasks.abort_all();
+        let shared = Arc::clone(&self.shared);
+        let item = self.record.item.clone();
+        self.wait_for(async move {
+            Some(match remove(&shared, &item).await {
+                Ok(()) => Event::Removed,
+                Err(error) => Event::RemoveFailed {
+                    reason: error.to_string(),
+                },
+            })
+        });
+    }
+
+    pub(super) fn forget(&mut self) {
+        let shared = Arc::clone(&self.shared);
+        let id = self.id();
+        let unassigned = self.unassigned;
+        self.wait_for(async move {
+            if let Err(error) = shared.on_disk(move |disk| disk.remove_replica(id)).await {
+                tracing::warn!(%error, replica = %id, "failed to remove replica directory");
+            }
+            shared.outbox.removed(id);
+            if unassigned {
+                shared.outbox.retain_removed(|other| other != id);
+            }
+            None
+        });
+    }
+}
+
+fn container_ids(item: &ReplicaAssignment) -> Vec<ReplicaId> {
+    item.spec.template.container_ids(item.id).collect()
+}
+
+async fn release(shared: &Shared, item: &ReplicaAssignment) -> Result<(), ApiError> {
+    for id in container_ids(item) {
+        shared.drivers.runtime.release(id).await?;
+    }
+    shared.pod_tokens.forget(item.id);
+    if !item.spec.template.volumes.is_empty() {
+        shared.drivers.volumes.release_shared(item.id).await;
+    }
+    traffic::linger(shared, item.id).await;
+    shared.drivers.network.detach(item.id).await
+}
+
+/// Retains the logs and removes anonymous volumes. The directory of the first container holds the record, so it remains.
+async fn remove(shared: &Arc<Shared>, item: &ReplicaAssignment) -> Result<(), ApiError> {
+    release(shared, item).await?;
+    let logs = shared.disk.retained_logs();
+    let removed = item.clone();
+    let now = shared.clock.now();
+    blocking(move || logs.retain(&removed, now)).await;
+    for id in container_ids(item).into_iter().rev() {
+        if item.spec.has_recoverable_job_volumes() {
+            shared.drivers.volumes.delete_anonymous(id).await?;
+        }
+        shared.drivers.volumes.remove(id).await?;
+        if id != item.id {
+            shared.on_disk(move |disk| disk.remove_replica(id)).await?;
+        }
+    }
+    Ok(())
+}

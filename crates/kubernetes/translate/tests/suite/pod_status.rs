@@ -1,0 +1,156 @@
+//! The status and the events of a pod, from what its agent reports.
+
+use gantry_kube_objects::Json;
+use gantry_kube_translate::DeleteOptions;
+use gantry_kube_translate::workloads::pods::replica_named;
+use gantry_model::phase::{Exit, ObservedContainer, Phase, RunState, StateReason};
+use gantry_model::{DurationMs, Name, Timestamp};
+
+use crate::cluster::{Cluster, condition};
+
+fn exited(name: &str, code: i32) -> ObservedContainer {
+    ObservedContainer {
+        state: RunState::Terminated,
+        started_at: Some(Timestamp(1000)),
+        last_exit: Some(Exit {
+            code,
+            oom_killed: false,
+            at: Timestamp(2000),
+        }),
+        ..ObservedContainer::waiting(Name::new(name).expect("a valid name"))
+    }
+}
+
+#[test]
+fn a_failed_init_container_has_its_message_and_leaves_the_others_waiting() {
+    let mut cluster = Cluster::new();
+    let init = "initContainers: [{name: first, image: 'app:v1'}, {name: second, image: 'app:v1'}]";
+    cluster.apply("Pod/a", &format!("spec: {{restartPolicy: Never, {init}}}"));
+    cluster.observe("a", |observed| {
+        observed.phase = Phase::Failed;
+        observed.ready = false;
+        observed.started_at = Default::default();
+        *observed.containers = vec![
+            exited("first", 0),
+            ObservedContainer {
+                termination_message: "no database".into(),
+                ..exited("second", 1)
+            },
+            ObservedContainer {
+                started_at: None,
+                last_exit: None,
+                ..exited("main", 0)
+            },
+        ];
+    });
+    let pod = cluster.get("Pod/a");
+    let status = &pod["status"];
+    assert_eq!(condition(&pod, "Initialized"), "False ContainersNotInitialized");
+    assert_eq!(
+        status["conditions"][1].text("message"),
+        "containers with incomplete status: [second]"
+    );
+    assert_eq!(
+        status["initContainerStatuses"][1].text("state.terminated.message"),
+        "no database"
+    );
+    assert_eq!(
+        status["containerStatuses"][0].text("state.waiting.reason"),
+        "PodInitializing"
+    );
+}
+
+#[test]
+fn a_closed_gate_affects_only_the_condition_ready() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        "Pod/a",
+        "spec: {readinessGates: [{conditionType: example.com/registered}]}",
+    );
+    cluster.set_ready("a", false);
+    cluster.observe("a", |observed| observed.reason = Some(StateReason::GateClosed));
+    let pod = cluster.get("Pod/a");
+    assert_eq!(condition(&pod, "Ready"), "False ReadinessGatesNotReady");
+    assert_eq!(condition(&pod, "ContainersReady"), "True");
+}
+
+#[test]
+fn a_new_deadline_reaches_the_running_replica_and_is_the_reason_of_its_failure() {
+    for policy in ["Always", "Never"] {
+        let mut cluster = Cluster::new();
+        cluster.apply("Pod/a", &format!("spec: {{restartPolicy: {policy}}}"));
+        let id = replica_named(cluster.state(), "default", "a").expect("a replica").id;
+        cluster.apply("Pod/a", "spec: {activeDeadlineSeconds: 5}");
+        let replica = cluster
+            .state()
+            .replica(id)
+            .filter(|replica| replica.is_ready())
+            .expect("it still runs");
+        let revision = cluster
+            .state()
+            .revision_of(replica.service, replica.revision)
+            .expect("a revision");
+        assert_eq!(revision.spec.job.replica_deadline, Some(DurationMs::secs(5)));
+
+        cluster.observe("a", |observed| {
+            observed.phase = Phase::Failed;
+            observed.ready = false;
+            observed.reason = Some(StateReason::DeadlineExceeded);
+        });
+        cluster.wait(5);
+        let status = cluster.get("Pod/a")["status"].take();
+        assert_eq!(
+            [status.text("phase"), status.text("reason")],
+            ["Failed", "DeadlineExceeded"]
+        );
+        assert_eq!(status["observedGeneration"], 2);
+    }
+}
+
+#[test]
+fn the_grace_period_of_a_deletion_applies_to_the_pod_of_a_workload_and_only_shrinks() {
+    let mut cluster = Cluster::new();
+    cluster.apply("StatefulSet/db", "{}");
+    cluster.delay_stops(true);
+    for (requested, expected) in [(60, 60), (5, 5), (20, 5)] {
+        let options = DeleteOptions {
+            grace_period_seconds: Some(requested),
+            ..DeleteOptions::default()
+        };
+        assert_eq!(cluster.try_delete("Pod/db-0", options), Ok(()));
+        assert_eq!(
+            cluster.get("Pod/db-0")["metadata"]["deletionGracePeriodSeconds"],
+            expected
+        );
+    }
+}
+
+#[test]
+fn the_start_of_a_container_has_the_events_of_the_kubelet() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Pod/a", "{}");
+    cluster.observe("a", |observed| observed.restarts = 2);
+    let events = cluster.list("Event");
+    let of_pod = Vec::from_iter(
+        events
+            .iter()
+            .filter(|event| event.text("metadata.name").starts_with("a.")),
+    );
+    let scheduled = of_pod
+        .iter()
+        .find(|event| event.text("reason") == "Scheduled")
+        .expect("an event");
+    assert_eq!(scheduled.text("message"), "Successfully assigned default/a to n1");
+    let of_container = of_pod
+        .iter()
+        .filter(|event| event.text("involvedObject.fieldPath") == "spec.containers{main}");
+    let lines = of_container.map(|event| {
+        format!(
+            "{} {} {}",
+            event.text("reason"),
+            event.text("source.host"),
+            event["count"]
+        )
+    });
+    assert_eq!(Vec::from_iter(lines), ["Pulled n1 3", "Created n1 3", "Started n1 3"]);
+}

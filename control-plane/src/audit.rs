@@ -35,6 +35,7 @@ pub fn log(record: &AuditRecord) {
         name = record.name.as_str(),
         outcome = %record.outcome,
         suppressed = record.suppressed,
+        annotations = (!record.annotations.is_empty()).then(|| tracing::field::debug(&record.annotations)),
         "audit"
     );
 }

@@ -139,7 +139,10 @@ impl AuditLog {
         }
     }
 
-    fn archive(&mut self, record: Arc<AuditRecord>) {
+    fn archive(&mut self, mut record: Arc<AuditRecord>) {
+        if !record.annotations.is_empty() {
+            Arc::make_mut(&mut record).annotations.clear();
+        }
         let kept = match self.partition_of(&record).has_share_for(&record) {
             true => record,
             false => self.summarize(&record),

@@ -1,13 +1,19 @@
 //! Audit records.
 //!
 //! **Invariant:** a record names the caller and the target. It never holds a request body, command line, credential or error text.
+//! Only its annotations, which the admin's webhooks and policies choose, can quote a request.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
 use crate::Timestamp;
 use crate::limits::{IDENTIFIER_BYTES_MAX, truncate};
+
+/// Maximum number of annotations of a record, and of bytes in each value. Every server keeps the latest records in memory.
+const ANNOTATIONS_MAX: usize = 8;
+const ANNOTATION_BYTES_MAX: usize = 1024;
 
 /// One audited call.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +43,9 @@ pub struct AuditRecord {
     pub outcome: AuditOutcome,
     /// Number of further calls of this user that were merged into this record: repeats on the same day, or calls beyond a rate limit.
     pub suppressed: u32,
+    /// What admission webhooks and policies have noted about the call.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
 }
 
 /// The result of an audited call.
@@ -70,6 +79,12 @@ impl AuditRecord {
                 *text = truncate(text, IDENTIFIER_BYTES_MAX).to_string();
             }
         }
+        let annotations = self.annotations.iter().take(ANNOTATIONS_MAX);
+        let shortened = annotations.map(|(key, value)| {
+            let key = truncate(key, IDENTIFIER_BYTES_MAX).to_string();
+            (key, truncate(value, ANNOTATION_BYTES_MAX).to_string())
+        });
+        self.annotations = shortened.collect();
         self
     }
 }

@@ -505,6 +505,7 @@ fn operations() -> Vec<Op> {
         Op::Audit(Box::new(AuditRecord {
             at: AT,
             user: "alice".to_string(),
+            annotations: [("limit/replicas".to_string(), "5".to_string())].into(),
             ..AuditRecord::default()
         })),
     ]

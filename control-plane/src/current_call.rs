@@ -3,6 +3,7 @@
 //! **Invariant:** a task without a call has no exemption, so a handler that moves a write to another task cannot weaken admission.
 
 use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,6 +17,7 @@ use gantry_model::resource::{Kind, ResourceKey, Spec};
 use gantry_model::{ApiError, Name, ReplicaId, Timestamp};
 use gantry_rpc::limiter::Share;
 use gantry_state::{Op, State, Transaction};
+use serde_json::Value;
 
 tokio::task_local! {
     static CURRENT: Arc<Call>;
@@ -28,6 +30,9 @@ pub trait Authorization: Debug + Send + Sync {
     /// # Errors
     /// `ErrorCode::Denied` if the caller has been revoked or has lost a permission.
     fn repeat(&self, state: &State, now: Timestamp) -> Result<(), ApiError>;
+
+    /// Returns the caller's `uid` and `extra` in a `UserInfo`, or null.
+    fn user_details(&self, state: &State, now: Timestamp) -> Value;
 }
 
 /// An authorized call.
@@ -53,6 +58,8 @@ pub struct Call {
     pub audited_namespace: Option<String>,
     /// The name of the object that the call creates or revokes, if that was unknown when it was authorized.
     pub target_name: Mutex<String>,
+    /// What webhooks and admission policies add to the audit record.
+    pub annotations: Mutex<BTreeMap<String, String>>,
     /// The replica to which a call of `Engine` is confined, with the namespace in which it was authorized.
     pub replica: Option<(Name, ReplicaId)>,
     /// Whether it was authorized on a linearizable view, so that the server's state has every write that preceded the call.
@@ -100,6 +107,18 @@ impl Call {
             Some((name, Spec::User(spec))) => Principal::user(name, spec),
             Some(_) | None => Principal::anonymous(),
         }
+    }
+
+    /// Returns whether a server or an agent makes the call.
+    #[must_use]
+    pub fn is_of_member(&self) -> bool {
+        self.authenticated.starts_with("system:node:") || self.authenticated.starts_with("system:server:")
+    }
+
+    /// Adds an annotation to the audit record, unless it has the key.
+    pub(crate) fn annotate(&self, key: String, value: String) {
+        let mut annotations = self.annotations.lock().unwrap_or_else(PoisonError::into_inner);
+        annotations.entry(key).or_insert(value);
     }
 
     /// Returns whether the caller has a permission.
@@ -162,8 +181,11 @@ impl Call {
         }
     }
 
-    /// Gives a record without a name that from [`Self::set_target`].
-    pub(crate) fn name_target(&self, record: &mut AuditRecord) {
+    /// Adds the annotations to a record, and gives one without a name that from [`Self::set_target`].
+    pub(crate) fn complete_record(&self, record: &mut AuditRecord) {
+        record
+            .annotations
+            .clone_from(&self.annotations.lock().unwrap_or_else(PoisonError::into_inner));
         if record.name.is_empty() {
             let target = self.target_name.lock().unwrap_or_else(PoisonError::into_inner);
             record.name.clone_from(&target);
@@ -177,7 +199,7 @@ impl Call {
             && !self.is_recorded.load(Ordering::Relaxed)
         {
             let mut record = record.clone();
-            self.name_target(&mut record);
+            self.complete_record(&mut record);
             transaction.ops.push(Op::Audit(Box::new(record.bounded())));
         }
     }

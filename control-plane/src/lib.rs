@@ -5,7 +5,7 @@
 //! `raft`, and all components follow its change feed.
 //!
 //! From the bottom up: `audit`, `current_call`, `lookup`, `leader_state` and `context`; `watch_engine`; `access`; the writes that several
-//! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `operations`; `grpc` and
+//! services share (`identities`, `node_images`, `volume_backups`); `registry` and `leader_tasks`; `session`; `admission`; `operations`; `grpc` and
 //! `kubernetes`; `server`.
 //!
 //! **Invariant:** state that must survive a failover is never held only in memory.
@@ -15,6 +15,7 @@
 mod access;
 mod accounts;
 mod address;
+mod admission;
 mod agent_client;
 mod audit;
 pub mod backup;
@@ -54,6 +55,7 @@ mod server;
 mod session;
 mod volume_backups;
 mod watch_engine;
+mod webhook_client;
 
 pub use config::{InitConfig, JoinConfig, SERVER_PORT, ServerConfig};
 pub use grpc::run_manifest_trial_if_invoked;

@@ -113,6 +113,7 @@ pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()
             term_started: Default::default(),
             warmup: Default::default(),
             pending_audit: Default::default(),
+            admission_rules: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
             peer_addresses,

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gantry_auth::{Attributes, Authorizer, GROUP_MASTERS, Principal, Scope, resource, verb};
+use gantry_kube_translate::accounts;
 use gantry_model::resource::Kind;
 use gantry_model::{ApiError, Timestamp};
 use gantry_raft::Topic;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_state::{State, Table};
+use serde_json::Value;
 use tonic::Status;
 
 use super::denied;
@@ -89,6 +91,15 @@ impl Authorization for Admission {
     fn repeat(&self, state: &State, now: Timestamp) -> Result<(), ApiError> {
         let confirmed = self.confirm(state, now);
         confirmed.map(drop).map_err(|status| to_error(&status, "request"))
+    }
+
+    fn user_details(&self, state: &State, now: Timestamp) -> Value {
+        match (&self.requirement.impersonation, &self.credential) {
+            (None, Credential::Account(token)) => {
+                accounts::authenticate(state, token, now).map_or(Value::Null, |holder| holder.user_info())
+            }
+            _ => Value::Null,
+        }
     }
 }
 

@@ -305,6 +305,7 @@ impl Layer {
             audit: (auditor.audit == Audit::Write).then(|| auditor.record.clone().bounded()),
             audited_namespace: (auditor.audit != Audit::Read).then(|| auditor.record.namespace.clone()),
             target_name: Mutex::default(),
+            annotations: Mutex::default(),
             replica: admission.requirement.replica.clone(),
             is_synchronized: admission.credential.is_user() && auditor.audit != Audit::Read,
             is_recorded: AtomicBool::new(false),
@@ -485,11 +486,12 @@ impl Drop for Auditor {
             (AuditOutcome::Failed, Audit::Before) => self.outcome.is_some(),
             (_, Audit::Write) => !is_recorded,
         };
-        if is_due {
+        if let Some(call) = call {
+            call.complete_record(&mut self.record);
+        }
+        // The record of a connection is written before its admission, so annotations need another.
+        if is_due || (self.audit == Audit::Before && !self.record.annotations.is_empty()) {
             self.record.outcome = outcome;
-            if let Some(call) = call {
-                call.name_target(&mut self.record);
-            }
             self.context.audit_later(std::mem::take(&mut self.record).bounded());
         }
     }

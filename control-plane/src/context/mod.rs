@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** it holds only data (see `leader_state`) and imports none of the services and tasks that use it.
 
+mod admission_rules;
 mod audit;
 mod dialer;
 mod instruments;
@@ -25,6 +26,8 @@ use gantry_rpc::Channels;
 use gantry_state::State;
 use tokio::sync::watch;
 
+use self::admission_rules::AdmissionRules;
+pub use self::admission_rules::{Rules, WebhookClient};
 use self::audit::PendingAudit;
 pub use self::instruments::Instruments;
 pub(crate) use self::isolation::Cost;
@@ -75,6 +78,8 @@ pub struct Components {
     pub warmup: Warmup,
     /// The audit records that wait for the next batch.
     pub pending_audit: PendingAudit,
+    /// The admission webhooks and policies.
+    pub admission_rules: AdmissionRules,
     /// Runs expensive decisions off the async workers.
     pub isolation: Isolation,
     /// The counters and histograms of `/metrics`.

@@ -16,12 +16,14 @@ use gantry_proto::MethodType;
 use gantry_rpc::Remote;
 use gantry_rpc::status::{from_error, to_error};
 use gantry_state::State;
+use serde_json::json;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::server::NamedService;
 use tower::ServiceExt;
 
+use crate::admission::check_connection;
 use crate::context::Context;
 use crate::current_call::Call;
 use crate::lookup;
@@ -64,7 +66,7 @@ impl EngineRelay {
             .map_err(|error| from_error(&error.into()))?;
         let call = Call::required().map_err(|error| from_error(&error))?;
         let node = match &call.replica {
-            Some(replica) => node_of_replica(&state, replica, &method, &call),
+            Some(replica) => node_of_replica(&self.context, &state, replica, &method, &call).await,
             None => select_node(&state, &requested, &method),
         };
         let node = node.map_err(|error| from_error(&error))?;
@@ -87,8 +89,9 @@ impl EngineRelay {
     }
 }
 
-/// Returns the node of the replica to which a call is confined, if Pod Security allows the call.
-fn node_of_replica<'a>(
+/// Returns the node of the replica to which a call is confined, if admission allows the call.
+async fn node_of_replica<'a>(
+    context: &Context,
     state: &'a State,
     (namespace, id): &(Name, ReplicaId),
     method: &str,
@@ -105,7 +108,19 @@ fn node_of_replica<'a>(
         // Files are read and written as the container's root user.
         sets_user: matches!(method, "CopyFrom" | "CopyTo"),
     };
-    exec::enter(state, replica, options, call)
+    let node = exec::enter(state, replica, options, call)?;
+    // The message is not parsed, so each call counts as the most that its equivalent in kubectl could do.
+    let (subresource, mut submitted) = match method {
+        "Attach" => ("attach", json!({})),
+        "CopyFrom" | "CopyTo" => ("exec", json!({"command": ["tar"]})),
+        "TopContainer" => ("exec", json!({"command": ["ps"]})),
+        _ => ("exec", json!({"command": ["kill"]})),
+    };
+    for stream in ["stdin", "stdout", "stderr"] {
+        submitted[stream] = true.into();
+    }
+    check_connection(context, state, replica, subresource, submitted).await?;
+    Ok(node)
 }
 
 fn select_node<'a>(state: &'a State, requested: &str, method: &str) -> Result<&'a Node, ApiError> {

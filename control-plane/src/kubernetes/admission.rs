@@ -1,27 +1,18 @@
-//! Passes a request through the admission webhooks that match it. See `docs/kubernetes/extending.md`.
-//!
-//! **Invariant:** no lock or shared permit is held during a call, so a webhook that hangs delays only the requests that it matches.
+//! Submits the requests of the Kubernetes API to admission.
 
-use std::sync::Arc;
-
-use futures::FutureExt;
-use futures::future::join_all;
-use gantry_kube_objects::webhook::{Attributes, Operation, Review, Webhook};
-use gantry_kube_objects::{Json, Status};
-use gantry_kube_translate::{namespaces, uid};
+use gantry_kube_objects::webhook::Operation;
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_kube_translate::admission::controller_of;
+use gantry_rpc::http::split_proxy_path;
 use gantry_state::State;
 use serde_json::{Value, json};
 
 use super::request::Request;
-use super::webhooks::Client;
-use crate::context::Cost;
+pub use crate::admission::Admission;
+use crate::admission::{Submission, options_kind};
 
-/// The webhooks whose rules match a request. Objects are in the requested version; a missing one is null.
-pub struct Admission<'a> {
-    request: &'a Request,
-    attributes: Attributes<'a>,
-    clients: Vec<Arc<Client>>,
-}
+/// The options of `attach` and `exec` that are flags.
+const FLAGS: [&str; 4] = ["stdin", "stdout", "stderr", "tty"];
 
 impl<'a> Admission<'a> {
     /// Returns `None` if no rule matches. `name` is empty if it is not known yet.
@@ -32,134 +23,85 @@ impl<'a> Admission<'a> {
         name: &'a str,
         is_dry_run: bool,
     ) -> Option<Self> {
-        let resource = request.resource();
-        let target = &request.target;
-        let principal = &request.call.principal;
-        let mut clients = request.webhooks.clients(state);
-        clients.retain(|client| {
-            client
-                .webhook
-                .matching_type(operation, resource, &target.subresource)
-                .is_some()
-        });
-        if clients.is_empty() {
-            return None;
-        }
-        let namespace = if resource.built_in_kind() == "Namespace" {
-            name
-        } else {
-            &target.namespace
-        };
-        let attributes = Attributes {
+        let submission = Submission {
             operation,
-            resource,
-            subresource: &target.subresource,
-            namespace: &target.namespace,
+            resource: request.resource(),
+            subresource: &request.target.subresource,
+            namespace: &request.target.namespace,
             name,
-            namespace_labels: namespaces::labels(state, namespace),
-            user: json!({"username": principal.name, "groups": principal.groups}),
+            controller: None,
             is_dry_run,
         };
-        Some(Self {
-            request,
-            attributes,
-            clients,
-        })
-    }
-
-    /// Calls the mutating webhooks in order. Those that ask for it are called once more if a later one has changed the object.
-    pub async fn mutate(&self, old: &Value, new: &mut Value) -> Result<(), Status> {
-        let mut changes = 0;
-        let mut seen = vec![None; self.clients.len()];
-        for is_first in [true, false] {
-            for (client, seen) in self.clients.iter().zip(&mut seen) {
-                let is_repeated = client.webhook.spec.text("reinvocationPolicy") == "IfNeeded";
-                let is_due = is_first || (is_repeated && seen.is_some_and(|seen| seen < changes));
-                if !client.webhook.is_mutating || !is_due {
-                    continue;
-                }
-                let Some(review) = self.review(client, old, new).await? else {
-                    continue;
-                };
-                if let Some(patched) = self.call(client, &review).await?.filter(|patched| *patched != *new) {
-                    *new = patched;
-                    changes += 1_usize;
-                }
-                *seen = Some(changes);
-            }
+        let admission = Self::new(&request.context, &request.call, state, submission, &request.warnings)?;
+        let mut options = json!({});
+        for parameter in ["fieldManager", "fieldValidation"] {
+            options.set_or_omit(parameter, request.query.text(parameter));
         }
-        Ok(())
+        Some(admission.with_options(options))
     }
+}
 
-    /// Calls the validating webhooks concurrently, and returns the error of the first that denies.
-    pub async fn validate(&self, old: &Value, new: &Value) -> Result<(), Status> {
-        let mut calls = Vec::new();
-        for client in &self.clients {
-            if !client.webhook.is_mutating
-                && let Some(review) = self.review(client, old, new).await?
-            {
-                calls.push(async move { self.call(client, &review).await.map(drop) }.boxed());
-            }
-        }
-        join_all(calls).await.into_iter().collect()
+/// Returns what the mutating webhooks make of the pod of a workload that a request writes.
+pub async fn mutate_pod(request: &Request, pod: &Value, is_dry_run: bool) -> Result<Value, Status> {
+    let controller = controller_of(pod);
+    let submission = Submission {
+        operation: Operation::Create,
+        resource: ResourceType::named("Pod"),
+        subresource: "",
+        namespace: pod.text("metadata.namespace"),
+        name: "",
+        controller: Some(&controller),
+        is_dry_run,
+    };
+    let state = request.context.raft.state();
+    let mut mutated = pod.clone();
+    if let Some(admission) = Admission::new(&request.context, &request.call, &state, submission, &request.warnings) {
+        admission.mutate(&Value::Null, &mut mutated).await?;
     }
+    Ok(mutated)
+}
 
-    /// Calls all webhooks for a body that is carried out instead of stored, such as an eviction.
-    pub async fn admit(&self, body: &mut Value) -> Result<(), Status> {
-        self.mutate(&Value::Null, body).await?;
-        self.validate(&Value::Null, body).await
+/// Admits a request if it opens a connection, and gives its query the options that webhooks have changed. `path` is that of its URL.
+pub async fn admit_connection(request: &mut Request, path: &str) -> Result<(), Status> {
+    let Some(kind) = options_kind(request.resource(), &request.target.subresource) else {
+        return Ok(());
+    };
+    let state = request.context.raft.state();
+    let Some(admission) = Admission::of(request, &state, Operation::Connect, &request.target.name, false) else {
+        return Ok(());
+    };
+    let query = &request.query;
+    let mut options = json!({"kind": kind, "apiVersion": "v1"});
+    if request.target.subresource == "proxy" {
+        options.set_or_omit("path", split_proxy_path(path).map(|(_, rest)| rest));
+        return admission.check(&Value::Null, &options).await;
     }
-
-    /// Calls all webhooks for a deletion or a connection. A patch is an error.
-    pub async fn check(&self, old: &Value, new: &Value) -> Result<(), Status> {
-        let mut mutated = new.clone();
-        self.mutate(old, &mut mutated).await?;
-        if mutated != *new {
-            return Err(Status::internal(
-                "an admission webhook changed the request, which this operation does not support",
-            ));
-        }
-        self.validate(old, new).await
+    for flag in FLAGS {
+        options.set_or_omit(flag, query.is_true(flag));
     }
-
-    async fn review<'r>(&'r self, client: &'r Client, old: &Value, new: &Value) -> Result<Option<Review<'r>>, Status> {
-        let webhook = &client.webhook;
-        let uid = uid::generate(self.request.context.env.as_ref());
-        let build = || Ok(Review::new(webhook, &self.attributes, old, new, &uid));
-        self.request.compute(Cost::High, build).await?.or_else(|why| {
-            let why = format!("failed to match webhook {:?}: {why}", webhook.name());
-            self.fail(
-                webhook,
-                Status::forbidden(self.attributes.resource, self.attributes.name, why),
-            )
-        })
-    }
-
-    /// Returns the patched object.
-    async fn call(&self, client: &Client, review: &Review<'_>) -> Result<Option<Value>, Status> {
-        let response = match client.post(&self.request.context, review.document.to_string()).await {
-            Ok(body) => self.request.compute(Cost::High, || Ok(review.read(&body))).await?,
-            Err(why) => Err(why),
-        };
-        match response {
-            Ok(response) => {
-                self.request.warn(response.warnings);
-                response.verdict
-            }
-            Err(why) => {
-                let why = format!("failed calling webhook {:?}: {why}", client.webhook.name());
-                self.fail(&client.webhook, Status::internal(why))
-            }
+    options.set_or_omit("container", query.text("container"));
+    options.set_or_omit("command", query.all("command").collect::<Vec<_>>());
+    let ports = query.all("ports").flat_map(|list| list.split(','));
+    options.set_or_omit(
+        "ports",
+        Vec::from_iter(ports.filter_map(|port| port.parse::<u16>().ok())),
+    );
+    let mut admitted = options.clone();
+    admission.admit(&mut admitted).await?;
+    drop(admission);
+    for key in FLAGS.into_iter().chain(["container", "command", "ports"]) {
+        if admitted.at(key) != options.at(key) {
+            request.query.replace(key, parameter_values(admitted.at(key)));
         }
     }
+    Ok(())
+}
 
-    /// Applies the failure policy.
-    fn fail<T>(&self, webhook: &Webhook, status: Status) -> Result<Option<T>, Status> {
-        if !webhook.ignores_failures() {
-            return Err(status);
-        }
-        self.request
-            .warn([format!("ignored because of failurePolicy: {status}")]);
-        Ok(None)
+fn parameter_values(option: &Value) -> Vec<String> {
+    match option {
+        Value::Null => Vec::new(),
+        Value::Array(items) => items.iter().flat_map(parameter_values).collect(),
+        Value::String(text) => vec![text.clone()],
+        other => vec![other.to_string()],
     }
 }

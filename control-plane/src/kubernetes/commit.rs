@@ -9,9 +9,12 @@ use gantry_kube_translate::{Object, ObjectKey, Write, operations, status_of};
 use gantry_leader::admission::Decision;
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::State;
+use serde_json::Value;
 
+use super::admission::mutate_pod;
 use super::request::Request;
 use super::response::{cluster_error, retryable};
+use crate::admission::Extent;
 use crate::context::Cost;
 
 /// How often a write is prepared again because another one changed its object first.
@@ -22,6 +25,9 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Interval between the attempts during that time.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many pods one write submits to mutating webhooks. It takes a concurrent change for a workload to have a second one.
+const MUTATED_PODS_MAX: usize = 4;
 
 /// A write that has passed validation.
 pub struct Commit<'a> {
@@ -47,6 +53,8 @@ enum Decided {
     Accepted(Option<Object>, u64, Vec<String>),
     Stale,
     Refused(Status),
+    /// The mutating webhooks must first see this pod of a workload.
+    Unmutated(Value),
 }
 
 impl Commit<'_> {
@@ -57,8 +65,19 @@ impl Commit<'_> {
     {
         let env = &self.request.context.env;
         let started = env.monotonic().to_std();
+        let mut mutated_pods = Vec::new();
         loop {
-            match self.attempt(&step).await? {
+            match self.attempt(&step, &mutated_pods).await? {
+                Decided::Unmutated(_) if mutated_pods.len() == MUTATED_PODS_MAX => return Ok(Outcome::Stale),
+                Decided::Unmutated(pod) => {
+                    let mutated = mutate_pod(self.request, &pod, self.is_dry_run)
+                        .await
+                        .map_err(|status| {
+                            let why = format!("its pods are not admitted: {status}");
+                            Status::forbidden(self.request.resource(), &self.key.name, why)
+                        })?;
+                    mutated_pods.push((pod, mutated));
+                }
                 Decided::Accepted(object, _, warnings) => {
                     self.request.warn(warnings);
                     return Ok(Outcome::Done(object));
@@ -73,7 +92,7 @@ impl Commit<'_> {
         }
     }
 
-    async fn attempt<F>(&self, step: &F) -> Result<Decided, Status>
+    async fn attempt<F>(&self, step: &F, mutated_pods: &[(Value, Value)]) -> Result<Decided, Status>
     where
         F: Fn(&mut Write<'_>) -> Result<Option<Object>, Status> + Sync,
     {
@@ -84,10 +103,16 @@ impl Commit<'_> {
         let declined = ApiError::invalid("", "");
         let decide = |state: &State| {
             let mut write = Write::new(state, context.env.as_ref(), principal, &ports);
-            decided = match self.is_current(state).then(|| step(&mut write)) {
-                None => Decided::Stale,
-                Some(Err(status)) => Decided::Refused(status),
-                Some(Ok(object)) => {
+            let rules = context.admission_rules.get(state);
+            if rules.is_some_and(|rules| rules.mutates_pods()) {
+                write.set_mutated_pods(mutated_pods);
+            }
+            let result = self.is_current(state).then(|| step(&mut write));
+            decided = match (write.take_unmutated_pod(), result) {
+                (Some(pod), _) => Decided::Unmutated(pod),
+                (None, None) => Decided::Stale,
+                (None, Some(Err(status))) => Decided::Refused(status),
+                (None, Some(Ok(object))) => {
                     let (transaction, warnings) = write.finish();
                     decided = Decided::Accepted(object, state.revision(), warnings);
                     return Ok(Decision::from(transaction));
@@ -95,7 +120,9 @@ impl Commit<'_> {
             };
             Err(declined.clone())
         };
-        let committed = context.commit_at_cost(self.cost, self.is_dry_run, decide).await;
+        let committed = context
+            .commit_with(self.cost, Extent::Pods, self.is_dry_run, decide)
+            .await;
         if let (Ok(committed), Decided::Accepted(_, _, warnings)) = (&committed, &mut decided) {
             warnings.extend(committed.decision.warnings());
         }
@@ -119,7 +146,7 @@ impl Commit<'_> {
         })
     }
 
-    /// Converts an error of Pod Security, a quota or Raft.
+    /// Converts an error of Pod Security, a quota, the admission of pods or Raft.
     fn failure(&self, error: ApiError) -> Status {
         let resource = self.request.resource();
         let name = &self.key.name;

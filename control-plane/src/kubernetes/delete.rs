@@ -186,6 +186,7 @@ impl Deletion {
                 && let Some(admission) = Admission::of(request, &state, Operation::Delete, &key.name, self.is_dry_run)
             {
                 admission
+                    .with_options(self.submitted_options())
                     .check(&request.served.present(old.clone()), &Value::Null)
                     .await?;
             }
@@ -204,6 +205,22 @@ impl Deletion {
             }
         }
         Err(modified(request, &key.name))
+    }
+
+    /// Returns the fields of `DeleteOptions` that webhooks and policies see.
+    fn submitted_options(&self) -> Value {
+        let mut options = json!({});
+        if let Some(seconds) = self.options.grace_period_seconds {
+            options.set("gracePeriodSeconds", seconds);
+        }
+        let policy = self.options.propagation.map(|propagation| match propagation {
+            Propagation::Background => "Background",
+            Propagation::Foreground => "Foreground",
+            Propagation::Orphan => "Orphan",
+        });
+        options.set_or_omit("propagationPolicy", policy);
+        options.set_or_omit("preconditions", self.preconditions.clone());
+        options
     }
 
     fn check_preconditions(&self, request: &Request, state: &State, old: &Object) -> Result<(), Status> {

@@ -28,7 +28,6 @@ mod selection;
 mod streams;
 mod tokens;
 mod watch;
-mod webhooks;
 mod write;
 
 use std::sync::Arc;
@@ -46,7 +45,6 @@ use self::cursors::Cursors;
 use self::hub::Hubs;
 use self::request::Request;
 use self::route::{Query, Target, Verb};
-use self::webhooks::Webhooks;
 use crate::access::{HttpCall, Layer};
 use crate::context::Context;
 
@@ -57,7 +55,6 @@ struct Api {
     catalog: Catalog,
     cursors: Cursors,
     hubs: Hubs,
-    webhooks: Arc<Webhooks>,
     sessions: streams::Sessions,
 }
 
@@ -69,7 +66,6 @@ pub fn paths(context: &Arc<Context>) -> Router {
         catalog: Catalog::default(),
         cursors: Cursors::default(),
         hubs: Hubs::default(),
-        webhooks: Arc::default(),
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
@@ -129,10 +125,9 @@ impl Api {
     ) -> Result<Response, Status> {
         let served = self.catalog.resolve(&self.context, &target).await?;
         target.check(&served.resource)?;
-        let request = Request {
+        let mut request = Request {
             context: self.context.clone(),
             call: admitted.call.clone(),
-            webhooks: self.webhooks.clone(),
             served,
             target,
             query,
@@ -140,7 +135,12 @@ impl Api {
             warnings: Default::default(),
             memory: admitted.call.share.empty_reservation().into(),
         };
-        let response = self.dispatch(&request, admitted, http).await;
+        let path = http.uri().path();
+        let admission = admission::admit_connection(&mut request, path).await;
+        let response = match admission {
+            Ok(()) => self.dispatch(&request, admitted, http).await,
+            Err(status) => Err(status),
+        };
         let response = response.unwrap_or_else(|status| response::error(&status));
         Ok(response::with_warnings(response, &request.take_warnings()))
     }

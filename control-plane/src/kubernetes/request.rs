@@ -19,7 +19,6 @@ use super::catalog::Served;
 use super::permissions::{forbidden, permission};
 use super::response::cluster_error;
 use super::route::{Query, Target};
-use super::webhooks::Webhooks;
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
 
@@ -30,7 +29,6 @@ const COPIES: usize = 3;
 pub struct Request {
     pub context: Arc<Context>,
     pub call: Arc<Call>,
-    pub webhooks: Arc<Webhooks>,
     pub served: Arc<Served>,
     pub target: Target,
     pub query: Query,

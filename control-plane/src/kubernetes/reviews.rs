@@ -6,12 +6,14 @@ use axum::body::Body;
 use axum::response::Response;
 use gantry_auth::{Authorizer, GROUP_AUTHENTICATED, GROUP_MASTERS, OPEN_PATHS, Principal, Scope};
 use gantry_kube_objects::normalize::normalize;
+use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{FieldError, Json, Status, decode};
 use gantry_kube_translate::rbac::render_rule;
 use gantry_state::State;
 use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
+use super::admission::Admission;
 use super::input::set_type;
 use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
@@ -26,11 +28,18 @@ pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
     let bytes = read_body(body).await?;
     let resource = request.resource();
     let state = request.linearizable().await?;
-    let answer = || {
+    let parse = || {
         let mut review = decode::body(request.header(CONTENT_TYPE), &bytes)?.value;
         set_type(&mut review, &resource.api_version(), &resource.kind)?;
         let unknown = normalize(request.served.schema(), &mut review)?;
         request.warn(unknown.iter().map(|path| format!("unknown field {path:?}")));
+        Ok(review)
+    };
+    let mut review = request.compute(cost_of(&bytes), parse).await?;
+    if let Some(admission) = Admission::of(request, &state, Operation::Create, "", false) {
+        admission.admit(&mut review).await?;
+    }
+    let answer = || {
         let status = status(request, &state, review.at("spec"));
         review.set(
             "status",

@@ -163,6 +163,12 @@ impl Query {
         pairs.collect::<Result<_, Status>>().map(Self)
     }
 
+    /// Replaces all values of a parameter.
+    pub fn replace(&mut self, key: &str, values: Vec<String>) {
+        self.0.retain(|(own, _)| own != key);
+        self.0.extend(values.into_iter().map(|value| (key.to_string(), value)));
+    }
+
     /// Returns all values of a parameter.
     pub fn all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
         let pairs = self.0.iter().filter(move |(own, _)| own == key);

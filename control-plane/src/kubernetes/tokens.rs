@@ -96,14 +96,7 @@ fn holder(state: &State, token: &str, now: Timestamp) -> Option<(Value, Vec<Stri
         return Some((user_info(&token_holder(state, token, now)?), vec![ISSUER.to_string()]));
     };
     let holder = accounts::authenticate(state, &token, now)?;
-    let mut user = user_info(&holder.principal);
-    user.set("uid", holder.uid);
-    if let Some((name, uid)) = holder.pod {
-        let extra =
-            json!({"authentication.kubernetes.io/pod-name": [name], "authentication.kubernetes.io/pod-uid": [uid]});
-        user.set("extra", extra);
-    }
-    Some((user, holder.audiences))
+    Some((holder.user_info(), holder.audiences))
 }
 
 /// Returns a principal as a `UserInfo`.

@@ -124,6 +124,7 @@ impl Server {
             term_started: Default::default(),
             warmup: Default::default(),
             pending_audit: Default::default(),
+            admission_rules: Default::default(),
             isolation: Default::default(),
             instruments: Default::default(),
             peer_addresses: Default::default(),

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use futures::FutureExt;
+use gantry_kube_translate::check_immutable;
 use gantry_leader::admission::{Decision, policy};
 use gantry_model::ApiError;
 use gantry_state::{Op, Outcome, Precondition, PreconditionFailure, State, Transaction};
@@ -9,6 +11,7 @@ use gantry_telemetry::SPAN_TARGET;
 use tracing::Instrument;
 
 use super::editors;
+use crate::admission::{Extent, TransactionReview};
 use crate::context::{Context, Cost};
 use crate::current_call::Call;
 
@@ -29,8 +32,8 @@ pub struct Committed {
 }
 
 impl Context {
-    /// Commits the decision returned by `decide`, retrying on conflicts. The decision must pass Pod Security and
-    /// quotas. The current [`Call`] must be allowed by the same view, and its audit record is committed with the decision.
+    /// Commits the decision returned by `decide`, retrying on conflicts. The decision must pass webhooks, admission policies,
+    /// Pod Security and quotas. The current [`Call`] must be allowed by the same view, and its audit record is committed with the decision.
     ///
     /// # Errors
     /// Returns errors from `decide`, the policy or the write, and `ErrorCode::Conflict` if every attempt conflicts with another
@@ -39,7 +42,8 @@ impl Context {
     where
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        self.commit_checked(Cost::of_caller(), &mut decide).await
+        self.commit_checked(Cost::of_caller(), Extent::Everything, &mut decide)
+            .await
     }
 
     /// Like [`Self::commit`], and returns the value that came with the committed decision.
@@ -57,21 +61,23 @@ impl Context {
         Ok(returned.expect("a successful commit has decided"))
     }
 
-    async fn commit_checked(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+    async fn commit_checked(&self, cost: Cost, extent: Extent, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let call = Call::current();
+        let review = TransactionReview::new(self, extent, false);
         let mut admit = |state: &State| -> Result<Decision, ApiError> {
             if let Some(call) = &call {
                 call.check_admitted(state, self.env.now())?;
             }
             let mut decision = decide(state)?;
-            self.check_policy(state, &mut decision)?;
-            if let Some(call) = &call {
-                call.attach_record(&mut decision.transaction);
+            if review.is_none() {
+                self.check_and_record(state, &mut decision)?;
             }
             Ok(decision)
         };
         let span = tracing::debug_span!(target: SPAN_TARGET, "commit");
-        let committed = self.commit_with_retries(cost, &mut admit).instrument(span).await?;
+        // Boxed, because the futures of the callers would otherwise be nested too deeply for the compiler.
+        let committing = self.commit_with_retries(cost, &mut admit, review.as_ref()).boxed();
+        let committed = committing.instrument(span).await?;
         if let Some(Op::Audit(record)) = committed.decision.transaction.ops.last() {
             crate::audit::log(record);
             if let Some(call) = &call {
@@ -93,9 +99,18 @@ impl Context {
     }
 
     /// Like [`Self::commit_unless`], for a request whose cost is known.
-    pub(crate) async fn commit_at_cost<F>(
+    pub(crate) async fn commit_at_cost<F>(&self, cost: Cost, is_dry_run: bool, decide: F) -> Result<Committed, ApiError>
+    where
+        F: FnMut(&State) -> Result<Decision, ApiError> + Send,
+    {
+        self.commit_with(cost, Extent::Everything, is_dry_run, decide).await
+    }
+
+    /// Like [`Self::commit_at_cost`], and submits only `extent` to webhooks and admission policies.
+    pub(crate) async fn commit_with<F>(
         &self,
         cost: Cost,
+        extent: Extent,
         is_dry_run: bool,
         mut decide: F,
     ) -> Result<Committed, ApiError>
@@ -103,31 +118,41 @@ impl Context {
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
         if is_dry_run {
-            self.dry_run(cost, &mut decide).await
+            self.dry_run(cost, extent, &mut decide).await
         } else {
-            self.commit_checked(cost, &mut decide).await
+            self.commit_checked(cost, extent, &mut decide).await
         }
     }
 
-    async fn dry_run(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
+    async fn dry_run(&self, cost: Cost, extent: Extent, decide: Decide<'_>) -> Result<Committed, ApiError> {
         let state = self.raft.linearizable().await?;
-        let admit = || -> Result<Decision, ApiError> {
-            let mut decision = decide(&state)?;
-            self.check_policy(&state, &mut decision)?;
-            Ok(decision)
-        };
-        let decision = self.isolation.run(cost, admit).await?;
+        let mut decision = self.isolation.run(cost, || decide(&state)).await?;
+        if let Some(review) = TransactionReview::new(self, extent, true) {
+            review.run(&state, &mut decision).boxed().await?;
+        }
+        let check = || self.check_policy(&state, &mut decision);
+        self.isolation.run(cost, check).await?;
         let revision = state.revision();
         Ok(Committed { decision, revision })
     }
 
-    /// Subjects a decision to Pod Security and quotas, with the rights of the current [`Call`].
+    /// Checks the policy, and adds the audit record of the current [`Call`].
+    fn check_and_record(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
+        self.check_policy(state, decision)?;
+        if let Some(call) = Call::current() {
+            call.attach_record(&mut decision.transaction);
+        }
+        Ok(())
+    }
+
+    /// Subjects a decision to `immutable`, Pod Security and quotas, with the rights of the current [`Call`].
     ///
     /// # Errors
     /// Fails if one of them forbids the decision.
     pub(crate) fn check_policy(&self, state: &State, decision: &mut Decision) -> Result<(), ApiError> {
         let call = Call::current();
         let has_host_access = call.as_ref().is_some_and(|call| call.has_host_access);
+        check_immutable(state, &decision.transaction)?;
         Call::check_images(call.as_deref(), state, decision)?;
         if has_host_access {
             policy::raise_levels(state, self.env.as_ref(), decision)?;
@@ -143,7 +168,7 @@ impl Context {
     where
         F: FnMut(&State) -> Result<Decision, ApiError> + Send,
     {
-        self.commit_with_retries(Cost::Low, &mut decide).await
+        self.commit_with_retries(Cost::Low, &mut decide, None).await
     }
 
     /// Commits the next step of a leader's task like [`Self::commit_unchecked`], if the local state has one. Returns whether it wrote.
@@ -158,14 +183,28 @@ impl Context {
         Ok(!committed.decision.transaction.ops.is_empty())
     }
 
-    async fn commit_with_retries(&self, cost: Cost, decide: Decide<'_>) -> Result<Committed, ApiError> {
-        if let Some(committed) = self.commit_as_leader(cost, decide).await? {
+    /// With a review, this also checks the policy, which must see what webhooks have changed.
+    async fn commit_with_retries(
+        &self,
+        cost: Cost,
+        decide: Decide<'_>,
+        review: Option<&TransactionReview<'_>>,
+    ) -> Result<Committed, ApiError> {
+        // The fast path decides again after an error, which would call a webhook that denies or hangs twice.
+        if review.is_none()
+            && let Some(committed) = self.commit_as_leader(cost, decide).await?
+        {
             return Ok(committed);
         }
         let mut last = String::new();
         for _ in 0..ATTEMPTS_MAX {
             let state = self.raft.linearizable().await?;
-            let decision = self.isolation.run(cost, || decide(&state)).await?;
+            let mut decision = self.isolation.run(cost, || decide(&state)).await?;
+            if let Some(review) = review {
+                review.run(&state, &mut decision).boxed().await?;
+                let check = || self.check_and_record(&state, &mut decision);
+                self.isolation.run(cost, check).await?;
+            }
             if decision.transaction.ops.is_empty() {
                 return Ok(Committed {
                     decision,

@@ -3,6 +3,7 @@
 //! Payloads are forwarded unparsed, and backpressure propagates from the client's terminal to the agent.
 
 use futures::stream::{self, Stream, StreamExt};
+use gantry_kube_objects::Json;
 use gantry_leader::admission::policy::{ExecOptions, check_exec};
 use gantry_model::ApiError;
 use gantry_model::object::{Node, NodeStatus, Replica};
@@ -11,8 +12,10 @@ use gantry_proto::api::{
 };
 use gantry_rpc::status::to_error;
 use gantry_state::State;
+use serde_json::json;
 use tonic::{Status, Streaming};
 
+use crate::admission::{admit_connection, check_connection};
 use crate::agent_client::agent;
 use crate::context::Context;
 use crate::current_call::Call;
@@ -41,10 +44,10 @@ pub(crate) fn node_of<'a>(state: &'a State, replica: &Replica) -> Result<&'a Nod
 /// Runs a process in a replica's container and proxies its streams.
 ///
 /// # Errors
-/// Fails if the first message is not a start message, no replica matches, Pod Security forbids it, or the node is unreachable.
+/// Fails if the first message is not a start message, no replica matches, admission forbids it, or the node is unreachable.
 pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<ResponseStream<ExecOutput>, ApiError> {
     let first = first_message(&mut input).await?;
-    let Some(exec_input::Input::Start(start)) = first.and_then(|message| message.input) else {
+    let Some(exec_input::Input::Start(mut start)) = first.and_then(|message| message.input) else {
         return Err(ApiError::invalid("exec", "the first message must start a command"));
     };
     let state = context.raft.linearizable().await?;
@@ -53,6 +56,7 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         sets_user: !start.user.is_empty(),
     };
     let (replica, node) = entered_replica(&state, &start.namespace, &start.replica, options)?;
+    admit_command(context, &state, replica, &mut start).await?;
     let mut client = agent(context, node);
     let start = ExecStart {
         replica: replica.id.to_string(),
@@ -68,6 +72,27 @@ pub async fn exec(context: &Context, mut input: Streaming<ExecInput>) -> Result<
         .await
         .map_err(|status| agent_error(&status))?;
     Ok(Box::pin(output.into_inner()))
+}
+
+/// Submits a command to webhooks and admission policies, and applies their changes.
+async fn admit_command(
+    context: &Context,
+    state: &State,
+    replica: &Replica,
+    start: &mut ExecStart,
+) -> Result<(), ApiError> {
+    let mut options = json!({"stdout": true, "command": start.command});
+    options.set_or_omit("stdin", start.stdin);
+    options.set_or_omit("stderr", !start.tty);
+    options.set_or_omit("tty", start.tty);
+    options.set_or_omit("container", start.container.as_str());
+    if let Some(changed) = admit_connection(context, state, replica, "exec", options).await? {
+        start.command = changed.strings("command");
+        start.container = changed.text("container").to_string();
+        start.stdin = changed.is_true("stdin");
+        start.tty = changed.is_true("tty");
+    }
+    Ok(())
 }
 
 /// Returns the replica that a name denotes, with its node, if Pod Security lets the caller enter it.
@@ -100,6 +125,7 @@ pub async fn port_forward(
     };
     let state = context.raft.linearizable().await?;
     let (replica, node) = entered_replica(&state, &start.namespace, &start.replica, ExecOptions::default())?;
+    check_connection(context, &state, replica, "portforward", json!({"ports": [start.port]})).await?;
     start.replica = replica.id.to_string();
     let mut client = agent(context, node);
     let first = stream::iter([PortForwardInput {

@@ -1,6 +1,7 @@
 //! The Kubernetes API over HTTP, against real Raft.
 
 mod accounts;
+mod admission;
 mod limits;
 
 use bytes::Bytes;

@@ -14,7 +14,6 @@ mod upgrade;
 use axum::extract::Request as HttpRequest;
 use axum::response::Response;
 use futures::future::BoxFuture;
-use gantry_kube_objects::webhook::Operation;
 use gantry_kube_objects::{Json, Status};
 use gantry_kube_translate::workloads::pods::replica_named;
 use gantry_leader::admission::policy::ExecOptions;
@@ -22,11 +21,10 @@ use gantry_model::ApiError;
 use gantry_model::object::{Node, Replica};
 use gantry_rpc::Remote;
 use gantry_state::State;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tonic::transport::Channel;
 
 pub use self::upgrade::{Sessions, listed};
-use super::admission::Admission;
 use super::request::Request;
 use super::response::cluster_error;
 use crate::operations::exec::{enter, node_of};
@@ -45,7 +43,6 @@ pub async fn serve(
     http: HttpRequest,
 ) -> Result<Response, Status> {
     let pod = Pod::of(request).await?;
-    pod.admit().await?;
     match request.target.subresource.as_str() {
         "log" => log::serve(&pod, sessions, denied, http).await,
         "portforward" => port_forward::serve(&pod, sessions, denied, http),
@@ -73,27 +70,6 @@ impl<'a> Pod<'a> {
         let state = request.linearizable().await?;
         let object = request.find(&state, &request.target.key())?.value;
         Ok(Self { request, state, object })
-    }
-
-    /// Calls the webhooks for connections. Reading a log is not one.
-    async fn admit(&self) -> Result<(), Status> {
-        let query = &self.request.query;
-        let kind = match self.request.target.subresource.as_str() {
-            "attach" => "PodAttachOptions",
-            "exec" => "PodExecOptions",
-            "portforward" => "PodPortForwardOptions",
-            _ => return Ok(()),
-        };
-        let Some(admission) = Admission::of(self.request, &self.state, Operation::Connect, self.name(), false) else {
-            return Ok(());
-        };
-        let mut options = json!({"kind": kind, "apiVersion": "v1"});
-        for flag in ["stdin", "stdout", "stderr", "tty"] {
-            options.set_or_omit(flag, query.is_true(flag));
-        }
-        options.set_or_omit("container", query.text("container"));
-        options.set_or_omit("command", query.all("command").collect::<Vec<_>>());
-        admission.check(&Value::Null, &options).await
     }
 
     fn name(&self) -> &str {

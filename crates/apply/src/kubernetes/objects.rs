@@ -115,14 +115,15 @@ impl Object {
     }
 }
 
-/// Orders objects after those that they refer to. Webhooks come last, because they would intercept the rest before their pods run.
+/// Orders objects after those that they refer to. Webhooks and the bindings of policies come last, because they would
+/// intercept the rest before their pods run or their parameters exist.
 pub(super) fn rank(object: &Object) -> u8 {
     match object.built_in_kind() {
         "Namespace" => 0,
         "CustomResourceDefinition" | "PriorityClass" | "StorageClass" | "ClusterRole" | "Role" => 1,
         kind if kind == "CronJob" || WORKLOADS.contains(&kind) => 3,
         "" => 4,
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => 5,
+        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" | "ValidatingAdmissionPolicyBinding" => 5,
         _ => 2,
     }
 }

@@ -84,6 +84,8 @@ rbac.authorization.k8s.io/v1 RoleBinding rolebindings n - -
 rbac.authorization.k8s.io/v1 Role roles n - -
 storage.k8s.io/v1 StorageClass storageclasses - sc -
 admissionregistration.k8s.io/v1 MutatingWebhookConfiguration mutatingwebhookconfigurations - - -
+admissionregistration.k8s.io/v1 ValidatingAdmissionPolicy validatingadmissionpolicies - - status
+admissionregistration.k8s.io/v1 ValidatingAdmissionPolicyBinding validatingadmissionpolicybindings - - -
 admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration validatingwebhookconfigurations - - -
 apiextensions.k8s.io/v1 CustomResourceDefinition customresourcedefinitions - crd,crds status
 scheduling.k8s.io/v1 PriorityClass priorityclasses - pc -

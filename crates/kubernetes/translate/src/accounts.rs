@@ -101,6 +101,18 @@ pub struct PodToken {
 }
 
 impl Holder {
+    /// Returns it as a `UserInfo`.
+    #[must_use]
+    pub fn user_info(&self) -> Value {
+        let mut user = json!({"username": self.principal.name, "groups": self.principal.groups, "uid": self.uid});
+        if let Some((name, uid)) = &self.pod {
+            let extra =
+                json!({"authentication.kubernetes.io/pod-name": [name], "authentication.kubernetes.io/pod-uid": [uid]});
+            user.set("extra", extra);
+        }
+        user
+    }
+
     /// Returns whether the token is meant for the cluster's own API.
     #[must_use]
     pub fn is_for_api(&self) -> bool {

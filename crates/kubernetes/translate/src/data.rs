@@ -8,10 +8,10 @@ use base64::engine::general_purpose::STANDARD;
 use gantry_auth::verb::GET;
 use gantry_auth::{Attributes, Authorizer, Scope};
 use gantry_kube_objects::{Json, ResourceType, Status};
-use gantry_model::Bytes64;
 use gantry_model::resource::{DataObject, Kind, Spec};
 use gantry_model::spec::DataKind;
-use gantry_state::State;
+use gantry_model::{ApiError, Bytes64};
+use gantry_state::{Object as Record, Op, State, Transaction};
 use serde_json::{Map, Value};
 
 use crate::{Entry, Handler, Object, Put, Source, Write, document};
@@ -108,6 +108,30 @@ fn decode(object: &Value, field: &str) -> Result<BTreeMap<String, Bytes64>, Stat
         Err(error) => Err(Status::bad_request(format!("{field}[{key}]: invalid base64: {error}"))),
     });
     decoded.collect()
+}
+
+/// Checks that a transaction of either API keeps the data of the ConfigMaps and Secrets that are `immutable`, and that setting.
+///
+/// # Errors
+/// Fails with the name of one that it changes.
+pub fn check_immutable(state: &State, transaction: &Transaction) -> Result<(), ApiError> {
+    let is_immutable = |document: &Bytes64| {
+        !document.0.is_empty()
+            && serde_json::from_slice::<Value>(&document.0).is_ok_and(|document| document.is_true("immutable"))
+    };
+    for object in transaction.ops.iter().filter_map(Op::object) {
+        if let Record::Resource(new) = object
+            && let Some((_, content)) = new.data()
+            && let Some(old) = state.resource(&new.key())
+            && is_immutable(&old.metadata.document)
+            && (old.data().is_none_or(|(_, stored)| stored.data != content.data)
+                || !is_immutable(&new.metadata.document))
+        {
+            let error = ApiError::invalid(new.key().to_string(), "is immutable");
+            return Err(error.hint("delete it and create it again, or use another name"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether the caller may read a ConfigMap or Secret; with an empty name, all of them.

@@ -4,6 +4,8 @@
 //! API. Statuses and views are functions of the state. Out of scope: scheduling, rollouts, HTTP and the permission for a request.
 
 pub mod accounts;
+pub mod admission;
+mod admission_policies;
 mod appearance;
 mod built_in;
 mod collector;
@@ -29,11 +31,11 @@ mod storage;
 pub mod support;
 pub mod uid;
 pub mod version;
-mod webhooks;
 pub mod workloads;
 mod write;
 
 pub use collector::collect;
+pub use data::check_immutable;
 pub use handler::{Handler, Put};
 pub use object::{DeleteOptions, Entry, Object, ObjectKey, Propagation, Source};
 pub use policy::{reconfigure, record_usage};

@@ -18,7 +18,8 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
         "Secret" => &crate::data::Secrets,
 
-        "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &crate::webhooks::Configurations,
+        "ValidatingAdmissionPolicy" => &crate::admission_policies::Policies,
+        "ValidatingAdmissionPolicyBinding" => &crate::admission_policies::Bindings,
 
         "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicationController" | "Job" | "CronJob" => {
             &crate::workloads::Workloads

@@ -8,6 +8,7 @@ use gantry_kube_objects::{FieldError, ResourceType, Status};
 use gantry_leader::admission::{self, Decision, policy};
 use gantry_model::{ApiError, ErrorCode};
 use gantry_state::{Key, Op, Outcome, Precondition, State, Transaction};
+use serde_json::Value;
 
 use crate::messages;
 
@@ -26,6 +27,10 @@ pub struct Write<'a> {
     state: State,
     transaction: Transaction,
     warnings: Vec<String>,
+    /// Pods of workloads, each with what the mutating webhooks have made of it; `None` if no such webhook matches pods.
+    mutated_pods: Option<&'a [(Value, Value)]>,
+    /// A pod that a step has not found there.
+    unmutated_pod: Option<Value>,
 }
 
 impl<'a> Write<'a> {
@@ -40,7 +45,38 @@ impl<'a> Write<'a> {
             state: state.clone(),
             transaction: Transaction::new(env.now(), Vec::new()),
             warnings: Vec::new(),
+            mutated_pods: None,
+            unmutated_pod: None,
         }
+    }
+
+    /// Makes the pods of workloads subject to mutating webhooks, and gives their answers so far. The write is complete only if
+    /// [`Self::take_unmutated_pod`] then returns nothing; otherwise the caller must ask about that pod, and start again.
+    pub const fn set_mutated_pods(&mut self, answers: &'a [(Value, Value)]) {
+        self.mutated_pods = Some(answers);
+    }
+
+    /// Returns a pod that the mutating webhooks have yet to see.
+    pub const fn take_unmutated_pod(&mut self) -> Option<Value> {
+        self.unmutated_pod.take()
+    }
+
+    pub(crate) const fn mutates_pods(&self) -> bool {
+        self.mutated_pods.is_some()
+    }
+
+    /// Returns what the mutating webhooks have made of a pod, or notes that they must be asked.
+    pub(crate) fn mutated_pod(&mut self, pod: &Value) -> Option<&'a Value> {
+        let found = self.mutated_pods?.iter().find(|(asked, _)| asked == pod);
+        if found.is_none() {
+            self.unmutated_pod = Some(pod.clone());
+        }
+        found.map(|(_, answer)| answer)
+    }
+
+    /// Returns whether the write stores a service.
+    pub(crate) fn has_services(&self) -> bool {
+        self.transaction.ops.iter().any(|op| op.service().is_some())
     }
 
     /// Returns the state with the steps so far. Cloning it is cheap.

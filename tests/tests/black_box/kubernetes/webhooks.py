@@ -9,14 +9,23 @@ import sys
 import threading
 
 
+def add(path, value):
+    patch = [{"op": "add", "path": path, "value": value}]
+    return {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
+
+
 def respond(path, request):
-    """`/append/X` appends X to the label `calls`. `/validate` denies or never answers, depending on the object's name."""
+    """`/append/X` appends X to the label `calls`. `/inject` adds a sidecar to pods. `/validate` denies or never answers,
+    depending on the object's name."""
     metadata = (request["object"] or {}).get("metadata")
     if path.startswith("/append/") and metadata is not None:
         labels = metadata.get("labels", {})
         labels["calls"] = labels.get("calls", "") + path.removeprefix("/append/")
-        patch = [{"op": "add", "path": "/metadata/labels", "value": labels}]
-        return {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
+        return add("/metadata/labels", labels)
+    if path == "/inject" and request["kind"]["kind"] == "Pod":
+        variables = [{"name": "CREATOR", "value": request["userInfo"]["username"]}]
+        main = request["object"]["spec"]["containers"][0]
+        return add("/spec/containers/-", main | {"name": "sidecar", "env": variables})
     if path == "/validate" and request["name"] == "denied":
         return {"allowed": False, "status": {"code": 403, "message": f"saw {metadata['labels']['calls']}"}}
     if path == "/validate" and request["name"] == "hanging":

@@ -52,17 +52,15 @@ fn webhook(cluster: &Kubernetes, name: &str, address: &str, trusted: &str) -> Va
     })
 }
 
-/// Sets the `Mutating` or `Validating` webhooks, and returns the warnings.
-fn configure(cluster: &Kubernetes, kind: &str, webhooks: &[Value]) -> String {
+/// Sets the `Mutating` or `Validating` webhooks.
+fn configure(cluster: &Kubernetes, kind: &str, webhooks: &[Value]) {
     let configuration = json!({
         "apiVersion": "admissionregistration.k8s.io/v1",
         "kind": format!("{kind}WebhookConfiguration"),
         "metadata": {"name": "test"},
         "webhooks": webhooks,
     });
-    let output = cluster.apply(&configuration.to_string());
-    assert_eq!(output.code, 0, "{}", output.err);
-    output.err
+    let _ = cluster.apply(&configuration.to_string()).ok();
 }
 
 /// Creates a `Backup`, and prints it as JSON.
@@ -83,8 +81,7 @@ fn webhooks_patch_and_deny_custom_resources_tokens_and_evictions() {
     let mut first = webhook(&cluster, "a", "8441/append/a", "root");
     first["reinvocationPolicy"] = "IfNeeded".into();
     let second = webhook(&cluster, "b", "8442/append/b", "own");
-    let warnings = configure(&cluster, "Mutating", &[first, second]);
-    assert_contains(&warnings, "is called only for the pods");
+    configure(&cluster, "Mutating", &[first, second]);
     let validating = webhook(&cluster, "c", "8441/validate", "root");
     configure(&cluster, "Validating", &[validating]);
 
@@ -104,6 +101,38 @@ fn webhooks_patch_and_deny_custom_resources_tokens_and_evictions() {
     let arguments = ["create", "--raw", path, "-f", "-"];
     let _ = cluster.run("kubectl", &arguments, &eviction.to_string()).ok();
     let _ = kubectl("wait --for=delete pod/evicted").ok();
+
+    let file = cluster.dir().join("root.pem").display().to_string();
+    let _ = cluster
+        .gantry(&["-n", "default", "config", "create", "native", &file])
+        .ok();
+    assert_contains(&kubectl("get configmap native -o json").ok(), r#""calls": "aba""#);
+}
+
+#[test]
+fn a_webhook_injects_a_sidecar_into_the_pods_of_a_deployment() {
+    let Some(cluster) = start(1) else { return };
+    let kubectl = |line: &str| cluster.kubectl(&line.split(' ').collect::<Vec<_>>());
+    configure(&cluster, "Mutating", &[webhook(&cluster, "a", "8441/inject", "root")]);
+    let _ = kubectl("create deployment web --image=busybox:1 -- sleep 600").ok();
+    let _ = kubectl("rollout status deployment/web").ok();
+    let exec = [
+        "exec",
+        "deployment/web",
+        "-c",
+        "sidecar",
+        "--",
+        "sh",
+        "-c",
+        "echo $CREATOR",
+    ];
+    let creator = cluster.kubectl(&exec).ok();
+    assert_eq!(
+        creator.trim(),
+        "system:serviceaccount:kube-system:replicaset-controller"
+    );
+    let names = kubectl("get deployment web -o jsonpath={.spec.template.spec.containers[*].name}").ok();
+    assert_eq!(names.trim(), "busybox");
 }
 
 #[test]
@@ -142,12 +171,10 @@ fn a_webhook_that_is_untrusted_or_hangs_fails_only_its_own_requests() {
 
     hook["timeoutSeconds"] = 1.into();
     configure(&cluster, "Validating", &[hook.clone()]);
-    assert_contains(&create("hanging").fails_with(1), "no response within 1s");
+    assert_contains(&create("hanging").fails_with(1), "context deadline exceeded");
     hook["failurePolicy"] = "Ignore".into();
     configure(&cluster, "Validating", &[hook]);
-    let ignored = create("hanging");
-    assert_contains(&ignored.err, "ignored because of failurePolicy");
-    let _ = ignored.ok();
+    let _ = create("hanging").ok();
 
     drop(cluster);
     hanging.wait().unwrap();

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub(crate) use self::budget::Budget;
-pub(crate) use self::cel::{all_hold, check_condition};
+pub use self::cel::AccessCheck;
+pub(crate) use self::cel::{Scope, Type, check_condition, check_types};
 pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
 

@@ -67,7 +67,7 @@ fn remove_duplicate_owners(object: &mut Value) -> Option<String> {
 pub fn allows_unconditional_update(resource: &ResourceType) -> bool {
     let kind = resource.built_in_kind();
     !matches!(kind, "" | "PodDisruptionBudget" | "Lease" | "CustomResourceDefinition")
-        && !kind.ends_with("WebhookConfiguration")
+        && resource.group != "admissionregistration.k8s.io"
 }
 
 /// Returns whether an immediate deletion is answered with the object rather than with a `Status`.
@@ -163,6 +163,7 @@ fn set_generation(resource: &ResourceType, old: Option<&Value>, new: &mut Value)
         "PodTemplate" => &["template"],
         "EndpointSlice" => &["endpoints", "ports", "metadata.labels"],
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => &["webhooks"],
+        "ValidatingAdmissionPolicy" | "ValidatingAdmissionPolicyBinding" => &["spec"],
         "Pod" | "ReplicationController" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "Job" | "CronJob" => &["spec"],
         "Ingress" | "IngressClass" | "NetworkPolicy" | "PodDisruptionBudget" | "CustomResourceDefinition" => &["spec"],
         _ => return old.into_iter().for_each(|old| restore(old, new, "metadata.generation")),

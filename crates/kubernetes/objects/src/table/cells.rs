@@ -22,6 +22,15 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
         "Lease" => json!([name, row.text("spec.holderIdentity"), age]),
         "NetworkPolicy" => json!([name, row.selector("spec.podSelector"), age]),
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => json!([name, row.count("webhooks"), age]),
+        "ValidatingAdmissionPolicy" => {
+            let kind = row.object.at("spec.paramKind");
+            let shown = match kind {
+                Value::Null => UNSET.to_string(),
+                _ => format!("{}/{}", kind.text("apiVersion"), kind.text("kind")),
+            };
+            json!([name, row.count("spec.validations"), shown, age])
+        }
+        "ValidatingAdmissionPolicyBinding" => json!([name, row.text("spec.policyName"), parameters(row), age]),
         "ControllerRevision" => json!([name, controller(row), row.number("revision"), age]),
         "Endpoints" => json!([name, endpoints(row), age]),
         "ResourceQuota" => json!([name, quota(row, false), quota(row, true), age]),
@@ -54,6 +63,17 @@ fn abbreviate(items: &[String], default: &str) -> String {
         _ if items.is_empty() => default.into(),
         Some((shown, rest @ [_, ..])) => format!("{} + {} more...", shown.join(","), rest.len()),
         _ => items.join(","),
+    }
+}
+
+/// Shows the `paramRef` of an admission policy's binding.
+fn parameters(row: &Row<'_>) -> Value {
+    let reference = row.object.at("spec.paramRef");
+    match (reference.text("namespace"), reference.text("name")) {
+        _ if reference.is_null() => UNSET.into(),
+        (_, "") => json!(row.selector("spec.paramRef.selector")),
+        ("", name) => format!("*/{name}").into(),
+        (namespace, name) => format!("{namespace}/{name}").into(),
     }
 }
 

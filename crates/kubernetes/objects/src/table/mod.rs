@@ -44,6 +44,8 @@ RoleBinding Name|Role|Age|+Users|+Groups|+ServiceAccounts
 StorageClass Name|Provisioner|ReclaimPolicy|VolumeBindingMode|AllowVolumeExpansion|Age
 MutatingWebhookConfiguration Name|Webhooks:integer|Age
 ValidatingWebhookConfiguration Name|Webhooks:integer|Age
+ValidatingAdmissionPolicy Name|Validations:integer|ParamKind|Age
+ValidatingAdmissionPolicyBinding Name|PolicyName|ParamRef|Age
 PriorityClass Name|Value:integer|Global-Default:boolean|Age|PreemptionPolicy
 Lease Name|Holder|Age
 EndpointSlice Name|AddressType|Ports|Endpoints|Age

@@ -34,7 +34,7 @@ use serde_json::Value;
 use self::field::Field;
 use crate::rules::{self, Table};
 use crate::types::Access;
-use crate::{FieldError, Json, ResourceType, webhook};
+use crate::{FieldError, Json, ResourceType, admission_policy, webhook};
 
 /// Maximum total size of the keys and values of an object's annotations, in bytes.
 const ANNOTATIONS_MAX: usize = 256 << 10;
@@ -75,6 +75,9 @@ pub fn validate(resource: &ResourceType, subresource: &str, old: Option<&Value>,
     let mut errors = errors.into_inner();
     if [webhook::MUTATING, webhook::VALIDATING].contains(&resource.built_in_kind()) {
         errors.extend(webhook::check_conditions(new));
+    }
+    if resource.built_in_kind() == admission_policy::POLICY && subresource.is_empty() {
+        errors.extend(admission_policy::check_expressions(new));
     }
     errors
 }

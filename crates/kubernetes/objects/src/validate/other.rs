@@ -44,6 +44,13 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
         }
         "NewEvent" => event(field),
         "Webhook" => webhook(field),
+        "AdmissionRule" => admission_rule(field),
+        "AdmissionPolicy" => admission_policy(field),
+        "PolicyBinding" => {
+            let actions = field.get("validationActions");
+            let has = |action: &str| actions.items("").iter().any(|listed| listed == action);
+            actions.invalid_if(has("Deny") && has("Warn"), "must not contain both Deny and Warn");
+        }
         _ => {}
     }
 }
@@ -289,13 +296,33 @@ fn webhook(webhook: &Field<'_>) {
         let is_valid = host.is_some_and(|host| !host.is_empty() && !host.contains('@')) && !text.contains(['?', '#']);
         url.invalid_if(!is_valid, "must be an https URL without user, query or fragment");
     }
-    for rule in webhook.each("rules") {
-        for list in ["operations", "apiGroups", "apiVersions"].map(|key| rule.get(key)) {
-            let items = list.items("");
-            list.invalid_if(
-                items.len() > 1 && items.iter().any(|item| item == "*"),
-                "'*' must be the only item",
-            );
+}
+
+fn admission_rule(rule: &Field<'_>) {
+    for list in ["operations", "apiGroups", "apiVersions"].map(|key| rule.get(key)) {
+        let items = list.items("");
+        list.invalid_if(
+            items.len() > 1 && items.iter().any(|item| item == "*"),
+            "'*' must be the only item",
+        );
+    }
+}
+
+fn admission_policy(spec: &Field<'_>) {
+    if spec.items("validations").is_empty() && spec.items("auditAnnotations").is_empty() {
+        for list in ["validations", "auditAnnotations"] {
+            spec.get(list)
+                .required("validations or auditAnnotations must contain at least one item");
         }
+    }
+    for validation in spec.each("validations") {
+        let message = validation.get("message");
+        message.invalid_if(message.text("").trim().contains('\n'), "must not contain line breaks");
+    }
+    for variable in spec.each("variables") {
+        let name = variable.text("name");
+        let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let is_invalid = !is_word || name.starts_with(|first: char| first.is_ascii_digit());
+        variable.get("name").invalid_if(is_invalid, "must be a CEL identifier");
     }
 }

@@ -1,14 +1,17 @@
 //! Admission webhooks: which requests one applies to, what it is sent, and what its response means. The caller makes the call.
 
+mod matching;
 mod review;
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+pub use matching::Action;
+pub(crate) use matching::selects;
 pub use review::{Response, Review};
 
-use crate::selector::LabelSelector;
+use crate::custom::{AccessCheck, Scope};
 use crate::{FieldError, Json, ResourceType, custom};
 
 /// The kind of the configurations whose webhooks may change objects.
@@ -16,10 +19,13 @@ pub const MUTATING: &str = "MutatingWebhookConfiguration";
 /// The kind of the configurations whose webhooks see the final object.
 pub const VALIDATING: &str = "ValidatingWebhookConfiguration";
 
+/// The API group of webhook configurations and admission policies.
+pub const GROUP: &str = "admissionregistration.k8s.io";
+
 /// Maximum number of match conditions of a webhook, as in kube-apiserver.
 const CONDITIONS_MAX: usize = 64;
 /// The variables of a match condition.
-const VARIABLES: [&str; 3] = ["object", "oldObject", "request"];
+const VARIABLES: [&str; 4] = ["authorizer", "object", "oldObject", "request"];
 
 /// What a request does. A patch is a creation or an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +57,10 @@ pub struct Attributes<'a> {
     pub namespace_labels: BTreeMap<String, String>,
     /// The caller, as a `UserInfo` object.
     pub user: Value,
+    /// Answers the questions of `authorizer` in expressions.
+    pub authorizer: AccessCheck,
+    /// The fields of its options, such as `fieldManager`; may be null.
+    pub options: Value,
     /// Whether nothing will be stored.
     pub is_dry_run: bool,
 }
@@ -77,6 +87,30 @@ impl Operation {
     }
 }
 
+impl<'a> Attributes<'a> {
+    /// Returns what rules are matched against, without the name.
+    #[must_use]
+    pub const fn action(&self) -> Action<'a> {
+        Action {
+            operation: self.operation,
+            resource: self.resource,
+            subresource: self.subresource,
+            name: None,
+        }
+    }
+
+    /// Returns the name in the URL, or else that of the object.
+    pub(crate) fn name_of<'o>(&'o self, old: &'o Value, new: &'o Value) -> &'o str {
+        let names = [self.name, new.text("metadata.name"), old.text("metadata.name")];
+        names.into_iter().find(|name| !name.is_empty()).unwrap_or_default()
+    }
+
+    /// Returns an `AdmissionRequest` without its uid. `resource` is the version that is asked for.
+    pub(crate) fn request(&self, resource: &ResourceType, old: &Value, new: &Value) -> Value {
+        review::describe(self, resource, old, new)
+    }
+}
+
 impl Webhook {
     /// Returns the webhooks of a configuration, in order.
     pub fn all_of(configuration: &Value) -> impl Iterator<Item = Self> {
@@ -99,85 +133,27 @@ impl Webhook {
         self.spec.text("failurePolicy") == "Ignore"
     }
 
-    /// Returns the version of `resource` in which its rules ask for such requests, if they do.
+    /// Returns the version of the type in which its rules ask for such requests, if they do.
     ///
-    /// Webhook configurations never match, so that a broken webhook can always be repaired.
+    /// Webhook configurations and admission policies never match, so that a broken webhook can always be repaired.
     #[must_use]
-    pub fn matching_type(
-        &self,
-        operation: Operation,
-        resource: &ResourceType,
-        subresource: &str,
-    ) -> Option<ResourceType> {
-        let matches = |candidate: &ResourceType| {
-            let mut rules = self.spec.items("rules").iter();
-            rules.any(|rule| rule_matches(rule, operation, candidate, subresource))
-        };
-        if [MUTATING, VALIDATING].contains(&resource.built_in_kind()) {
-            None
-        } else if matches(resource) {
-            Some(resource.clone())
-        } else if self.spec.text("matchPolicy") == "Exact" {
-            None
-        } else if let Some(definition) = &resource.definition {
-            custom::types_of(definition).into_iter().find(matches)
-        } else {
-            let mut all = ResourceType::built_in().iter();
-            all.find(|candidate| candidate.kind == resource.kind && matches(candidate))
-                .cloned()
+    pub fn matching_type(&self, action: &Action<'_>) -> Option<ResourceType> {
+        if action.resource.group == GROUP && action.resource.definition.is_none() {
+            return None;
         }
-    }
-
-    /// A selector that cannot be parsed selects everything, which fails closed.
-    fn selects(&self, attributes: &Attributes<'_>, old: &Value, new: &Value) -> bool {
-        let selector = |field| LabelSelector::from_json(self.spec.at(field)).unwrap_or_default();
-        let namespaces = selector("namespaceSelector");
-        let objects = selector("objectSelector");
-        let is_namespace = attributes.resource.built_in_kind() == "Namespace";
-        let is_in_namespace = if is_namespace && attributes.subresource.is_empty() && !new.is_null() {
-            namespaces.matches_json(new.at("metadata.labels"))
-        } else {
-            !(is_namespace || attributes.resource.is_namespaced) || namespaces.matches(&attributes.namespace_labels)
-        };
-        let is_selected = |object: &Value| object.has("metadata") && objects.matches_json(object.at("metadata.labels"));
-        is_in_namespace && (objects.is_everything() || is_selected(old) || is_selected(new))
+        action.matching_type(&self.spec, "rules")
     }
 
     /// Evaluates the match conditions on the `request` of a review.
-    fn conditions_hold(&self, request: &Value) -> Result<bool, String> {
-        let conditions = self.spec.items("matchConditions");
-        if conditions.is_empty() {
-            return Ok(true);
+    fn conditions_hold(&self, request: &Value, authorizer: &AccessCheck) -> Result<bool, String> {
+        match self.spec.items("matchConditions") {
+            [] => Ok(true),
+            conditions => Scope::of_request(request, authorizer).all_hold(conditions),
         }
-        let values = [&request["object"], &request["oldObject"], request];
-        let variables: Vec<_> = VARIABLES.into_iter().zip(values).collect();
-        custom::all_hold(
-            conditions.iter().map(|condition| condition.text("expression")),
-            &variables,
-        )
     }
 }
 
-fn rule_matches(rule: &Value, operation: Operation, resource: &ResourceType, subresource: &str) -> bool {
-    let fits = |pattern: &str, name: &str| pattern == "*" || pattern == name;
-    let lists = |field, name| rule.items(field).iter().any(|pattern| fits(pattern.text(""), name));
-    let names_resource = |pattern: &Value| {
-        let (plural, part) = pattern.text("").split_once('/').unwrap_or((pattern.text(""), ""));
-        fits(plural, &resource.plural) && fits(part, subresource)
-    };
-    lists("operations", operation.as_str())
-        && lists("apiGroups", &resource.group)
-        && lists("apiVersions", &resource.version)
-        && rule.items("resources").iter().any(names_resource)
-        && rule.text("scope")
-            != if resource.is_namespaced {
-                "Cluster"
-            } else {
-                "Namespaced"
-            }
-}
-
-/// Compiles the match conditions of a configuration. One that uses `authorizer` is invalid.
+/// Compiles the match conditions of a configuration.
 pub(crate) fn check_conditions(configuration: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut budget = custom::Budget::default();

@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use super::{Attributes, Operation, Webhook};
+use super::{Attributes, Operation, Webhook, selects};
 use crate::normalize::normalize;
 use crate::schema::Schemas;
 use crate::types::split_api_version;
@@ -37,6 +37,8 @@ pub struct Review<'a> {
 pub struct Response {
     /// Warnings for the client.
     pub warnings: Vec<String>,
+    /// Keys and values for the audit record.
+    pub annotations: Vec<(String, String)>,
     /// The object in the requested version if the webhook has patched it, or the error for the client.
     pub verdict: Result<Option<Value>, Status>,
 }
@@ -53,16 +55,13 @@ impl<'a> Review<'a> {
         new: &Value,
         uid: &str,
     ) -> Result<Option<Self>, String> {
-        let resource = webhook.matching_type(attributes.operation, attributes.resource, attributes.subresource);
-        let Some(resource) = resource.filter(|_| webhook.selects(attributes, old, new)) else {
+        let resource = webhook.matching_type(&attributes.action());
+        let Some(resource) = resource.filter(|_| selects(&webhook.spec, attributes, old, new)) else {
             return Ok(None);
         };
-        let subject = if new.is_null() { old } else { new };
-        let mut request = describe(attributes, &resource, subject);
+        let mut request = describe(attributes, &resource, old, new);
         request.set("uid", uid);
-        request.set("object", converted(attributes.resource, &resource, new.clone()));
-        request.set("oldObject", converted(attributes.resource, &resource, old.clone()));
-        if !webhook.conditions_hold(&request)? {
+        if !webhook.conditions_hold(&request, &attributes.authorizer)? {
             return Ok(None);
         }
         let mut versions = webhook
@@ -125,8 +124,12 @@ impl<'a> Review<'a> {
         } else {
             Err(self.denial(response.at("status")))
         };
+        let annotations = response.string_map("auditAnnotations").into_iter();
         Ok(Response {
             warnings: response.strings("warnings"),
+            annotations: annotations
+                .map(|(key, value)| (format!("{}/{key}", self.webhook.name()), value))
+                .collect(),
             verdict,
         })
     }
@@ -176,8 +179,9 @@ impl<'a> Review<'a> {
     }
 }
 
-/// Returns an `AdmissionRequest` without its uid and objects. `resource` is the version that the webhook asks for.
-fn describe(attributes: &Attributes<'_>, resource: &ResourceType, subject: &Value) -> Value {
+/// Returns an `AdmissionRequest` without its uid. `resource` is the version that is asked for.
+pub(super) fn describe(attributes: &Attributes<'_>, resource: &ResourceType, old: &Value, new: &Value) -> Value {
+    let subject = if new.is_null() { old } else { new };
     let mut request = json!({
         "operation": attributes.operation.as_str(),
         "userInfo": attributes.user,
@@ -197,11 +201,9 @@ fn describe(attributes: &Attributes<'_>, resource: &ResourceType, subject: &Valu
         request[resource_field] =
             json!({"group": resource_type.group, "version": resource_type.version, "resource": resource_type.plural});
     }
-    let name = if attributes.name.is_empty() {
-        subject.text("metadata.name")
-    } else {
-        attributes.name
-    };
+    request.set("object", converted(attributes.resource, resource, new.clone()));
+    request.set("oldObject", converted(attributes.resource, resource, old.clone()));
+    let name = attributes.name_of(old, new);
     let is_namespace = resource.built_in_kind() == "Namespace";
     request.set_or_omit("name", name);
     request.set_or_omit("namespace", if is_namespace { name } else { attributes.namespace });
@@ -213,7 +215,9 @@ fn describe(attributes: &Attributes<'_>, resource: &ResourceType, subject: &Valu
         Operation::Delete => "DeleteOptions",
         Operation::Connect => return request,
     };
-    request["options"] = json!({"kind": options, "apiVersion": "meta.k8s.io/v1"});
+    request.set("options", attributes.options.clone());
+    request.set("options.kind", options);
+    request.set("options.apiVersion", "meta.k8s.io/v1");
     request.set_or_omit("options.dryRun", Vec::from_iter(attributes.is_dry_run.then_some("All")));
     request
 }

@@ -1,6 +1,7 @@
 //! Tests of the crate through its public interface.
 
 mod admission;
+mod admission_policy;
 mod custom;
 mod decode;
 mod patches;

@@ -1,9 +1,11 @@
 //! Which requests a webhook is sent, and what its responses mean.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use gantry_kube_objects::custom::AccessCheck;
 use gantry_kube_objects::webhook::{Attributes, MUTATING, Operation, Response, Review, Webhook};
 use gantry_kube_objects::{Json, ResourceType, defaults, patch, validate};
 use serde_json::{Value, json};
@@ -20,14 +22,13 @@ fn configuration(changes: &Value) -> Value {
     configuration
 }
 
-/// Reviews the creation of an object with the label `app=web` in a namespace with the label `team=a`.
-fn review<T>(
-    changes: &Value,
-    resource: &ResourceType,
-    then: impl FnOnce(Review<'_>) -> T,
-) -> Result<Option<T>, String> {
-    let webhook = Webhook::all_of(&configuration(changes)).next().expect("one webhook");
-    let attributes = Attributes {
+/// Returns a creation in a namespace with the label `team=a`, by a user who may only get the deployment `web`.
+pub fn creation(resource: &ResourceType) -> Attributes<'_> {
+    let allows = |spec: &Value| {
+        let asked = ["verb", "resource", "name"].map(|field| spec.at("resourceAttributes").text(field));
+        spec.text("user") == "ann" && asked == ["get", "deployments", "web"]
+    };
+    Attributes {
         operation: Operation::Create,
         resource,
         subresource: "",
@@ -35,8 +36,20 @@ fn review<T>(
         name: "",
         namespace_labels: BTreeMap::from([("team".into(), "a".into())]),
         user: json!({"username": "ann"}),
+        authorizer: AccessCheck(Arc::new(allows)),
+        options: json!({"fieldManager": "helm"}),
         is_dry_run: false,
-    };
+    }
+}
+
+/// Reviews the creation of an object with the label `app=web` in a namespace with the label `team=a`.
+fn review<T>(
+    changes: &Value,
+    resource: &ResourceType,
+    then: impl FnOnce(Review<'_>) -> T,
+) -> Result<Option<T>, String> {
+    let webhook = Webhook::all_of(&configuration(changes)).next().expect("one webhook");
+    let attributes = creation(resource);
     let metadata = json!({"name": "web", "labels": {"app": "web"}});
     let object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata, "spec": {}});
     Ok(Review::new(&webhook, &attributes, &Value::Null, &object, "u")?.map(then))
@@ -86,6 +99,19 @@ fn rules_selectors_and_conditions_select_requests() {
             Some(false),
         ),
         (conditions(&["object.missing == 1"]), None),
+        (
+            conditions(&[
+                "request.options.fieldManager == 'helm'",
+                "authorizer.requestResource.check('get').allowed()",
+                "authorizer.group('apps').resource('deployments').namespace('shop').name('web').check('get').allowed()",
+                "!authorizer.serviceAccount('shop', 'default').group('apps').resource('deployments').name('web').check('get').allowed()",
+            ]),
+            Some(true),
+        ),
+        (
+            conditions(&["authorizer.requestResource.check('delete').allowed()"]),
+            Some(false),
+        ),
     ] {
         let matched = review(&changes, ResourceType::named("Deployment"), |_| ());
         assert_eq!(matched.ok().map(|resource| resource.is_some()), expected, "{changes}");
@@ -142,8 +168,8 @@ fn only_an_explicit_answer_to_this_call_allows_a_request() {
 }
 
 #[test]
-fn a_condition_that_cannot_be_evaluated_here_is_rejected() {
-    let configuration = configuration(&conditions(&["has(object.spec)", "authorizer == null", "self == null"]));
+fn a_condition_with_an_unknown_variable_is_rejected() {
+    let configuration = configuration(&conditions(&["has(object.spec)", "params == null", "self == null"]));
     let errors = validate::validate(ResourceType::named(MUTATING), "", None, &configuration);
     let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
     assert_eq!(

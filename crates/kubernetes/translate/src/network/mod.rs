@@ -4,6 +4,7 @@
 //! dispatcher does from their documents.
 
 mod endpoints;
+mod external;
 mod ingress;
 mod ingress_class;
 mod listed;
@@ -24,6 +25,7 @@ use crate::pod::network::{number, protocol_of};
 
 pub(crate) use endpoints::EndpointViews;
 pub use endpoints::endpoints_of;
+pub use external::external_endpoint;
 pub(crate) use ingress::Ingresses;
 pub(crate) use ingress_class::INGRESS_CLASSES;
 pub(crate) use policy::NetworkPolicies;

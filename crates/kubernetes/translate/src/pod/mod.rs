@@ -25,6 +25,7 @@ use serde_json::Value;
 use crate::input::amount;
 use crate::{Write, document};
 
+pub(crate) use self::volumes::TOKEN_DIRECTORY;
 pub use crate::input::Input;
 
 /// The default of a token's `expirationSeconds`, as in kube-apiserver.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{Translation, absolute, amount, claims, optional_text};
 
 /// Where client libraries look for the credentials of the service account.
-const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+pub(crate) const TOKEN_DIRECTORY: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// The size of `/dev/shm`, as in containerd.
 const SHM_SIZE: ByteSize = ByteSize::mib(64);

@@ -4,6 +4,8 @@
 //! without such an owner, as from a Compose file or a CronJob, is itself a view.
 
 mod history;
+mod host_access;
+pub(crate) mod injection;
 mod objects;
 pub(crate) mod pod_events;
 mod pod_status;

@@ -377,7 +377,7 @@ fn view(state: &State, replica: &Replica, name: &str, mut pod: Value) -> Option<
     with_status(state, replica, object)
 }
 
-fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
+pub(crate) fn prototype_of(service: &Service, spec: &ServiceSpec) -> Value {
     let mut template = views::pod_template(service.name.as_str(), spec);
     let metadata = json!({"name": "", "namespace": service.namespace.as_str()});
     let mut pod =

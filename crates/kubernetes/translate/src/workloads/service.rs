@@ -80,7 +80,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
 fn set_selection(service: &mut Service, resource: &ResourceType, object: &Value) {
     match resource.kind.as_str() {
         "Pod" => {
-            let template = template::of_spec(&service.spec).unwrap_or_default();
+            let template = template::of_pods(&service.spec).unwrap_or_default();
             let annotations = template.string_map("metadata.annotations");
             let single = SingleReplica {
                 labels: MapDiff::between(&service.spec.template.labels, &object.string_map("metadata.labels")),

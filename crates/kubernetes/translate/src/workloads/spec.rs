@@ -13,7 +13,7 @@ use gantry_model::{DurationMs, Name};
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::template;
+use super::{injection, template};
 use crate::{Write, pod};
 
 /// A workload and the service that it is about to get.
@@ -52,18 +52,22 @@ impl Workload<'_> {
         path: &str,
         naming: PodNaming,
     ) -> Result<ServiceSpec, Status> {
+        let mutated = injection::mutate(write, self.object, self.existing, template)?;
         let input = pod::Input {
             namespace: self.namespace,
             resource: self.resource,
             name: self.name(),
-            template,
+            template: mutated.as_ref().unwrap_or(template),
             path,
             naming,
             claim_templates: self.object.items("spec.volumeClaimTemplates"),
         };
         let mut spec = pod::translate(write, &input)?;
+        if let Some(mutated) = &mutated {
+            spec.source = template::mutated_source(template, mutated).into();
+        }
         // These pods never run twice. Only a lease lets them be replaced while their node is down.
-        if spec.behavior.unique_slots && wants_lease(template) {
+        if spec.behavior.unique_slots && wants_lease(input.template) {
             spec.stateful = Some(Stateful {
                 start: StartOrder::Parallel,
                 exclusive: true,
@@ -219,7 +223,7 @@ impl Workload<'_> {
             template.set_or_omit(path, self.object.at(path).clone());
         }
         let is_same =
-            |service: &&Service| template::of_spec(&service.spec).is_some_and(|old| images(&old) == images(&template));
+            |service: &&Service| template::of_pods(&service.spec).is_some_and(|old| images(&old) == images(&template));
         let mut spec = match self.existing.filter(is_same) {
             Some(service) => ServiceSpec::clone(&service.spec),
             None => self.pods(write, &template, "spec", PodNaming::Fixed(self.name().to_string()))?,

@@ -30,6 +30,9 @@ pub(super) const LABEL_UID: &str = "gantry.kubernetes.revision-uid";
 /// The label of a spec that is no longer part of the history. Ended replicas may still refer to it.
 pub(super) const LABEL_DELETED: &str = "gantry.kubernetes.revision-deleted";
 
+/// The first field of a source whose template mutating webhooks have changed. It holds the changed template.
+const MUTATED: &str = "mutated";
+
 /// Maximum size in bytes of the annotations that a revision retains. Of larger ones, it retains only the change cause.
 const ANNOTATIONS_BYTES_MAX: usize = 16 << 10;
 
@@ -51,10 +54,31 @@ pub(super) fn hash_of<'a>(kind: &str, spec: &'a ServiceSpec) -> Option<&'a str> 
     spec.template.labels.get(hash_label(kind)?)?.rsplit('-').next()
 }
 
-/// Returns the template that a spec was made from, with the hash label.
+/// Returns the submitted template that a spec was made from, with the hash label.
 pub(super) fn of_spec(spec: &ServiceSpec) -> Option<Value> {
-    let template: Value = serde_json::from_str(&spec.source).ok()?;
+    let mut template: Value = serde_json::from_str(&spec.source).ok()?;
+    template.remove_at(MUTATED);
     template.is_object().then_some(template)
+}
+
+/// Like [`of_spec`], with the changes of mutating webhooks: the template that the pods have.
+pub(super) fn of_pods(spec: &ServiceSpec) -> Option<Value> {
+    let mut template: Value = serde_json::from_str(&spec.source).ok()?;
+    template.remove_at(MUTATED).or(Some(template)).filter(Value::is_object)
+}
+
+/// Returns whether mutating webhooks have changed the template of a spec.
+pub(super) fn is_mutated(spec: &ServiceSpec) -> bool {
+    let fields = spec.source.strip_prefix("{\"");
+    fields.is_some_and(|fields| fields.starts_with(MUTATED))
+}
+
+/// Returns the source of a spec that was translated from `mutated`.
+pub(super) fn mutated_source(submitted: &Value, mutated: &Value) -> String {
+    let mut fields = serde_json::Map::new();
+    fields.insert(MUTATED.to_string(), mutated.clone());
+    fields.extend(submitted.as_object().cloned().unwrap_or_default());
+    Value::Object(fields).to_string()
 }
 
 /// Removes the hash label from a template.

@@ -9,7 +9,7 @@ use gantry_model::spec::{Concurrency, Container, Mode, PodNaming, RestartConditi
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
-use super::{object_of, template};
+use super::{host_access, object_of, template};
 use crate::{Object, document};
 
 /// Returns the error for a change of a view.
@@ -47,6 +47,9 @@ fn spec_of(service: &Service) -> Value {
         true => LABEL_SERVICE,
     };
     let mut spec = json!({"selector": {"matchLabels": {key: name}}, "template": pod_template(name, native)});
+    if template::is_mutated(native) {
+        show_submitted(spec.at_mut("template"), native);
+    }
     if let Mode::ReplicatedJob {
         completions,
         parallelism,
@@ -84,10 +87,21 @@ fn spec_of(service: &Service) -> Value {
     })
 }
 
-/// Returns the template of a service's pods. Without a submitted one, it describes the images, commands and resources.
+/// Undoes the changes of mutating webhooks in a pod template.
+fn show_submitted(pods: &mut Value, spec: &ServiceSpec) {
+    let mutated = template::of_pods(spec).unwrap_or_default();
+    let mut submitted = template::of_spec(spec).unwrap_or_default();
+    let mut labels = pods.string_map("metadata.labels");
+    labels.retain(|key, _| mutated.at("metadata.labels").get(key).is_none());
+    labels.extend(submitted.string_map("metadata.labels"));
+    submitted.set_or_omit("metadata.labels", from_string_map(&labels));
+    *pods = submitted;
+}
+
+/// Returns the template of a service's pods. Without a submitted one, it describes the images, commands, resources and privileges.
 pub(super) fn pod_template(service_name: &str, spec: &ServiceSpec) -> Value {
     let labels = from_string_map(&spec.template.labels);
-    if let Some(mut template) = template::of_spec(spec) {
+    if let Some(mut template) = template::of_pods(spec) {
         template.set_or_omit("metadata.labels", labels);
         return template;
     }
@@ -102,6 +116,7 @@ pub(super) fn pod_template(service_name: &str, spec: &ServiceSpec) -> Value {
     template::set_entry(&mut template, "metadata.labels", LABEL_SERVICE, service_name);
     template.set_or_omit("spec.initContainers", containers(&spec.template.init_containers));
     template.set_or_omit("spec.hostNetwork", spec.host_network);
+    host_access::show(&mut template, spec);
     template
 }
 

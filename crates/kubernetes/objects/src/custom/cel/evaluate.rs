@@ -10,7 +10,7 @@ use cel::{IdedExpr, Value};
 use super::library::{self, as_optional, no_overload};
 use super::objects::Object;
 use super::objects::optional;
-use super::{Outcome, unescape};
+use super::{Outcome, authorizer, unescape};
 use crate::custom::budget::Budget;
 
 pub(super) struct Evaluator<'a> {
@@ -111,7 +111,10 @@ impl<'a> Evaluator<'a> {
     fn index(&mut self, operand: &Value, key: &Value) -> Outcome {
         match (self.find(operand, key)?, key) {
             (found, _) if as_optional(operand).is_some() => Ok(optional(found)),
-            (Some(value), _) => Ok(value),
+            (Some(value), _) => match Object::of(&value) {
+                Some(Object::Failure(error)) => Err(error.clone()),
+                _ => Ok(value),
+            },
             (None, Value::String(name)) => Err(format!("no such key: {name:.256}")),
             (None, _) => Err("index out of bounds".into()),
         }
@@ -125,6 +128,7 @@ impl<'a> Evaluator<'a> {
             (Some(Value::List(items)), Value::Int(index)) => {
                 Ok(usize::try_from(*index).ok().and_then(|index| items.get(index)).cloned())
             }
+            (Some(other), Value::String(name)) if let Some(found) = authorizer::field(other, name) => Ok(Some(found)),
             _ => Err(no_overload("selection")),
         }
     }

@@ -8,7 +8,7 @@ use cel::objects::{Key, OptionalValue};
 use cel::{Context, Env, IdedExpr, Value, extensions};
 
 use super::objects::{self, Object, optional};
-use super::{Outcome, guarded};
+use super::{Outcome, authorizer, guarded};
 use crate::custom::budget::Budget;
 
 /// The functions that are left to the `cel` crate.
@@ -37,7 +37,7 @@ pub(super) fn is_known(name: &str) -> bool {
         && name.contains(|character: char| character != '_' && character.is_ascii_punctuation());
     is_operator
         || objects::is_format(name)
-        || [STANDARD, OWN, objects::FUNCTIONS]
+        || [STANDARD, OWN, objects::FUNCTIONS, authorizer::FUNCTIONS]
             .iter()
             .any(|names| names.split(' ').any(|known| known == name))
 }
@@ -62,9 +62,10 @@ pub(super) fn call(name: &str, is_member: bool, arguments: &[Value], budget: &mu
         }
         (_, [Value::List(items), rest @ ..]) if let Some(result) = list_function(name, items, rest) => result,
         _ if let Some(result) = objects::call(name, arguments) => result,
-        _ => budget
-            .charge(STANDARD_COST)
-            .and_then(|()| standard(name, is_member, arguments)),
+        _ => authorizer::call(name, arguments, budget).unwrap_or_else(|| {
+            budget.charge(STANDARD_COST)?;
+            standard(name, is_member, arguments)
+        }),
     }
 }
 

@@ -4,9 +4,12 @@
 //! and charges each call before it is made. There is no type checker: compiling finds unknown variables, functions and fields, and a
 //! wrong type is an error when the rule is evaluated.
 
+mod authorizer;
 mod evaluate;
 mod library;
 mod objects;
+mod scope;
+mod types;
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,6 +21,9 @@ use cel::parser::PrattParser;
 use cel::{IdedExpr, Value};
 use serde_json::Value as JsonValue;
 
+pub use self::authorizer::AccessCheck;
+pub(crate) use self::scope::Scope;
+pub(crate) use self::types::Type;
 use super::budget::Budget;
 use super::property;
 use crate::Json;
@@ -153,26 +159,16 @@ impl Program {
     }
 }
 
-/// Checks an expression for [`all_hold`].
+/// Checks an expression for a [`Scope`] with these variables.
 pub(crate) fn check_condition(source: &str, variables: &[&str], budget: &mut Budget) -> Outcome<()> {
     Program::condition(source, variables, budget).map(drop)
 }
 
-/// Returns whether all expressions are true. One that is false outweighs another that fails.
-pub(crate) fn all_hold<'a>(sources: impl Iterator<Item = &'a str>, variables: &[(&str, &JsonValue)]) -> Outcome<bool> {
-    let budget = &mut Budget::default();
+/// Like [`check_condition`], and checks the expression against the types of the variables.
+pub(crate) fn check_types(source: &str, variables: &[(&str, Type<'_>)], budget: &mut Budget) -> Outcome<()> {
     let names: Vec<&str> = variables.iter().map(|(name, _)| *name).collect();
-    let values = variables
-        .iter()
-        .map(|(name, value)| Ok((*name, convert(&JsonValue::Null, value, budget)?)));
-    let values = values.collect::<Outcome<Vec<_>>>()?;
-    let holds = |source: &str| {
-        let program = Program::condition(source, &names, budget)?;
-        let variables = values.clone();
-        let result = evaluate::Evaluator { budget, variables }.condition(&program.root);
-        result.map_err(|error| format!("expression '{source:.256}' resulted in error: {error}"))
-    };
-    Ok(evaluate::decide(false, sources.map(holds))? == Value::Bool(true))
+    let program = Program::condition(source, &names, budget)?;
+    types::infer(&program.root, variables).map(drop)
 }
 
 /// Calls into the `cel` crate. A panic there must not take the server down, because the input comes from a client.

@@ -25,6 +25,8 @@ pub(super) enum Object {
     Url(Arc<String>),
     /// The name of the function that returned it.
     Format(String),
+    /// The error of a policy's variable, which is raised where the variable is used.
+    Failure(String),
 }
 
 impl Object {
@@ -50,6 +52,7 @@ impl Opaque for Object {
             Self::Network(..) => "net.CIDR",
             Self::Url(_) => "kubernetes.URL",
             Self::Format(_) => "kubernetes.NamedFormat",
+            Self::Failure(_) => "error",
         }
     }
 }

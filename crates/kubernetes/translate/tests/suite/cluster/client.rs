@@ -106,11 +106,26 @@ impl Cluster {
             .map_err(|status| status.code)
     }
 
-    fn write(&mut self, object: &str, step: impl FnOnce(&mut Write<'_>) -> Result<(), Status>) -> Result<(), Status> {
+    fn write(&mut self, object: &str, step: impl Fn(&mut Write<'_>) -> Result<(), Status>) -> Result<(), Status> {
         let (resource, key) = locate(object);
         self.env.advance(gantry_model::DurationMs(1));
+        let mut answers = Vec::new();
+        if let Some(mutate) = self.mutator {
+            let mut trial = Write::new(&self.state, &self.env, &self.principal, &[]);
+            trial.set_mutated_pods(&[]);
+            step(&mut trial)?;
+            if let Some(pod) = trial.take_unmutated_pod() {
+                let mut mutated = pod.clone();
+                mutate(&mut mutated);
+                answers.push((pod, mutated));
+            }
+        }
         let mut write = Write::new(&self.state, &self.env, &self.principal, &[]);
+        if self.mutator.is_some() {
+            write.set_mutated_pods(&answers);
+        }
         step(&mut write)?;
+        assert_eq!(write.take_unmutated_pod(), None);
         let (transaction, warnings) = write.finish();
         let changes = Vec::new();
         let mut decision = Decision { transaction, changes };

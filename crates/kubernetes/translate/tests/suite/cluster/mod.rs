@@ -38,6 +38,8 @@ pub struct Cluster {
     controller: Controller,
     /// The author of the writes.
     pub principal: Principal,
+    /// The mutating webhook for the pods of workloads.
+    pub mutator: Option<fn(&mut serde_json::Value)>,
     /// The warnings of the last write.
     warnings: Vec<String>,
     /// The names of the pods whose readiness probes fail.
@@ -72,6 +74,7 @@ impl Cluster {
             controller: Controller::begin(TERM, state.clone()),
             state,
             principal: Principal::admin("test"),
+            mutator: None,
             warnings: Vec::new(),
             unready: BTreeSet::new(),
             delays_stops: false,

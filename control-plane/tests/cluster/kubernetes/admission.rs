@@ -1,0 +1,209 @@
+//! Admission binds the writes and connections of both APIs. These tests use policies, which take the same path as webhooks.
+
+use std::fmt::Debug;
+
+use gantry_kube_objects::Json;
+use gantry_model::ErrorCode;
+use gantry_proto::api::{self, Kind, exec_input, port_forward_input};
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use super::{MAPS, MERGE, map};
+use crate::agent::IMAGE;
+use crate::client::Client;
+use crate::servers::Cluster;
+use crate::services::{application, with_agents};
+
+const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
+
+/// Returns a policy that requires `expression` of an operation on a resource of any group.
+fn policy(name: &str, operation: &str, resource: &str, expression: &str) -> Value {
+    let rule = json!({"operations": [operation], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]});
+    let validation = json!({"expression": expression, "messageExpression": "request.userInfo.username"});
+    json!({"metadata": {"name": name}, "spec": {"matchConstraints": {"resourceRules": [rule]}, "validations": [validation]}})
+}
+
+fn binding(name: &str) -> Value {
+    json!({"metadata": {"name": name}, "spec": {"policyName": name, "validationActions": ["Deny"]}})
+}
+
+async fn require(admin: &Client, name: &str, operation: &str, resource: &str, expression: &str) {
+    let policy = policy(name, operation, resource, expression);
+    admin.post(POLICIES, &policy).await.expect(201);
+    admin.post(BINDINGS, &binding(name)).await.expect(201);
+}
+
+async fn lift(admin: &Client, name: &str) {
+    let url = format!("{BINDINGS}/{name}");
+    admin.http("DELETE", &url, &[], &Value::Null).await.expect(200);
+}
+
+#[track_caller]
+fn assert_denied<T: Debug>(result: Result<T, Status>, policy: &str) {
+    let status = result.expect_err("a policy denies it");
+    assert_eq!(status.code(), Code::PermissionDenied, "{status}");
+    assert!(status.message().contains(&format!("Policy '{policy}'")), "{status}");
+}
+
+fn deployment(tier: &str) -> Value {
+    let pod = json!({"containers": [{"name": "main", "image": IMAGE}]});
+    let template = json!({"metadata": {"labels": {"app": "web", "tier": tier}}, "spec": pod});
+    json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": {"app": "web"}}, "template": template}})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pods_and_native_changes_of_a_deployment_pass_admission() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let url = format!("{DEPLOYMENTS}/web");
+    admin.post(DEPLOYMENTS, &deployment("old")).await.expect(201);
+    require(&admin, "pods", "CREATE", "pods", "object.metadata.labels.tier == 'new'").await;
+    let refused = admin.http("PATCH", &url, &[MERGE], &deployment("other")).await;
+    let message = refused.expect(403)["message"].to_string();
+    assert!(message.contains("kube-system:replicaset-controller"), "{message}");
+    let scale = api::ScaleServiceRequest {
+        namespace: "default".into(),
+        service: "web".into(),
+        replicas: 2,
+        ..Default::default()
+    };
+    assert_denied(admin.cluster().scale_service(scale.clone()).await, "pods");
+    let accepted = admin.http("PATCH", &url, &[MERGE], &deployment("new")).await;
+    accepted.expect(200);
+    let rollback = api::RollbackServiceRequest {
+        namespace: "default".into(),
+        service: "web".into(),
+        to_revision: 1,
+    };
+    assert_denied(admin.cluster().rollback_service(rollback.clone()).await, "pods");
+    lift(&admin, "pods").await;
+
+    require(
+        &admin,
+        "scale",
+        "UPDATE",
+        "deployments/scale",
+        "object.spec.replicas < 2",
+    )
+    .await;
+    assert_denied(admin.cluster().scale_service(scale).await, "scale");
+
+    // Even a policy that denies everything can be removed.
+    require(&admin, "all", "*", "*", "false").await;
+    let restart = api::ServiceRequest {
+        namespace: "default".into(),
+        service: "web".into(),
+        ..Default::default()
+    };
+    let deletion = api::DeleteServicesRequest {
+        namespace: "default".into(),
+        services: vec!["web".into()],
+        ..Default::default()
+    };
+    assert_denied(admin.cluster().rollback_service(rollback).await, "all");
+    assert_denied(admin.cluster().restart_service(restart).await, "all");
+    assert_denied(admin.cluster().delete(deletion.clone()).await, "all");
+    lift(&admin, "all").await;
+    admin.cluster().delete(deletion).await.expect("nothing denies it");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compose_services_and_native_connections_pass_admission() {
+    let (cluster, _agents) = with_agents(1, 1).await;
+    let admin = cluster.admin();
+    let expression = "object.spec.containers.all(container, !container.?securityContext.?privileged.orValue(false))";
+    require(&admin, "pods", "CREATE", "pods", expression).await;
+    let mut privileged = application(1, IMAGE);
+    for spec in privileged.services.values_mut() {
+        spec.template.first_mut().spec.privileged = true;
+    }
+    let error = cluster.apply(&privileged).await.expect_err("the policy denies it");
+    assert_eq!(error.code, ErrorCode::Denied, "{error}");
+    assert!(error.reason.contains("Policy 'pods'"), "{error}");
+    cluster.apply(&application(1, IMAGE)).await.expect("it is allowed");
+    let replica = cluster.ready(1).await[0].id;
+
+    require(&admin, "connect", "CONNECT", "pods/*", "false").await;
+    let exec = exec_input::Input::Start(api::ExecStart {
+        replica: replica.to_string(),
+        namespace: "shop".into(),
+        command: vec!["sh".into()],
+        ..Default::default()
+    });
+    let input = futures::stream::iter([api::ExecInput { input: Some(exec) }]);
+    assert_denied(admin.cluster().exec(input).await, "connect");
+    let forward = port_forward_input::Input::Start(api::PortForwardStart {
+        replica: replica.to_string(),
+        namespace: "shop".into(),
+        port: 80,
+        ..Default::default()
+    });
+    let input = futures::stream::iter([api::PortForwardInput { input: Some(forward) }]);
+    assert_denied(admin.cluster().port_forward(input).await, "connect");
+    let copy = api::CopyFromRequest {
+        container: format!("shop/{replica}"),
+        ..Default::default()
+    };
+    let mut engine = api::engine_client::EngineClient::new(admin.channel());
+    assert_denied(engine.copy_from(copy).await, "connect");
+    let url = format!("/api/v1/namespaces/shop/pods/web-{replica}/exec?command=sh");
+    admin.post(&url, &Value::Null).await.expect(422);
+}
+
+/// Replaces the data of a config through the native API.
+async fn update_natively(admin: &Client, name: &str) -> Result<api::Resource, Status> {
+    let mut config = admin.get(Kind::Config, "default", name).await?;
+    if let Some(api::resource::Spec::Config(content)) = &mut config.spec {
+        content.data.clear();
+    }
+    admin.update(config).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn native_updates_of_configs_obey_immutability_and_parameters() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let mut frozen = map("frozen");
+    frozen.set("immutable", true);
+    for object in [frozen, map("open"), map("limits")] {
+        admin.post(MAPS, &object).await.expect(201);
+    }
+    let status = update_natively(&admin, "frozen").await.expect_err("it is immutable");
+    assert!(status.message().contains("is immutable"), "{status}");
+
+    let mut keys = policy(
+        "keys",
+        "UPDATE",
+        "configmaps",
+        "has(object.data) && object.data == params.data",
+    );
+    keys.set("spec.paramKind", json!({"apiVersion": "v1", "kind": "ConfigMap"}));
+    keys.set(
+        "spec.auditAnnotations",
+        json!([{"key": "name", "valueExpression": "object.metadata.name"}]),
+    );
+    let created = admin.post(POLICIES, &keys).await.expect(201);
+    assert_eq!(created["status"], json!({"observedGeneration": 1, "typeChecking": {}}));
+    let mut bound = binding("keys");
+    bound.set(
+        "spec.paramRef",
+        json!({"name": "limits", "parameterNotFoundAction": "Deny"}),
+    );
+    admin.post(BINDINGS, &bound).await.expect(201);
+    assert_denied(update_natively(&admin, "open").await, "keys");
+
+    let patch = json!({"spec": {"validationActions": ["Audit"]}});
+    let patched = admin.http("PATCH", &format!("{BINDINGS}/keys"), &[MERGE], &patch).await;
+    patched.expect(200);
+    update_natively(&admin, "open").await.expect("it is only audited");
+    let records = cluster.audit("").await;
+    let mut allowed = records
+        .iter()
+        .filter(|record| record.outcome() == api::AuditOutcome::Allowed);
+    let is_annotated = |record: &api::AuditRecord| {
+        record.annotations.len() == 2 && record.annotations.get("keys/name").is_some_and(|name| name == "open")
+    };
+    assert!(allowed.any(is_annotated), "{records:?}");
+}

@@ -1,0 +1,9 @@
+//! What webhooks and admission policies need from the state. The server calls them; see `docs/design/kubernetes.md`.
+
+mod authorizer;
+mod parameters;
+mod requests;
+
+pub use authorizer::is_authorized;
+pub use parameters::parameters;
+pub use requests::{Effects, Request, amend, controller_of};

@@ -1,0 +1,295 @@
+//! Renders what a transaction changes as the requests that would change the same through the Kubernetes API.
+//!
+//! Out of scope: objects that only follow from others, such as EndpointSlices, events and the ReplicaSets of a Deployment.
+
+use std::collections::BTreeSet;
+
+use gantry_auth::Principal;
+use gantry_kube_objects::webhook::Operation;
+use gantry_kube_objects::{Json, ResourceType, Status, strategy, validate};
+use gantry_model::ApiError;
+use gantry_model::object::{Service, Suspension};
+use gantry_model::spec::PodNaming;
+use gantry_state::{Change, Key, Object as Record, Outcome, State, Transaction};
+use serde_json::{Value, json};
+
+use crate::appearance::{identity, service_of};
+use crate::workloads::{injection, pods};
+use crate::{ObjectKey, Source, Write, accounts, document, operations};
+
+/// The kinds that the native API writes, apart from the objects that a service appears as.
+const KINDS: [&str; 13] = [
+    "Namespace",
+    "ClusterRole",
+    "ClusterRoleBinding",
+    "Role",
+    "RoleBinding",
+    "ConfigMap",
+    "Secret",
+    "Lease",
+    "Node",
+    "PersistentVolumeClaim",
+    "Service",
+    "Ingress",
+    "Pod",
+];
+
+/// A request that a transaction implies. A missing object is null.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// What it does.
+    pub operation: Operation,
+    /// The type.
+    pub resource: &'static ResourceType,
+    /// Empty or `scale`.
+    pub subresource: &'static str,
+    /// The name of the object.
+    pub key: ObjectKey,
+    /// The object before.
+    pub old: Value,
+    /// The object afterwards.
+    pub new: Value,
+    /// Who makes the request in Kubernetes, if that is not the caller.
+    pub controller: Option<Principal>,
+    /// Whether mutating webhooks have had their turn.
+    pub is_mutated: bool,
+}
+
+/// The changes of a transaction that has not been committed.
+pub struct Effects<'a> {
+    before: &'a State,
+    after: State,
+    changes: Vec<Change>,
+}
+
+impl<'a> Effects<'a> {
+    /// Applies a transaction to a copy of the state that it was decided on.
+    ///
+    /// # Errors
+    /// Fails if the state rejects its operations.
+    pub fn of(before: &'a State, transaction: &Transaction) -> Result<Self, ApiError> {
+        let mut after = before.clone();
+        let unconditional = Transaction::new(transaction.at, transaction.ops.clone());
+        match after.apply_or_reject(before.revision() + 1, 0, &unconditional) {
+            (Outcome::Committed { .. }, changes) => Ok(Self { before, after, changes }),
+            (Outcome::Rejected(failure), _) => Err(ApiError::conflict("", failure.to_string()).hint("try again")),
+        }
+    }
+
+    /// Returns the state with the transaction.
+    #[must_use]
+    pub const fn state(&self) -> &State {
+        &self.after
+    }
+
+    /// Returns a request for each changed object of the wanted types.
+    #[must_use]
+    pub fn objects(&self, is_wanted: &dyn Fn(&ResourceType) -> bool) -> Vec<Request> {
+        let mut requests = Vec::new();
+        for resource in KINDS.map(ResourceType::named) {
+            if is_wanted(resource) {
+                let changed = self.keys(resource).into_iter();
+                let changed = changed.filter_map(|key| self.request(resource, key));
+                requests.extend(changed.filter(|request| self.is_direct(request)));
+            }
+        }
+        // Every change of a service is an update, also one that its object does not show, such as a restart.
+        for (old, new) in self.services() {
+            let (kind, name, _) = identity(new);
+            let resource = ResourceType::named(kind);
+            if old != self.after.service(new.id) && is_wanted(resource) {
+                let key = ObjectKey::new(new.namespace.as_str(), name.as_str());
+                let request = self.request(resource, key);
+                let scale = request.as_ref().and_then(scale_request);
+                requests.extend(request.into_iter().chain(scale));
+            }
+        }
+        requests
+    }
+
+    /// Returns the creation of one pod for each service that gets new pods.
+    #[must_use]
+    pub fn pods(&self) -> Vec<Request> {
+        let starting = self.services().filter(|(old, new)| starts_pods(*old, new));
+        let request = |(_, service): (Option<&Service>, &Service)| {
+            let pod = next_pod(&self.after, service);
+            Request {
+                operation: Operation::Create,
+                resource: ResourceType::named("Pod"),
+                subresource: "",
+                key: ObjectKey::of(&pod),
+                old: Value::Null,
+                controller: Some(controller_of(&pod)),
+                new: pod,
+                // The translation of a pod template has included that.
+                is_mutated: !service.spec.source.is_empty(),
+            }
+        };
+        starting.map(request).collect()
+    }
+
+    /// Iterates over the written services, each with its previous version.
+    fn services(&self) -> impl Iterator<Item = (Option<&Service>, &Service)> {
+        let ids = self.changes.iter().filter_map(|change| match change.key {
+            Key::Service(id) => Some(id),
+            _ => None,
+        });
+        BTreeSet::from_iter(ids).into_iter().filter_map(|id| {
+            let old = self.before.service(id);
+            Some((old, self.after.service(id).or(old)?))
+        })
+    }
+
+    /// Returns the objects of a type that may have changed. Of a pod, only the metadata can be written directly.
+    fn keys(&self, resource: &ResourceType) -> BTreeSet<ObjectKey> {
+        let handler = operations::handler_of(resource);
+        let is_source = |change: &&Change| match (change.before.as_deref(), change.after.as_deref(), &change.key) {
+            (_, _, Key::Resource(key)) => handler.sources().contains(&Source::Resources(key.kind)),
+            (Some(Record::Replica(old)), Some(Record::Replica(new)), _) if resource.kind == "Pod" => {
+                old.metadata() != new.metadata()
+            }
+            (_, _, key) => resource.kind != "Pod" && handler.sources().contains(&Source::Table(key.table())),
+        };
+        let changes = self.changes.iter().filter(is_source);
+        let entries = changes.flat_map(|change| handler.affected(self.before, &self.after, resource, change));
+        entries.map(|entry| entry.key).collect()
+    }
+
+    fn request(&self, resource: &'static ResourceType, key: ObjectKey) -> Option<Request> {
+        let [old, new] = [self.before, &self.after].map(|state| operations::get(state, resource, &key));
+        let is_deleted = |state: &State, object: &Value| {
+            object.has("metadata.deletionTimestamp")
+                || service_of(state, resource, &key).is_some_and(|service| service.deleting)
+        };
+        let (operation, old, new) = match (old.map(|old| old.value), new.map(|new| new.value)) {
+            (None, None) => return None,
+            (None, Some(new)) => (Operation::Create, Value::Null, new),
+            (Some(old), Some(new)) if is_deleted(self.before, &old) || !is_deleted(&self.after, &new) => {
+                (Operation::Update, old, new)
+            }
+            (Some(old), _) => (Operation::Delete, old, Value::Null),
+        };
+        Some(Request {
+            operation,
+            resource,
+            subresource: "",
+            key,
+            old,
+            new,
+            controller: None,
+            is_mutated: false,
+        })
+    }
+
+    /// Whether a request changes more than a status, and more than what exists implicitly. The first use of a namespace creates it.
+    fn is_direct(&self, request: &Request) -> bool {
+        let is_stored = |state: &State| document::stored(state, request.resource, &request.key).is_some();
+        let is_implicit = match (request.resource.kind.as_str(), request.operation) {
+            ("Namespace", Operation::Create) => false,
+            ("Namespace" | "ConfigMap", _) => !is_stored(self.before) && !is_stored(&self.after),
+            _ => false,
+        };
+        let [old, new] = [&request.old, &request.new].map(|object| {
+            let mut writable = object.clone();
+            writable.remove_at("status");
+            writable
+        });
+        !is_implicit && old != new
+    }
+}
+
+/// Whether a change of a service creates replicas. A submitted or released pod is an object of its own.
+fn starts_pods(old: Option<&Service>, new: &Service) -> bool {
+    let is_held = |service: &Service| {
+        service.suspension == Some(Suspension::Stopped) || service.spec.cron.as_ref().is_some_and(|cron| cron.suspend)
+    };
+    let has_more = |old: &Service| {
+        old.spec.replaces_replicas(&new.spec)
+            || new.spec.mode.slots() > old.spec.mode.slots()
+            || (is_held(old) && !is_held(new))
+    };
+    !new.deleting && new.metadata.single_replica.is_none() && old.is_none_or(has_more)
+}
+
+/// Returns a pod like those that a service is about to create, for validating webhooks and policies.
+fn next_pod(state: &State, service: &Service) -> Value {
+    let mut pod = pods::prototype_of(service, &service.spec);
+    let name = match &service.spec.template.identity.naming {
+        Some(PodNaming::Ordinal { prefix, start }) => format!("{prefix}-{start}"),
+        Some(PodNaming::Generated { prefix }) => format!("{prefix}-xxxxx"),
+        Some(PodNaming::Fixed(name)) => name.clone(),
+        None => format!("{}-xxxxx", service.name),
+    };
+    pod.set("metadata.name", name);
+    for owner in pod.items_mut("metadata.ownerReferences") {
+        if owner.text("kind") == "CronJob" {
+            owner.set("kind", "Job");
+        }
+    }
+    if !service.spec.source.is_empty() {
+        injection::complete(state, &mut pod);
+    }
+    pod
+}
+
+/// Returns the service account under which Kubernetes creates a pod of a workload.
+#[must_use]
+pub fn controller_of(pod: &Value) -> Principal {
+    let owner = pod.items("metadata.ownerReferences").first();
+    let name = match owner.map_or("", |owner| owner.text("kind")) {
+        "DaemonSet" => "daemon-set-controller",
+        "Job" => "job-controller",
+        "ReplicationController" => "replication-controller",
+        "StatefulSet" => "statefulset-controller",
+        _ => "replicaset-controller",
+    };
+    accounts::principal("kube-system", name)
+}
+
+/// Returns the request for the subresource `scale`, if an update changes the number of replicas.
+fn scale_request(update: &Request) -> Option<Request> {
+    let [before, after] = [&update.old, &update.new].map(|object| object.integer("spec.replicas"));
+    let scale = |replicas: i64| {
+        json!({
+            "kind": "Scale",
+            "apiVersion": "autoscaling/v1",
+            "metadata": {"name": update.key.name, "namespace": update.key.namespace, "uid": update.old.at("metadata.uid")},
+            "spec": {"replicas": replicas},
+            "status": {"replicas": update.old.integer("status.replicas").unwrap_or(0)},
+        })
+    };
+    let (before, after) = before.zip(after).filter(|(before, after)| before != after)?;
+    Some(Request {
+        subresource: "scale",
+        old: scale(before),
+        new: scale(after),
+        ..update.clone()
+    })
+}
+
+/// Adds the patch of a mutating webhook to a write that has the transaction which implies `request`.
+///
+/// # Errors
+/// Fails if the patched object is invalid, or if the native object cannot take the patch.
+pub fn amend(write: &mut Write<'_>, request: &Request, mut patched: Value) -> Result<(), Status> {
+    let Request { resource, key, new, .. } = request;
+    let mut unlabeled = patched.clone();
+    unlabeled.set("metadata", new.at("metadata").clone());
+    // A service has already been given its pod template, and the versions of its configs and secrets.
+    let is_applicable =
+        request.controller.is_none() && request.subresource.is_empty() && (unlabeled == *new || !write.has_services());
+    if !is_applicable {
+        let why = "a mutating admission webhook changes it, which is possible only for objects of Kubernetes manifests";
+        return Err(Status::forbidden(resource, &key.name, why));
+    }
+    strategy::prepare(resource, "", Some(new), &mut patched);
+    let errors = validate::validate(resource, "", Some(new), &patched);
+    if !errors.is_empty() {
+        return Err(Status::invalid(resource, &key.name, &errors));
+    }
+    if ObjectKey::of(&patched) != *key {
+        let why = "a mutating admission webhook changes its name";
+        return Err(Status::forbidden(resource, &key.name, why));
+    }
+    operations::put(write, resource, "", Some(new), &patched).map(drop)
+}

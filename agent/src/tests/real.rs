@@ -397,6 +397,7 @@ fn service(name: &str, vip: Ipv4Addr) -> Assignment {
         name: name.parse().expect("a name"),
         endpoint_mode: Default::default(),
         balance: Default::default(),
+        traffic: Default::default(),
         networks: [("shop_default".to_string(), network)].into(),
         ports: Vec::new(),
         endpoints: Vec::new(),

@@ -9,9 +9,10 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use gantry_model::object::{CertificateStatus, Replica, Service, ServiceNetwork};
 use gantry_model::resource::{
     FrontendSpec, Kind, LABEL_SERVICE, LabelSelector, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec,
+    TrafficPolicy,
 };
 use gantry_model::spec::{Balance, EndpointMode, IngressRule, PortMapping, PortSpec};
-use gantry_model::{Name, ObjectRef, ReplicaId, ServiceId, SmallMap};
+use gantry_model::{Name, ObjectRef, ReplicaId, ServiceId, SmallMap, StaticDefault};
 use imbl::OrdSet;
 
 use crate::{Key, Object, State};
@@ -56,6 +57,8 @@ pub struct Frontend<'a> {
     pub endpoint_mode: EndpointMode,
     /// How connections are balanced.
     pub balance: Balance,
+    /// Which connections the nodes accept, and which endpoints they choose from.
+    pub traffic: &'a TrafficPolicy,
     /// Virtual IPs and DNS names by network.
     pub networks: &'a SmallMap<String, ServiceNetwork>,
     /// The ports of the virtual IPs; empty if all are forwarded unchanged.
@@ -170,6 +173,7 @@ impl<'a> Claimant<'a> {
                 backend: Backend::Service(service),
                 endpoint_mode: service.spec.endpoint_mode,
                 balance: service.spec.balance,
+                traffic: TrafficPolicy::static_default(),
                 networks: &service.networks,
                 vip_ports: &[],
                 requested: &service.spec.ports,
@@ -188,6 +192,7 @@ impl<'a> Claimant<'a> {
                 },
                 endpoint_mode: spec.endpoint_mode,
                 balance: spec.balance,
+                traffic: &spec.traffic,
                 networks: &spec.status.networks,
                 vip_ports: &spec.ports,
                 requested: &spec.published,

@@ -13,13 +13,14 @@ use crate::container::AttachedContainer;
 use crate::net::Ipv4Net;
 use crate::object::{DataRecord, MapDiff, ServiceNetwork, Slot};
 use crate::phase::Desired;
+use crate::resource::TrafficPolicy;
 use crate::spec::{
     Balance, EndpointMode, IngressRule, PolicyPorts, PolicyRule, PortMapping, PortSpec, Protocol, ServiceSpec,
 };
 use crate::volume_move::MoveAssignment;
 use crate::{
-    ByteSize, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId, SmallMap,
-    TunnelKey,
+    BoxedOrDefault, ByteSize, DataId, DurationMs, Encryption, KeyEpoch, MilliCpu, Name, NodeId, ReplicaId, ServiceId,
+    SmallMap, TunnelKey,
 };
 
 /// One entry of an agent's assignment set. The tag is not `kind`, because configs and secrets have a field of that
@@ -225,6 +226,9 @@ pub struct FrontendAssignment {
     /// How connections are balanced across endpoints.
     #[serde(default, skip_serializing_if = "Balance::is_default")]
     pub balance: Balance,
+    /// Which connections the node accepts, and which endpoints it chooses from.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub traffic: BoxedOrDefault<TrafficPolicy>,
     /// Virtual IP and DNS names per network.
     #[serde(default)]
     pub networks: SmallMap<String, ServiceNetwork>,
@@ -440,6 +444,7 @@ impl FrontendAssignment {
             name,
             endpoint_mode,
             balance,
+            traffic,
             networks,
             ports,
             endpoints: _,
@@ -456,7 +461,7 @@ impl FrontendAssignment {
         } = other;
         (&self.id, &self.namespace, &self.name) == (id, namespace, name)
             && (&self.endpoint_mode, &self.balance, &self.networks) == (endpoint_mode, balance, networks)
-            && (&self.ports, &self.ingress) == (ports, ingress)
+            && (&self.traffic, &self.ports, &self.ingress) == (traffic, ports, ingress)
             && (&self.vip_ports, &self.has_selector, &self.one_off_of) == (vip_ports, has_selector, one_off_of)
             && (&self.target_overrides, &self.external_name) == (target_overrides, external_name)
             && (&self.policies, &self.node_access) == (policies, node_access)

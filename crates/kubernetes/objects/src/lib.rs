@@ -27,4 +27,5 @@ pub mod webhook;
 
 pub use json::Json;
 pub use status::{FieldError, Status};
+pub use syntax::parse_cidr;
 pub use types::ResourceType;

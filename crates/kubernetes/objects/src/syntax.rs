@@ -42,7 +42,8 @@ pub(crate) fn consists_of(text: &str, others: &[u8]) -> bool {
 }
 
 /// Parses a network into its address and prefix length.
-pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+#[must_use]
+pub fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address: IpAddr = address.parse().ok()?;
     let length: u8 = length.parse().ok()?;

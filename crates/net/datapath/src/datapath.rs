@@ -15,7 +15,7 @@ use gantry_model::ReplicaId;
 use gantry_model::net::Ipv4Net;
 use gantry_netplan::{
     Change, Gateway, Plan, StaleFlows, Transaction, Warning, diff, mapped_ipv6, render_allow_lists, render_commands,
-    render_flows, render_ipv6, render_nft,
+    render_flows, render_ipv6, render_known_clients, render_nft,
 };
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, RwLock};
@@ -480,7 +480,12 @@ impl NodeDatapath {
         {
             tracing::debug!(%error, "failed to pre-add new addresses; the old rules may reject them until replaced");
         }
-        nft::replace(&self.watch, table, |table| render_nft(plan, table)).await
+        let listing = match plan.has_affinity() {
+            true => nft::list_with_elements(&["table", "ip", table]).await?,
+            false => String::new(),
+        };
+        let render = |table: &str| render_nft(plan, table) + &render_known_clients(plan, &listing, table);
+        nft::replace(&self.watch, table, render).await
     }
 
     async fn ensure_flow_table(&self, plan: &Plan, force: bool) -> Result<(), NetworkError> {

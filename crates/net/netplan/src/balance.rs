@@ -37,6 +37,8 @@ pub struct LbEntry {
     pub port: Option<u16>,
     /// Replicas that use a different target port.
     pub port_overrides: BTreeMap<Ipv4Addr, u16>,
+    /// The chain that its connections pass before the shared one, if any.
+    pub own_chain: Option<String>,
 }
 
 /// The packet fields that select an entry.
@@ -97,7 +99,7 @@ pub(crate) struct Difference {
     pub(crate) chains_removed: Vec<LbChain>,
     /// Elements of the first-step maps.
     pub(crate) keys_removed: BTreeMap<MatchKey, Vec<Key>>,
-    pub(crate) keys_added: BTreeMap<MatchKey, Vec<(Key, LbChain)>>,
+    pub(crate) keys_added: BTreeMap<MatchKey, Vec<(Key, String)>>,
     /// Elements of the second-step maps.
     pub(crate) targets_removed: BTreeMap<MatchKey, Vec<(Key, u32)>>,
     pub(crate) targets_added: BTreeMap<MatchKey, Vec<(Key, u32, Target)>>,
@@ -195,12 +197,25 @@ impl LbEntry {
         }
     }
 
-    /// Returns the target of each bucket.
-    fn buckets(&self) -> Vec<Target> {
-        let target = |address| Target {
+    /// Returns the chain that picks its buckets, or `None` if entries never have such a key.
+    pub(crate) fn shared_chain(&self, key: Key) -> Option<LbChain> {
+        Some(LbChain {
+            match_key: MatchKey::of(key)?,
+            algorithm: self.algorithm(),
+        })
+    }
+
+    /// Returns the destination for one of its addresses.
+    pub(crate) fn target(&self, address: Ipv4Addr) -> Target {
+        Target {
             address,
             port: self.port_overrides.get(&address).copied().or(self.port),
-        };
+        }
+    }
+
+    /// Returns the target of each bucket.
+    fn buckets(&self) -> Vec<Target> {
+        let target = |address| self.target(address);
         match self.algorithm() {
             LbAlgorithm::Random(_) => self.targets.iter().copied().map(target).collect(),
             LbAlgorithm::SourceHash => (0..LbAlgorithm::BUCKETS)
@@ -332,10 +347,14 @@ impl LbTable {
 
 impl Difference {
     fn add(&mut self, match_key: MatchKey, key: Key, (before, after): (Option<&LbEntry>, Option<&LbEntry>)) {
-        let [old, new] = [before, after].map(|entry| entry.map(LbEntry::algorithm));
+        let [old, new] = [before, after].map(|entry| {
+            let entry = entry?;
+            let shared = || Some(entry.shared_chain(key)?.chain());
+            entry.own_chain.clone().or_else(shared)
+        });
         if old != new {
             self.keys_removed.entry(match_key).or_default().extend(old.map(|_| key));
-            let added = new.map(|algorithm| (key, LbChain { match_key, algorithm }));
+            let added = new.map(|chain| (key, chain));
             self.keys_added.entry(match_key).or_default().extend(added);
         }
         let [old, new] = [before, after].map(|entry| entry.map(LbEntry::buckets).unwrap_or_default());

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use gantry_model::net::Ipv4Net;
 
 use crate::policy::{PEER_SET, POLICY_CHAIN};
+use crate::traffic::TRAFFIC_PREFIX;
 use crate::{Command, MatchKey, Plan, Rule, SetKind, StaleFlows};
 
 /// The changes that turn one plan into another.
@@ -45,11 +46,11 @@ impl Change {
     /// its policy. `nft` 1.0.6 needs the split too: it rejects a rule for an existing port map in a batch with other commands.
     #[must_use]
     pub fn transactions(&self) -> Vec<Transaction> {
-        let (policies, rest) = split_new_policies(&self.commands);
-        let (policies_ipv6, rest_ipv6) = split_new_policies(&self.commands_ipv6);
-        let (chains, rest) = split_new_chains(&rest);
-        let (chains_ipv6, rest_ipv6) = split_new_chains(&rest_ipv6);
-        let all = [(policies, policies_ipv6), (chains, chains_ipv6), (rest, rest_ipv6)];
+        let (chains, rest) = split_new_chains(&self.commands);
+        let (chains_ipv6, rest_ipv6) = split_new_chains(&self.commands_ipv6);
+        let (policies, rest) = split_new_policies(&rest);
+        let (policies_ipv6, rest_ipv6) = split_new_policies(&rest_ipv6);
+        let all = [(chains, chains_ipv6), (policies, policies_ipv6), (rest, rest_ipv6)];
         let all = all.map(|(ipv4, ipv6)| Transaction { ipv4, ipv6 });
         all.into_iter()
             .filter(|transaction| *transaction != Transaction::default())
@@ -66,7 +67,8 @@ pub struct Transaction {
     pub ipv6: Vec<Command>,
 }
 
-/// Splits commands into new chains and sets of policies, and the rest. A new table is not split, because its policies need the rest.
+/// Splits commands into new chains and sets of network and traffic policies, and the rest. A new table is not split, because its
+/// policies need the rest.
 fn split_new_policies(commands: &[Command]) -> (Vec<Command>, Vec<Command>) {
     let mut new_names: BTreeSet<&str> = BTreeSet::new();
     for command in commands {
@@ -74,6 +76,9 @@ fn split_new_policies(commands: &[Command]) -> (Vec<Command>, Vec<Command>) {
             Command::AddChain(_, Some(_)) => return (Vec::new(), commands.to_vec()),
             Command::AddChain(name, None) if name.starts_with(POLICY_CHAIN) => new_names.insert(name),
             Command::AddSet(name, _) if name.starts_with(PEER_SET) => new_names.insert(name),
+            Command::AddChain(name, None) | Command::AddSet(name, _) if name.starts_with(TRAFFIC_PREFIX) => {
+                new_names.insert(name)
+            }
             _ => continue,
         };
     }

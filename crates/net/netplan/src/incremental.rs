@@ -354,6 +354,7 @@ mod tests {
             name: format!("s{id}").parse().expect("a name"),
             endpoint_mode: EndpointMode::Vip,
             balance: Default::default(),
+            traffic: Default::default(),
             networks: [("shop_default".to_string(), attached)].into(),
             ports: Vec::new(),
             endpoints: hosts.iter().map(endpoint).collect(),

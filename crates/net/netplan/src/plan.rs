@@ -12,7 +12,7 @@ use crate::address_counts::AddressRefCounts;
 use crate::host::INGRESS_PORTS;
 use crate::rules::Rules;
 use crate::table::Family;
-use crate::{HostListener, Key, NodeNetwork, Ruleset, Warning, Zone};
+use crate::{HostListener, Key, NodeNetwork, Ruleset, SetKind, Warning, Zone};
 
 /// The desired state of a node's network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,6 +151,13 @@ impl Plan {
     #[must_use]
     pub fn has_ipv6(&self) -> bool {
         !self.ruleset_ipv6.chains.is_empty()
+    }
+
+    /// Returns whether the rules remember the endpoints of clients.
+    #[must_use]
+    pub fn has_affinity(&self) -> bool {
+        let mut sets = self.ruleset.sets.values();
+        sets.any(|set| matches!(set.kind, SetKind::Clients { .. }))
     }
 
     /// Returns every address that receives new connections.

@@ -267,7 +267,7 @@ fn shared_chain(table: &mut impl Table, rules: Vec<String>) -> String {
 }
 
 /// Returns 128 bits of a cryptographic hash, so that no namespace can give its own rules the name of another's.
-fn fingerprint(lines: &[String]) -> String {
+pub(crate) fn fingerprint(lines: &[String]) -> String {
     let mut text = format!("{:x}", Sha256::digest(lines.join("\n")));
     text.truncate(32);
     text
@@ -294,7 +294,7 @@ fn port_matches<'a>(ports: impl Iterator<Item = &'a PolicyPorts> + Clone) -> Vec
 }
 
 /// Returns the operand that matches any of the elements, which may overlap; `None` if there is none.
-fn anonymous_set(elements: &[String]) -> Option<String> {
+pub(crate) fn anonymous_set(elements: &[String]) -> Option<String> {
     match elements {
         [] => None,
         [element] => Some(element.clone()),

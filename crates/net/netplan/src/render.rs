@@ -2,12 +2,14 @@
 //!
 //! **Invariant:** each rendered text is one transaction and depends only on the plan.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::net::Ipv4Addr;
 
 use crate::addresses::SUBNETS;
 use crate::policy::PEER_SET;
 use crate::table::{INGRESS_NODES, NODES};
-use crate::{Command, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
+use crate::{Command, Key, LbAlgorithm, LbChain, Plan, Rule, Ruleset, SetKind, ipv6, link_local};
 
 /// Renders the whole table, replacing any existing table of that name.
 #[must_use]
@@ -56,6 +58,11 @@ fn render(text: &mut String, command: &Command, table: &str) {
             writeln!(text, "add chain ip {table} {name} {{ {hook}; policy accept; }}")
         }
         Command::AddSet(name, SetKind::Keys(keys)) => writeln!(text, "add set ip {table} {name} {{ type {keys}; }}"),
+        // With an explicit size, the kernel would allocate the whole hash table at once.
+        Command::AddSet(name, SetKind::Clients { timeout_s }) => writeln!(
+            text,
+            "add set ip {table} {name} {{ type ipv4_addr; flags dynamic,timeout; timeout {timeout_s}s; }}"
+        ),
         Command::AddSet(name, SetKind::Verdicts(keys)) => {
             writeln!(text, "add map ip {table} {name} {{ type {keys} : verdict; }}")
         }
@@ -158,4 +165,25 @@ pub fn render_allow_lists(plan: &Plan, table: &str) -> String {
 fn is_allow_list(name: &str) -> bool {
     [SUBNETS, NODES, INGRESS_NODES, link_local::CLIENTS].contains(&name)
         || ["net_", PEER_SET].iter().any(|kind| name.starts_with(kind))
+}
+
+/// Renders the commands that add the clients in `listing` to the plan's sets, so that they outlive a replacement of the table.
+/// `listing` is the output of `nft list table`. Their timeouts start again.
+#[must_use]
+pub fn render_known_clients(plan: &Plan, listing: &str, table: &str) -> String {
+    let sets = listing.split("\n\tset ").filter_map(|block| {
+        let (name, body) = block.split_once(' ')?;
+        let set = plan.ruleset.sets.get(name)?;
+        matches!(set.kind, SetKind::Clients { .. }).then_some((name, body.split('}').next()?))
+    });
+    let mut commands = Vec::new();
+    for (name, body) in sets {
+        let words = body.split([' ', ',', '\n', '\t']);
+        let clients: BTreeSet<Ipv4Addr> = words.filter_map(|word| word.parse().ok()).collect();
+        if !clients.is_empty() {
+            let elements = clients.into_iter().map(|client| (Key::Address(client), None));
+            commands.push(Command::AddElements(name.to_string(), elements.collect()));
+        }
+    }
+    render_commands(&commands, table)
 }

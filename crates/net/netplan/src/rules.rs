@@ -5,19 +5,20 @@
 //! no ready replica and is rejected in `forward` or `out`. A published port without a ready replica is rejected in
 //! `in`.
 //!
-//! **Invariant:** no rule depends on a service's endpoints, so moving its traffic changes only a few map elements.
+//! **Invariant:** no rule depends on a service's endpoints, so moving its traffic changes only a few map elements. Only session
+//! affinity has rules for each endpoint (`traffic.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::cluster_network::API_ADDRESS;
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::ServiceNetwork;
 use gantry_model::pools;
 use gantry_model::spec::{PortMapping, PortMode, PortSpec, Protocol};
+use gantry_model::{NodeId, ServiceId};
 
 use crate::addresses::{any_of, unmarked};
 use crate::host::{self, HAS_SOCKET};
@@ -25,7 +26,7 @@ use crate::isolation::{self, BASE_SETS};
 use crate::network::members;
 use crate::table::{CONFINED, FIXED, Family, LIMITED, NODES, POLICED, Table};
 use crate::{Chain, Key, LbEntry, LbTable, MatchKey, NodeNetwork, Rule, Ruleset, Set, SetKind, Warning};
-use crate::{link_local, probes};
+use crate::{link_local, probes, traffic};
 
 /// Sets the conntrack label of the new connections that this table checks. The highest label is the least likely to be in use.
 const SET_CHECKED: &str = "ct label set 127";
@@ -42,6 +43,8 @@ const CLOSED_BY: &str = "closed_by";
 const LOOPBACK: &str = "loopback";
 /// Endpoints outside the cluster.
 const EXTERNAL: &str = "external";
+/// The ports of addresses that are routed to the nodes.
+const ROUTED_PORTS: &str = "routed_ports";
 /// Local replicas, each paired with itself.
 const HAIRPIN: &str = "hairpin";
 
@@ -55,6 +58,7 @@ pub(crate) struct Rules {
     /// The services on whose addresses the rules of policies depend.
     pub(crate) policy_peers: BTreeSet<ServiceId>,
     family: Family,
+    node: NodeId,
     vip_ranges: Vec<Ipv4Net>,
     /// The subnet of the local replicas.
     subnet: Ipv4Net,
@@ -77,6 +81,7 @@ impl Rules {
             fixed: BTreeSet::new(),
             policy_peers: BTreeSet::new(),
             family,
+            node: network.node,
             vip_ranges: network.vip_ranges(),
             subnet: network.subnet,
             zone: zone(network),
@@ -94,8 +99,10 @@ impl Rules {
             // For its route, which a node without a default route needs.
             rules.fixed.extend(network.host.api_server.map(|_| API_ADDRESS));
         }
-        for service in network.services.values() {
+        let all = network.services.values();
+        for service in all.filter(|service| !service.traffic.has_other_proxy) {
             rules.add_virtual_addresses(service);
+            rules.add_external_addresses(service);
             for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_external()) {
                 rules.add_element(EXTERNAL, Key::Address(endpoint.address), None);
             }
@@ -129,6 +136,7 @@ impl Rules {
                 targets: vec![target],
                 port: None,
                 port_overrides: BTreeMap::new(),
+                own_chain: None,
             };
             self.ruleset.lb_table.insert(Key::Address(address), Arc::new(entry));
         }
@@ -137,7 +145,10 @@ impl Rules {
     /// Maps the service's virtual IP on each network to the replicas on that network, usually all of them. With port mappings,
     /// other ports have no entry and are rejected.
     fn add_virtual_addresses(&mut self, service: &FrontendAssignment) {
-        let all = addresses(service);
+        let all = match service.traffic.is_internal_local {
+            true => self.local_addresses(service),
+            false => addresses(service),
+        };
         let sticky = service.balance.sticky;
         for (name, attached) in &service.networks {
             let vips = self.virtual_addresses(attached);
@@ -156,12 +167,15 @@ impl Rules {
                 continue;
             }
             if service.vip_ports.is_empty() {
-                let entry = Arc::new(LbEntry {
+                let mut entry = LbEntry {
                     sticky,
                     targets: self.prefer_local(service, targets),
                     port: None,
                     port_overrides: BTreeMap::new(),
-                });
+                    own_chain: None,
+                };
+                entry.own_chain = traffic::add_chain(self, service, vips[0], &entry, None);
+                let entry = Arc::new(entry);
                 for vip in vips {
                     self.ruleset.lb_table.insert(vip, Arc::clone(&entry));
                 }
@@ -192,14 +206,36 @@ impl Rules {
         }
         let targets = self.prefer_local(service, ports.keys().copied().collect());
         ports.retain(|_, port| *port != mapping.target);
-        let entry = LbEntry {
+        let mut entry = LbEntry {
             sticky: service.balance.sticky,
             targets,
             port: Some(mapping.target),
             port_overrides: ports,
+            own_chain: None,
         };
         let key = Key::AddressPort(vip.into(), mapping.protocol, mapping.port);
+        entry.own_chain = traffic::add_chain(self, service, key, &entry, None);
         self.ruleset.lb_table.insert(key, Arc::new(entry));
+    }
+
+    /// Lets the published ports of a frontend answer at its external addresses, even if those are not the node's own.
+    fn add_external_addresses(&mut self, service: &FrontendAssignment) {
+        if self.family == Family::Ipv6 {
+            return;
+        }
+        for address in &service.traffic.external_addresses {
+            for mapping in &service.vip_ports {
+                let key = Key::AddressPort(IpAddr::V4(*address), mapping.protocol, mapping.port);
+                self.add_element(ROUTED_PORTS, key, None);
+            }
+        }
+    }
+
+    /// Returns the sorted addresses of a service's ready replicas on this node.
+    fn local_addresses(&self, service: &FrontendAssignment) -> Vec<Ipv4Addr> {
+        let local = service.endpoints.iter().filter(|endpoint| endpoint.node == self.node);
+        let addresses: BTreeSet<Ipv4Addr> = local.map(|endpoint| endpoint.address).collect();
+        addresses.into_iter().collect()
     }
 
     /// Returns a service's virtual IPs on one network, and records those outside the ranges that the rules match.
@@ -220,8 +256,13 @@ impl Rules {
         let Some(published) = port.published else {
             return;
         };
-        let backends = service.backends(port).into_iter();
-        let reachable = backends.filter(|(backend, _)| port.mode == PortMode::Ingress || backend.node == network.node);
+        let backends = service.backends(port);
+        let policy = &service.traffic;
+        let is_local_only = port.mode == PortMode::Host
+            || (policy.is_external_local && backends.iter().any(|(backend, _)| backend.node == network.node));
+        let reachable = backends
+            .into_iter()
+            .filter(|(backend, _)| !is_local_only || backend.node == network.node);
         let mut targets: BTreeMap<Ipv4Addr, u16> =
             reachable.map(|(backend, target)| (backend.address, target)).collect();
         let to: Vec<Ipv4Addr> = targets.keys().copied().collect();
@@ -249,12 +290,16 @@ impl Rules {
         let sticky = service.balance.sticky;
         let to = self.prefer_local(service, to);
         targets.retain(|_, target| *target != port.target);
-        let entry = LbEntry {
+        let mut entry = LbEntry {
             sticky,
             targets: to,
             port: Some(port.target),
             port_overrides: targets,
+            own_chain: None,
         };
+        let is_restricted = policy.restricted_ports.contains(&published);
+        let allowed_clients = is_restricted.then_some(policy.allowed_clients.as_slice());
+        entry.own_chain = traffic::add_chain(self, service, key, &entry, allowed_clients);
         self.ruleset.lb_table.insert(key, Arc::new(entry));
     }
 
@@ -366,6 +411,7 @@ fn empty_sets() -> BTreeMap<String, Arc<Set>> {
         (CLOSED_BY, SetKind::Keys("ifname . inet_proto . inet_service")),
         (LOOPBACK, SetKind::Keys("inet_proto . inet_service")),
         (EXTERNAL, SetKind::Keys("ipv4_addr")),
+        (ROUTED_PORTS, SetKind::Keys("ipv4_addr . inet_proto . inet_service")),
         (HAIRPIN, SetKind::Keys("ipv4_addr . ipv4_addr")),
     ];
     let targets = MatchKey::ALL.map(|by| (by.targets(), SetKind::Targets(by)));
@@ -421,9 +467,11 @@ fn base_chains(network: &NodeNetwork, family: Family) -> BTreeMap<String, Arc<Ch
                 format!("ip daddr 127.0.0.0/8 meta l4proto . th dport != @{LOOPBACK} return"),
                 format!("fib daddr type local {}", lookup(MatchKey::LinkPort)),
                 format!("fib daddr type local {}", lookup(MatchKey::Port)),
+                format!("{} @{ROUTED_PORTS} goto routed", MatchKey::AddressPort.expression()),
                 text("jump api"),
             ],
         ),
+        chain("routed", None, &[lookup(MatchKey::AddressPort), lookup(MatchKey::Port)]),
         chain(
             "post_nat",
             Some("type nat hook postrouting priority 100"),

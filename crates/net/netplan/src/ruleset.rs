@@ -41,6 +41,11 @@ pub struct Set {
 pub enum SetKind {
     /// A set of keys of this nft type.
     Keys(&'static str),
+    /// A set of addresses that packets add.
+    Clients {
+        /// How long an address stays after its last packet.
+        timeout_s: u64,
+    },
     /// A map from keys of this nft type to verdicts.
     Verdicts(&'static str),
     /// A map of load-balancer targets.
@@ -164,7 +169,7 @@ impl Ruleset {
             });
         }
         for (match_key, keys) in lb_table.keys_added {
-            let added = keys.into_iter().map(|(key, lb_chain)| (key, Some(lb_chain.chain())));
+            let added = keys.into_iter().map(|(key, chain)| (key, Some(chain)));
             push_some(&mut commands, added, |added| {
                 Command::AddElements(match_key.map().to_string(), added)
             });

@@ -9,6 +9,7 @@ use gantry_model::assignment::{
 };
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::{ServiceNetwork, Slot};
+use gantry_model::resource::TrafficPolicy;
 use gantry_model::spec::{Balance, EndpointMode, PolicyPeer, PolicyRule, PortMode, PortSpec, Protocol};
 use gantry_model::{Name, NodeId, ReplicaId, ServiceId};
 use gantry_netplan::{
@@ -109,10 +110,22 @@ prop_compose! {
 }
 
 prop_compose! {
+    fn arb_traffic()(affinity in 0u64..3, is_restricted: bool, is_internal_local: bool) -> TrafficPolicy {
+        TrafficPolicy {
+            affinity_timeout: (affinity > 0).then(|| gantry_model::DurationMs::secs(affinity)),
+            is_internal_local,
+            restricted_ports: is_restricted.then_some(8000).into_iter().collect(),
+            ..TrafficPolicy::default()
+        }
+    }
+}
+
+prop_compose! {
     fn arb_service()(
         id in 1u64..8,
         dnsrr: bool,
         sticky: bool,
+        traffic in arb_traffic(),
         networks in btree_set(0u8..3, 0..3),
         internal in 0u8..12,
         policed in 0u8..24,
@@ -138,6 +151,7 @@ prop_compose! {
             name: Name::new(format!("svc{}", id / 2)).expect("a name"),
             endpoint_mode: if dnsrr { EndpointMode::Dnsrr } else { EndpointMode::Vip },
             balance: Balance { sticky, ..Balance::default() },
+            traffic: traffic.into(),
             networks: networks.into_iter().map(attached).collect(),
             ports,
             endpoints: endpoints.into_values().collect(),
@@ -320,6 +334,10 @@ impl Kernel {
                 let Value::Chain(chain) = value else {
                     panic!("{key} has no chain")
                 };
+                let chain = match self.chains[chain].1.last() {
+                    Some(Rule::Text(rule)) => rule.strip_prefix("goto ").expect("it ends in a shared chain"),
+                    _ => chain.as_str(),
+                };
                 let buckets = match self.chains[chain].1.as_slice() {
                     [Rule::LoadBalance(lb_chain)] if lb_chain.match_key == by => match lb_chain.algorithm {
                         LbAlgorithm::Random(buckets) => buckets,
@@ -382,7 +400,7 @@ proptest! {
             for command in &transaction.ipv4 {
                 if let Command::AddRules(chain, rules) = command
                     && (matches!(rules[..], [Rule::LoadBalance(_)])
-                        || chain.starts_with("policy_") && !before.ruleset.chains.contains_key(chain))
+                        || (chain.starts_with("policy_") || chain.starts_with("traffic_")) && !before.ruleset.chains.contains_key(chain))
                 {
                     prop_assert!(!led_to.contains(chain), "{chain} is created in the same transaction as its references");
                 }

@@ -45,11 +45,20 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
     Ok(resource)
 }
 
-/// Checks that the requested virtual IPs are in the service pool, the only addresses that have port mappings.
+/// Checks that the requested virtual IPs are in the service pool, the only addresses that have port mappings, and that the external
+/// addresses are in no pool.
 fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -> Result<(), ApiError> {
-    let Some(service_pools) = state.cluster().map(|cluster| &cluster.config.service_pools) else {
+    let Some(config) = state.cluster().map(|cluster| &cluster.config) else {
         return Ok(());
     };
+    let service_pools = &config.service_pools;
+    let all_pools = [config.replica_pools.as_slice(), service_pools.as_slice()].concat();
+    for address in &spec.traffic.external_addresses {
+        if let Some(pool) = pools::containing(&all_pools, *address) {
+            let reason = format!("external address {address} is in the cluster's pool {pool}");
+            return Err(ApiError::invalid(frontend.object(), reason).hint("name an address that is routed to a node"));
+        }
+    }
     let mut requested = spec.networks.iter().filter_map(|attachment| attachment.address);
     match requested.find(|address| pools::containing(service_pools, *address).is_none()) {
         Some(address) => {

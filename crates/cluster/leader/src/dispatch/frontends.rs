@@ -66,6 +66,7 @@ pub fn assignment(state: &State, frontend: Frontend<'_>, policies: Vec<ReplicaPo
         name: frontend.name.clone(),
         endpoint_mode: frontend.endpoint_mode,
         balance: frontend.balance,
+        traffic: frontend.traffic.clone().into(),
         networks,
         ports: frontend.published.to_vec(),
         endpoints,

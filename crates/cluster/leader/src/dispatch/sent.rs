@@ -92,6 +92,7 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
         name,
         endpoint_mode,
         balance,
+        traffic,
         networks,
         ports,
         endpoints,
@@ -135,8 +136,8 @@ fn hash_service(service: &FrontendAssignment, hasher: &mut DefaultHasher) {
     if !target_overrides.is_empty() || external_name.is_some() || !policies.is_empty() {
         hash_json(serde_json::to_vec(&(target_overrides, external_name, policies)), hasher);
     }
-    if !node_access.is_default() {
-        hash_json(serde_json::to_vec(node_access), hasher);
+    if !node_access.is_default() || !traffic.is_default() {
+        hash_json(serde_json::to_vec(&(node_access, traffic)), hasher);
     }
 }
 

@@ -244,6 +244,16 @@ fn listed_endpoints_do_not_bypass_isolation() {
 }
 
 #[test]
+fn only_an_admin_adds_an_external_address() {
+    let mut cluster = Cluster::with_db();
+    let spec = json!({"selector": {"app": "db"}, "traffic": {"external_addresses": ["192.0.2.7"]}});
+    let exposed = frontend("shop/db", spec);
+    let error = cluster.store(&exposed, false).expect_err("it is reserved");
+    assert!(error.to_string().contains("external address 192.0.2.7"), "{error}");
+    cluster.store(&exposed, true).expect("an admin may");
+}
+
+#[test]
 fn a_policy_follows_the_labels_of_each_replica() {
     let mut cluster = Cluster::with_db();
     let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": "main"}]});

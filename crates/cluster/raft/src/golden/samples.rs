@@ -219,6 +219,11 @@ fn resources() -> Vec<Resource> {
                 target: 80,
                 target_name: Some("http".to_string()),
             }],
+            traffic: gantry_model::resource::TrafficPolicy {
+                affinity_timeout: Some(gantry_model::DurationMs::secs(60)),
+                ..Default::default()
+            }
+            .into(),
             includes_unready: true,
             external_name: Some("example.com".to_string()),
             ..FrontendSpec::default()

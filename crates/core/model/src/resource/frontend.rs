@@ -7,10 +7,10 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CertificateStatus, ServiceNetwork};
+use super::{CertificateStatus, ServiceNetwork, TrafficPolicy};
 use crate::cluster_network::POD_NETWORK;
 use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
-use crate::{Name, ReplicaId, SmallMap};
+use crate::{BoxedOrDefault, Name, ReplicaId, SmallMap};
 
 /// A name, virtual IPs and published ports for the ready replicas that a selector matches, or for the endpoints that a client lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,9 @@ pub struct FrontendSpec {
     /// How connections are balanced across replicas.
     #[serde(default, skip_serializing_if = "Balance::is_default")]
     pub balance: Balance,
+    /// Which connections the nodes accept, and which endpoints they choose from.
+    #[serde(default, skip_serializing_if = "BoxedOrDefault::is_default")]
+    pub traffic: BoxedOrDefault<TrafficPolicy>,
     /// The ports of the virtual IPs, to which routes refer too. If there are none, every port is forwarded unchanged.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<PortMapping>,

@@ -1,17 +1,22 @@
 //! Rules for frontends and routes.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use super::field::Field;
 use super::object::check_labels;
 use super::service::{IngressRoutes, attachment, ingress_rule, port};
+use crate::DurationMs;
 use crate::limits::{ITEMS_MAX, PORTS_PER_SERVICE_MAX, RULES_MAX};
 use crate::net::METADATA_ADDRESSES;
-use crate::resource::{FrontendSpec, RouteSpec};
+use crate::resource::{FrontendSpec, RouteSpec, TrafficPolicy};
 use crate::spec::{EndpointMode, HostPattern, PortMapping, PortMode};
 
 /// Maximum number of listed endpoints, as in an Endpoints object of Kubernetes. The frontend is rewritten when one changes.
 const ENDPOINTS_MAX: usize = 1000;
+
+/// Maximum timeout of session affinity, as in Kubernetes.
+const AFFINITY_TIMEOUT_MAX: DurationMs = DurationMs::secs(86_400);
 
 pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
     if spec.selector.is_empty() && !spec.is_on_pod_network() {
@@ -20,6 +25,7 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
     }
     check_labels(at.key("selector"), &spec.selector);
     check_endpoints(at.key("endpoints"), spec);
+    check_traffic(at.key("traffic"), &spec.traffic, spec.ports.len());
     if spec.endpoint_mode == EndpointMode::None {
         at.key("endpoint_mode").reject("must be vip or dnsrr");
     }
@@ -69,6 +75,28 @@ pub(super) fn check_frontend(at: Field<'_>, spec: &FrontendSpec) {
         });
 }
 
+fn check_traffic(at: Field<'_>, traffic: &TrafficPolicy, ports: usize) {
+    at.key("affinity_timeout")
+        .within(traffic.affinity_timeout, DurationMs::secs(1)..=AFFINITY_TIMEOUT_MAX);
+    let addresses = Vec::from_iter(traffic.external_addresses.iter().copied());
+    // Each address has every port.
+    let addresses_max = RULES_MAX.min(PORTS_PER_SERVICE_MAX / ports.max(1));
+    at.key("external_addresses")
+        .list(&addresses, addresses_max, |at, address| check_routable(at, *address));
+    at.key("allowed_clients")
+        .count(traffic.allowed_clients.len(), RULES_MAX);
+}
+
+/// Rejects an address with a special meaning in a node's own network namespace, where the rules for it apply.
+fn check_routable(at: Field<'_>, address: Ipv4Addr) {
+    let is_local = address.is_loopback() || address.is_link_local() || address.octets()[0] == 0;
+    if is_local || address.is_multicast() || address.is_broadcast() || METADATA_ADDRESSES.contains(&address.into()) {
+        at.reject(format_args!(
+            "{address} is a loopback, link-local, multicast or metadata address"
+        ));
+    }
+}
+
 fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
     if !spec.endpoints.is_empty() && (!spec.selector.is_empty() || spec.networks.len() > 1) {
         at.reject("requires a frontend without a selector that is only on the pod network");
@@ -76,13 +104,7 @@ fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
     let mut addresses = BTreeSet::new();
     at.list(&spec.endpoints, ENDPOINTS_MAX, |at, endpoint| {
         let address = endpoint.address;
-        // Nodes connect to endpoints from their own network namespace.
-        let is_local = address.is_loopback() || address.is_link_local() || address.octets()[0] == 0;
-        if is_local || address.is_multicast() || address.is_broadcast() || METADATA_ADDRESSES.contains(&address.into())
-        {
-            let reason = format!("{address} is a loopback, link-local, multicast or metadata address");
-            at.key("address").reject(reason);
-        }
+        check_routable(at.key("address"), address);
         if !addresses.insert(address) {
             at.reject(format_args!("duplicate address {address}"));
         }

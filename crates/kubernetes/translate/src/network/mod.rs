@@ -14,6 +14,7 @@ mod service;
 mod service_view;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::Protocol;

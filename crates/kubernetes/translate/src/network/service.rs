@@ -1,7 +1,7 @@
 //! Services. The cluster IP and the node ports are allocated in the write that stores the object, and become part of it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use gantry_env::FreshIds;
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
@@ -16,11 +16,8 @@ use serde_json::{Value, json};
 
 use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
-use super::{changes_addresses, entry, ingress, listed, number, protocol_of};
+use super::{changes_addresses, entry, ingress, listed, number, protocol_of, traffic};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
-
-/// The annotation that preceded `spec.loadBalancerSourceRanges`.
-const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 pub(crate) struct Services;
 
@@ -76,14 +73,16 @@ impl Handler for Services {
         let part = frontend_of(key);
         let mut service = new.clone();
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
-        check(write, &service).map_err(invalid)?;
+        check(&service).map_err(invalid)?;
         allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
         let mut frontend = translate(&service["spec"]);
+        frontend.traffic = traffic::policy(&service).map_err(invalid)?.into();
         listed::fill(write, key, &mut frontend);
         allocate_address(write, part, &mut frontend, &mut service["spec"])?;
         if service.text("spec.type") == "LoadBalancer" && !service.has("spec.loadBalancerClass") {
             publish_load_balancer(write, part, &mut frontend);
         }
+        publish_external_addresses(&mut frontend);
         // The addresses of the nodes are rendered, not stored. The status of another class belongs to its controller.
         if !service.has("spec.loadBalancerClass") {
             service.set("status.loadBalancer", json!({}));
@@ -119,24 +118,9 @@ fn check_writable(state: &State, resource: &ResourceType, key: &ObjectKey) -> Re
     Err(Status::forbidden(resource, &key.name, reason))
 }
 
-/// Rejects a restriction of the clients, which would not be enforced.
-fn check_source_ranges(service: &Value) -> Result<(), FieldError> {
-    let annotated = service.at("metadata.annotations")[SOURCE_RANGES].text("");
-    let (path, ranges) = match service.strings("spec.loadBalancerSourceRanges").join(",") {
-        ranges if ranges.is_empty() => (format!("metadata.annotations[{SOURCE_RANGES}]"), annotated.to_string()),
-        ranges => ("spec.loadBalancerSourceRanges".to_string(), ranges),
-    };
-    if ranges.trim().is_empty() || ranges.split(',').any(|range| range.trim() == "0.0.0.0/0") {
-        return Ok(());
-    }
-    let reason = "is not enforced: restrict the clients with the ipBlock of a NetworkPolicy";
-    Err(FieldError::forbidden(path, reason))
-}
-
-/// Rejects or reports the values that are not carried out.
-fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
+/// Rejects the values that are not carried out.
+fn check(service: &Value) -> Result<(), FieldError> {
     let spec = &service["spec"];
-    check_source_ranges(service)?;
     if let Some(index) = spec.items("ports").iter().position(|port| protocol_of(port).is_none()) {
         let path = format!("spec.ports[{index}].protocol");
         let value = &spec["ports"][index]["protocol"];
@@ -150,9 +134,6 @@ fn check(write: &mut Write<'_>, service: &Value) -> Result<(), FieldError> {
             &spec["ipFamilies"],
             "IPv6 is not configured on this cluster",
         ));
-    }
-    if spec["internalTrafficPolicy"] == "Local" {
-        write.warn("spec.internalTrafficPolicy: a node without a ready pod uses the pods of other nodes");
     }
     Ok(())
 }
@@ -226,7 +207,7 @@ fn translate(spec: &Value) -> FrontendSpec {
         },
         balance: Balance {
             sticky: spec["sessionAffinity"] == "ClientIP",
-            near: spec["internalTrafficPolicy"] == "Local" || spec["trafficDistribution"] == "PreferSameNode",
+            near: spec["trafficDistribution"] == "PreferSameNode",
             near_zone: spec.text("trafficDistribution").starts_with("Prefer"),
         },
         includes_unready: spec.is_true("publishNotReadyAddresses"),
@@ -340,5 +321,21 @@ fn publish_load_balancer(write: &mut Write<'_>, part: Part<'_>, frontend: &mut F
             "the load balancer stays pending, because its ports are opened on the nodes: {error}; the next change of this Service \
              tries again"
         )),
+    }
+}
+
+/// Publishes the Service's own ports at its external IPs, unless they are published at every address.
+fn publish_external_addresses(frontend: &mut FrontendSpec) {
+    for mapping in &frontend.ports {
+        let everywhere = published(mapping, mapping.port);
+        if frontend.published.contains(&everywhere) {
+            continue;
+        }
+        for address in &frontend.traffic.external_addresses {
+            frontend.published.push(PortSpec {
+                host_ip: Some(IpAddr::V4(*address)),
+                ..everywhere.clone()
+            });
+        }
     }
 }

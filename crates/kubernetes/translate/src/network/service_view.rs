@@ -103,7 +103,7 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
 /// Returns whether the nodes publish the frontend's own ports.
 fn is_balanced(frontend: Frontend<'_>) -> bool {
     frontend.vip_ports.iter().all(|mapping| {
-        let mut published = frontend.published.iter();
+        let mut published = frontend.published.iter().filter(|port| port.host_ip.is_none());
         published.any(|port| (port.protocol, port.published) == (mapping.protocol, Some(mapping.port)))
     })
 }

@@ -99,12 +99,42 @@ fn ingress(port: Value) -> Value {
 }
 
 #[test]
-fn a_restriction_of_clients_in_an_annotation_is_rejected_rather_than_ignored() {
-    for (ranges, is_accepted) in [("192.0.2.0/24", false), ("192.0.2.0/24, 0.0.0.0/0", true)] {
+fn source_ranges_restrict_the_ports_of_the_load_balancer_and_no_node_port() {
+    for (ranges, ports, clients) in [
+        ("192.0.2.9/24, fd00::/8", json!([80]), json!(["192.0.2.0/24"])),
+        ("fd00::/8", json!([80]), json!([])),
+        ("192.0.2.0/24, 0.0.0.0/0", json!([]), json!([])),
+    ] {
         let annotations = json!({"service.beta.kubernetes.io/load-balancer-source-ranges": ranges});
-        let service = json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}});
-        let result = Cluster::new().create("Service", "web", service);
-        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
+        let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
+        let mut cluster = Cluster::new();
+        let service = json!({"metadata": {"annotations": annotations}, "spec": spec});
+        cluster.create("Service", "web", service).expect("it is valid");
+        let Some(Spec::Frontend(frontend)) = cluster.spec(Kind::Frontend, "web") else {
+            panic!("no frontend");
+        };
+        assert_eq!(json!(frontend.traffic.restricted_ports), ports);
+        assert_eq!(json!(frontend.traffic.allowed_clients), clients);
+    }
+}
+
+#[test]
+fn a_port_of_an_external_ip_belongs_to_one_service() {
+    let mut cluster = Cluster::new();
+    for (name, address) in [("first", "192.0.2.1"), ("second", "192.0.2.2")] {
+        cluster
+            .service(name, json!({"externalIPs": [address]}))
+            .expect("the address is free");
+    }
+    for (address, text) in [
+        ("192.0.2.1", "already published by frontend default/first"),
+        ("10.128.0.9", "in the cluster's pool"),
+        ("fd00::1", "IPv6"),
+    ] {
+        let error = cluster
+            .service("third", json!({"externalIPs": [address]}))
+            .expect_err(text);
+        assert!(error.code == 422 && error.message.contains(text), "{error}");
     }
 }
 

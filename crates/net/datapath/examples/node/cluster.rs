@@ -65,6 +65,7 @@ pub fn service(number: u32, endpoints: u32, has_grown: bool) -> FrontendAssignme
         name: name(format!("s{number}")),
         endpoint_mode: EndpointMode::Vip,
         balance: Default::default(),
+        traffic: Default::default(),
         networks: [(network_of(number), attached)].into(),
         ports: Vec::new(),
         endpoints,

@@ -20,4 +20,5 @@ mod probes;
 mod rules;
 mod scale;
 mod settling;
+mod traffic;
 mod tunnels;

@@ -76,6 +76,7 @@ fn service(id: u64, namespace: &str, text: &str, networks: &[&str]) -> FrontendA
         name: name(text),
         endpoint_mode: EndpointMode::Vip,
         balance: Default::default(),
+        traffic: Default::default(),
         networks: networks.iter().enumerate().map(attached).collect(),
         ports: Vec::new(),
         endpoints: vec![endpoint(LOCAL, 2), endpoint(REMOTE, 3)],

@@ -251,3 +251,24 @@ fn policies_cost_shared_rules_and_only_where_their_pods_are() {
     assert_eq!(added_rules(1, Some(LOCAL)), 4 + 3);
     assert_eq!(added_rules(8, Some(LOCAL)), 4 + 8 * 3);
 }
+
+#[test]
+fn a_local_virtual_ip_never_leaves_the_node_and_a_local_port_only_without_an_endpoint() {
+    let mut web = service(7, "shop", "web", &[POD_NETWORK]);
+    web.ports = vec![super::port(8080, gantry_model::spec::PortMode::Ingress)];
+    web.traffic.is_internal_local = true;
+    web.traffic.is_external_local = true;
+    let targets = |web: &FrontendAssignment| {
+        let mut network = network();
+        network.add_service(web.clone());
+        let table = network.plan().ruleset.lb_table;
+        let keys = [Key::Address([10, 192, 0, 7].into()), Key::Port(Protocol::Tcp, 8080)];
+        keys.map(|key| table.get(key).map(|entry| entry.targets.clone()))
+    };
+    let local = Some(vec![endpoint(LOCAL, 2).address]);
+    assert_eq!(targets(&web), [local.clone(), local]);
+    web.endpoints.remove(0);
+    assert_eq!(targets(&web), [None, Some(vec![endpoint(REMOTE, 3).address])]);
+    web.traffic.has_other_proxy = true;
+    assert_eq!(targets(&web), [None, None]);
+}

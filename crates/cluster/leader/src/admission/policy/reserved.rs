@@ -12,7 +12,7 @@ use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
 use gantry_model::limits::PIDS_UNPRIVILEGED_MAX;
 use gantry_model::object::Node;
-use gantry_model::resource::{FrontendSpec, ListedEndpoint};
+use gantry_model::resource::{FrontendSpec, ListedEndpoint, TrafficPolicy};
 use gantry_model::spec::{
     Acme, HostPattern, IngressRule, IngressTls, LabelAffinity, Mount, MountKind, NetworkAttachment, PortMapping,
     PortMode, PortSpec, SecretRef, ServiceAffinityRule, ServiceSpec, VolumeDevice,
@@ -125,6 +125,7 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
         published,
         endpoints,
         ports,
+        traffic,
         // These affect only connections to replicas of the namespace.
         selector: _,
         endpoint_mode: _,
@@ -137,6 +138,7 @@ pub(super) fn of_claimant(state: &State, claimant: Claimant<'_>) -> Vec<String> 
     }) = claimant.source
     {
         published.iter().for_each(|port| finder.port(port));
+        finder.traffic(traffic, ports);
         for endpoint in endpoints {
             finder.endpoint(endpoint, ports);
         }
@@ -217,6 +219,28 @@ impl<'a> Finder<'a> {
                 .push(format!("published port {port} below {UNPRIVILEGED_PORT_MIN}{place}"));
         } else if !place.is_empty() {
             self.found.push(format!("port {port}{place}"));
+        }
+    }
+
+    /// An external address takes the connections that all replicas and nodes open to it (CVE-2020-8554).
+    fn traffic(&mut self, traffic: &TrafficPolicy, mappings: &[PortMapping]) {
+        let TrafficPolicy {
+            external_addresses,
+            // These affect only connections to the frontend.
+            affinity_timeout: _,
+            is_internal_local: _,
+            is_external_local: _,
+            restricted_ports: _,
+            allowed_clients: _,
+            has_other_proxy: _,
+        } = traffic;
+        for address in external_addresses {
+            for mapping in mappings {
+                let port = mapping.port;
+                let protocol = mapping.protocol;
+                self.found
+                    .push(format!("external address {address} with port {port}/{protocol}"));
+            }
         }
     }
 

@@ -1,0 +1,75 @@
+//! The chain that a load-balancer entry has to itself if its frontend restricts clients or remembers their endpoints.
+//!
+//! For session affinity, each endpoint has a set of its clients, which packets fill. The chain sends a known client to its endpoint,
+//! and any other to a random one. It ends in the entry's shared chain, which takes over when a set is full.
+//!
+//! **Invariant:** a chain is named after its content and names only current endpoints. No client is thus sent to a removed endpoint,
+//! whatever the sets hold, and the sets of the other endpoints are not touched.
+
+use gantry_model::assignment::FrontendAssignment;
+use gantry_model::net::Ipv4Net;
+
+use crate::policy::{anonymous_set, fingerprint};
+use crate::table::Table;
+use crate::{Key, LbEntry, SetKind};
+
+/// The start of the names of this module's chains and sets.
+pub(crate) const TRAFFIC_PREFIX: &str = "traffic_";
+
+/// Maximum product of a frontend's endpoints and ports for which clients are remembered. Each combination takes two rules.
+const AFFINITY_COMBINATIONS_MAX: usize = 2048;
+
+/// Adds the chain of an entry with its sets, and returns its name; `None` if the entry needs none.
+pub(crate) fn add_chain(
+    table: &mut impl Table,
+    service: &FrontendAssignment,
+    key: Key,
+    entry: &LbEntry,
+    allowed_clients: Option<&[Ipv4Net]>,
+) -> Option<String> {
+    let mut rules = Vec::from_iter(allowed_clients.map(drop_others));
+    rules.extend(add_affinity(table, service, key, entry));
+    if rules.is_empty() {
+        return None;
+    }
+    rules.push(format!("goto {}", entry.shared_chain(key)?.chain()));
+    let name = format!("{TRAFFIC_PREFIX}{}_{}", service.id, fingerprint(&rules));
+    table.chain(name.clone(), rules);
+    Some(name)
+}
+
+fn drop_others(clients: &[Ipv4Net]) -> String {
+    let clients = Ipv4Net::aggregate(clients.iter().copied());
+    let clients: Vec<String> = clients.iter().map(ToString::to_string).collect();
+    match anonymous_set(&clients) {
+        Some(clients) => format!("ip saddr != {clients} drop"),
+        None => "drop".to_string(),
+    }
+}
+
+/// Adds the sets of an entry's endpoints, and returns the rules that use them.
+fn add_affinity(table: &mut impl Table, service: &FrontendAssignment, key: Key, entry: &LbEntry) -> Vec<String> {
+    let ports = service.vip_ports.len().max(service.ports.len()).max(1);
+    let is_small = service.endpoints.len() * ports <= AFFINITY_COMBINATIONS_MAX;
+    let Some(timeout) = service.traffic.affinity_timeout.filter(|_| is_small) else {
+        return Vec::new();
+    };
+    let timeout_s = timeout.to_std().as_secs();
+    let mut known = Vec::new();
+    let mut unknown = Vec::new();
+    for (index, address) in entry.targets.iter().enumerate() {
+        let set = format!("{TRAFFIC_PREFIX}{}_{:08x}_{timeout_s}", service.id, address.to_bits());
+        table.set(&set, SetKind::Clients { timeout_s });
+        let dnat = match (key, entry.target(*address).port) {
+            (Key::Port(protocol, _) | Key::AddressPort(_, protocol, _) | Key::LinkPort(_, protocol, _), Some(port)) => {
+                format!("meta l4proto {protocol} dnat to {address}:{port}")
+            }
+            _ => format!("dnat to {address}"),
+        };
+        let action = format!("update @{set} {{ ip saddr }} {dnat}");
+        let remaining = entry.targets.len() - index;
+        known.push(format!("ip saddr @{set} {action}"));
+        unknown.push(format!("numgen random mod {remaining} == 0 {action}"));
+    }
+    [known, unknown].concat()
+}

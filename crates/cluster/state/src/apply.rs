@@ -125,6 +125,11 @@ impl State {
                 .resources_from(ResourceKey::new(*kind, "", ""))
                 .find(|(_, stored)| stored.modified > *since)
                 .map(|(key, _)| PreconditionFailure::Changed(Key::Resource(key.clone()))),
+            Precondition::NoneWrittenIn { first, since } => self
+                .resources_from(first.clone())
+                .take_while(|(key, _)| key.namespace == first.namespace && key.generic_type == first.generic_type)
+                .find(|(_, stored)| stored.modified > *since)
+                .map(|(key, _)| PreconditionFailure::Changed(Key::Resource(key.clone()))),
             Precondition::Unclaimed { claim, since } => {
                 let mut claimants = self.claimants(claim).into_iter();
                 let is_taken = claimants.any(|claimant| self.modified(&claimant.key()) > *since);

@@ -53,6 +53,8 @@ pub struct Frontend<'a> {
     pub name: &'a Name,
     /// The replicas behind it.
     pub backend: Backend<'a>,
+    /// The further endpoints that a client has listed.
+    pub listed: &'a [ListedEndpoint],
     /// How its name resolves.
     pub endpoint_mode: EndpointMode,
     /// How connections are balanced.
@@ -82,8 +84,8 @@ pub enum Backend<'a> {
     Service(&'a Service),
     /// Those of the same namespace that have these labels.
     Selector(&'a BTreeMap<String, String>),
-    /// Those that a client has listed, and addresses outside the cluster.
-    Endpoints(&'a [ListedEndpoint]),
+    /// Only those in [`Frontend::listed`].
+    Listed,
 }
 
 impl<'a> From<&'a Service> for Claimant<'a> {
@@ -171,6 +173,7 @@ impl<'a> Claimant<'a> {
                 namespace,
                 name,
                 backend: Backend::Service(service),
+                listed: &[],
                 endpoint_mode: service.spec.endpoint_mode,
                 balance: service.spec.balance,
                 traffic: TrafficPolicy::static_default(),
@@ -187,9 +190,10 @@ impl<'a> Claimant<'a> {
                 namespace,
                 name,
                 backend: match spec.selector.is_empty() {
-                    true => Backend::Endpoints(&spec.endpoints),
+                    true => Backend::Listed,
                     false => Backend::Selector(&spec.selector),
                 },
+                listed: &spec.endpoints,
                 endpoint_mode: spec.endpoint_mode,
                 balance: spec.balance,
                 traffic: &spec.traffic,
@@ -238,7 +242,7 @@ impl<'a> Frontend<'a> {
     pub const fn owner(self) -> Option<&'a Service> {
         match self.backend {
             Backend::Service(service) => Some(service),
-            Backend::Selector(_) | Backend::Endpoints(_) => None,
+            Backend::Selector(_) | Backend::Listed => None,
         }
     }
 
@@ -460,16 +464,17 @@ impl State {
     /// The services that may have replicas behind the frontend, in order of id.
     #[must_use]
     pub fn services_behind(&self, frontend: Frontend<'_>) -> Vec<&Service> {
-        let behind: BTreeSet<ServiceId> = match frontend.backend {
-            Backend::Service(service) => [service.id].into(),
+        let listed = frontend.listed.iter();
+        let replicas = listed.filter_map(|endpoint| self.replica(endpoint.replica?));
+        let mut behind: BTreeSet<ServiceId> = replicas.map(|replica| replica.service).collect();
+        match frontend.backend {
+            Backend::Service(service) => behind.extend([service.id]),
             Backend::Selector(labels) => {
-                return self.services_matching(&[frontend.namespace], &LabelSelector::from_map(labels));
+                let selected = self.services_matching(&[frontend.namespace], &LabelSelector::from_map(labels));
+                behind.extend(selected.iter().map(|service| service.id));
             }
-            Backend::Endpoints(listed) => {
-                let replicas = listed.iter().filter_map(|endpoint| self.replica(endpoint.replica?));
-                replicas.map(|replica| replica.service).collect()
-            }
-        };
+            Backend::Listed => {}
+        }
         behind.into_iter().filter_map(|id| self.service(id)).collect()
     }
 

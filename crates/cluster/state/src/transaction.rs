@@ -64,6 +64,13 @@ pub enum Precondition {
         /// [`crate::State::revision`] of the view that the proposer decided on.
         since: u64,
     },
+    /// Like [`Self::NoneWritten`], for the resources of one kind, type and namespace.
+    NoneWrittenIn {
+        /// Their key with an empty name.
+        first: gantry_model::resource::ResourceKey,
+        /// [`crate::State::revision`] of the view that the proposer decided on.
+        since: u64,
+    },
 }
 
 /// One operation.

@@ -165,6 +165,14 @@ impl<'a> Write<'a> {
         self.require(admission::unchanged(self.base, key));
     }
 
+    /// Makes the write conflict with a concurrent creation or change of any object of a type in a namespace.
+    pub fn depend_on_all(&mut self, resource: &ResourceType, namespace: &str) {
+        self.require(Precondition::NoneWrittenIn {
+            first: crate::document::key_of(resource, &crate::ObjectKey::new(namespace, "")),
+            since: self.base.revision(),
+        });
+    }
+
     /// Adds a warning for the caller.
     pub fn warn(&mut self, warning: impl Into<String>) {
         let warning = warning.into();

@@ -8,7 +8,7 @@ use gantry_model::spec::Protocol;
 use gantry_model::system_ports::{self, SERVER_USE};
 use gantry_model::{ApiError, Name, ReplicaId, pools};
 use gantry_reconcile::claims::{AddressAllocator, RouteAllocator, check_conflicts};
-use gantry_state::{Backend, Claim, Claimant, Source, State};
+use gantry_state::{Claim, Claimant, Source, State};
 
 /// Sets the status of a frontend or route that has its uid. Other kinds are returned unchanged.
 pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource, ApiError> {
@@ -75,13 +75,9 @@ fn check_addresses(state: &State, frontend: Claimant<'_>, spec: &FrontendSpec) -
 /// Records which replica has each listed address. An address that was listed before stays with its replica unless one of the namespace
 /// has it now, so a later write, even by an admin, does not hand it to another namespace's.
 fn bind_endpoints(state: &State, frontend: Claimant<'_>, endpoints: &mut [ListedEndpoint]) -> Result<(), ApiError> {
-    let stored: BTreeMap<Ipv4Addr, Option<ReplicaId>> = match state.frontend(frontend.id).map(|stored| stored.backend) {
-        Some(Backend::Endpoints(listed)) => listed
-            .iter()
-            .map(|endpoint| (endpoint.address, endpoint.replica))
-            .collect(),
-        _ => BTreeMap::new(),
-    };
+    let listed = state.frontend(frontend.id).into_iter().flat_map(|stored| stored.listed);
+    let stored: BTreeMap<Ipv4Addr, Option<ReplicaId>> =
+        listed.map(|endpoint| (endpoint.address, endpoint.replica)).collect();
     for endpoint in endpoints {
         let address = endpoint.address;
         let earlier = stored.get(&address).copied();

@@ -69,9 +69,9 @@ fn selector_problem(state: &State, frontend: Frontend<'_>) -> Option<String> {
     let namespace = frontend.namespace;
     let name = frontend.name;
     let selector = match frontend.backend {
-        _ if frontend.external_name.is_some() => return None,
-        Backend::Endpoints([]) => return Some(format!("frontend {namespace}/{name} has no selector and no endpoints")),
-        Backend::Service(_) | Backend::Endpoints(_) => return None,
+        _ if frontend.external_name.is_some() || !frontend.listed.is_empty() => return None,
+        Backend::Listed => return Some(format!("frontend {namespace}/{name} has no selector and no endpoints")),
+        Backend::Service(_) => return None,
         Backend::Selector(labels) => LabelSelector::from_map(labels),
     };
     // Revisions that are only retained for a rollback have no replicas.

@@ -69,18 +69,22 @@ fn targets(state: &State, service: &Service, frontend: Frontend<'_>, port: &Port
         last: number,
         protocol,
     };
-    let mappings = frontend.vip_ports.iter();
-    let mut mappings = mappings.filter(|mapping| mapping.name == port.name && mapping.protocol == protocol);
-    if let Backend::Endpoints(listed) = frontend.backend {
-        let is_own = |id| state.replica(id).is_some_and(|replica| replica.service == service.id);
-        let own = listed.iter().filter(|endpoint| endpoint.replica.is_some_and(is_own));
-        let mapping = mappings.next();
-        return own.filter_map(|endpoint| endpoint.port(mapping?)).map(single).collect();
+    let mut mappings = frontend.vip_ports.iter();
+    let mapping = mappings.find(|mapping| mapping.name == port.name && mapping.protocol == protocol);
+    let is_own = |id| state.replica(id).is_some_and(|replica| replica.service == service.id);
+    let listed = frontend.listed.iter();
+    let own = listed.filter(|endpoint| endpoint.replica.is_some_and(is_own));
+    let mut numbers: BTreeSet<u16> = own.filter_map(|endpoint| endpoint.port(mapping?)).collect();
+    match (
+        frontend.backend,
+        mapping.and_then(|mapping| mapping.target_name.as_ref()),
+    ) {
+        (Backend::Listed, _) => {}
+        (Backend::Service(_) | Backend::Selector(_), None) => numbers.extend([port.target]),
+        (Backend::Service(_) | Backend::Selector(_), Some(name)) => {
+            let revisions = state.revisions_of(service.id);
+            numbers.extend(revisions.filter_map(|revision| revision.spec.template.port_named(name, protocol)));
+        }
     }
-    let Some(name) = mappings.find_map(|mapping| mapping.target_name.as_ref()) else {
-        return [single(port.target)].into();
-    };
-    let revisions = state.revisions_of(service.id);
-    let numbers = revisions.filter_map(|revision| revision.spec.template.port_named(name, protocol));
-    numbers.map(single).collect()
+    numbers.into_iter().map(single).collect()
 }

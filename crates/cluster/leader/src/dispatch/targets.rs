@@ -69,19 +69,22 @@ pub fn targets<'a>(state: &'a State, frontend: Frontend<'a>) -> Vec<Target<'a>> 
             });
             attached.collect()
         }
-        Backend::Endpoints(listed) => {
-            let current = listed.iter().filter_map(|endpoint| match endpoint.replica {
-                Some(id) => target(state.replica(id)?, Origin::Listed(endpoint)),
-                None => Some(Target {
-                    address: endpoint.address,
-                    replica: None,
-                    is_served: true,
-                    origin: Origin::Listed(endpoint),
-                }),
-            });
-            current.collect()
-        }
+        Backend::Listed => Vec::new(),
     };
+    if !frontend.listed.is_empty() {
+        let selected: BTreeSet<Ipv4Addr> = targets.iter().map(|target| target.address).collect();
+        let listed = frontend.listed.iter();
+        let further = listed.filter(|endpoint| !selected.contains(&endpoint.address));
+        targets.extend(further.filter_map(|endpoint| match endpoint.replica {
+            Some(id) => target(state.replica(id)?, Origin::Listed(endpoint)),
+            None => Some(Target {
+                address: endpoint.address,
+                replica: None,
+                is_served: true,
+                origin: Origin::Listed(endpoint),
+            }),
+        }));
+    }
     targets.sort_unstable_by_key(|target| target.endpoint().replica);
     targets
 }
@@ -100,6 +103,12 @@ pub(super) fn is_host_pod(spec: &ServiceSpec) -> bool {
 }
 
 impl Target<'_> {
+    /// Returns whether a client has listed it.
+    #[must_use]
+    pub const fn is_listed(&self) -> bool {
+        matches!(self.origin, Origin::Listed(_))
+    }
+
     /// Returns its port for a port of the frontend, if it has one.
     #[must_use]
     pub fn port(&self, mapping: &PortMapping) -> Option<u16> {
@@ -144,8 +153,9 @@ pub(super) fn mappings(
     let mut mappings = frontend.vip_ports.to_vec();
     let mut overrides = Vec::new();
     let mut seen = BTreeSet::new();
-    for mapping in &mut mappings {
-        if matches!(frontend.backend, Backend::Endpoints(_)) {
+    for (mapping, declared) in mappings.iter_mut().zip(frontend.vip_ports) {
+        // Each listed endpoint has a port of its own for each mapping.
+        if matches!(frontend.backend, Backend::Listed) || !frontend.listed.is_empty() {
             mapping.target_name = Some(mapping.name.clone().unwrap_or_default());
         }
         let Some(name) = mapping.target_name.clone() else {
@@ -154,20 +164,21 @@ pub(super) fn mappings(
         let protocol = mapping.protocol;
         // Without endpoints, the port that they will have keeps the first one from being more than a change of the replicas.
         let expected = || {
+            let name = declared.target_name.as_ref()?;
             let mut services = state.services_behind(frontend).into_iter().rev();
-            services.find_map(|service| service.spec.template.port_named(&name, protocol))
+            services.find_map(|service| service.spec.template.port_named(name, protocol))
         };
-        let first = served.iter().find_map(|target| target.port(mapping));
+        let first = served.iter().find_map(|target| target.port(declared));
         mapping.target = first.or_else(expected).unwrap_or(mapping.target);
         if seen.insert((protocol, name.clone())) {
             let differing = served
                 .iter()
-                .filter(|target| target.port(mapping) != Some(mapping.target));
+                .filter(|target| target.port(declared) != Some(mapping.target));
             overrides.extend(differing.map(|target| TargetOverride {
                 replica: target.endpoint().replica,
                 protocol,
                 name: name.clone(),
-                port: target.port(mapping),
+                port: target.port(declared),
             }));
         }
     }

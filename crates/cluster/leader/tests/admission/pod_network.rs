@@ -204,6 +204,16 @@ fn a_listed_replica_is_an_endpoint_until_it_drains_and_its_address_is_not_passed
 }
 
 #[test]
+fn listed_endpoints_have_their_own_ports_beside_the_selected_ones() {
+    let mut cluster = Cluster::with_db();
+    cluster.run_pod(2, "web", pod("web", 80), true);
+    let endpoints = json!([{"address": "10.128.1.12", "ports": {"": 8080}}]);
+    let both = frontend("shop/all", json!({"selector": {"app": "db"}, "endpoints": endpoints}));
+    let id = cluster.store(&both, false).expect("it is valid");
+    assert_eq!(cluster.backends(id), ["10.128.1.11:5432", "10.128.1.12:8080"]);
+}
+
+#[test]
 fn a_listed_address_of_a_removed_node_does_not_become_external() {
     let mut cluster = Cluster::new();
     cluster.add_node(NodeFacts::default());

@@ -538,6 +538,10 @@ fn preconditions(objects: &[Object]) -> Vec<Precondition> {
             since: 1,
         },
         Precondition::Unused(resources()[0].key()),
+        Precondition::NoneWrittenIn {
+            first: resources()[0].key(),
+            since: 1,
+        },
         Precondition::NoneWritten {
             kind: resources()[0].kind(),
             since: 1,

@@ -12,13 +12,13 @@ use crate::cluster_network::POD_NETWORK;
 use crate::spec::{Balance, EndpointMode, IngressRule, NetworkAttachment, PortMapping, PortSpec};
 use crate::{BoxedOrDefault, Name, ReplicaId, SmallMap};
 
-/// A name, virtual IPs and published ports for the ready replicas that a selector matches, or for the endpoints that a client lists.
+/// A name, virtual IPs and published ports for the ready replicas that a selector matches, and for the endpoints that a client lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FrontendSpec {
     /// The labels that a replica of the same namespace must have. On the pod network it may be empty, and then selects nothing.
     pub selector: BTreeMap<String, String>,
-    /// The endpoints of a frontend without a selector.
+    /// Endpoints in addition to the selected ones. Only a frontend on the pod network can have them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<ListedEndpoint>,
     /// The networks on which the name resolves. A replica must be attached to one of them.

@@ -98,8 +98,8 @@ fn check_routable(at: Field<'_>, address: Ipv4Addr) {
 }
 
 fn check_endpoints(at: Field<'_>, spec: &FrontendSpec) {
-    if !spec.endpoints.is_empty() && (!spec.selector.is_empty() || spec.networks.len() > 1) {
-        at.reject("requires a frontend without a selector that is only on the pod network");
+    if !spec.endpoints.is_empty() && (!spec.is_on_pod_network() || spec.networks.len() > 1) {
+        at.reject("requires a frontend that is only on the pod network");
     }
     let mut addresses = BTreeSet::new();
     at.list(&spec.endpoints, ENDPOINTS_MAX, |at, endpoint| {

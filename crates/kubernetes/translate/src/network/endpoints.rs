@@ -1,20 +1,27 @@
-//! Endpoints and EndpointSlices, as views of the replicas behind each Service with a selector. For submitted ones, see `listed`.
+//! Endpoints and EndpointSlices, as views of the replicas behind each Service with a selector. For submitted ones, see `listed`,
+//! and for writes of a view `view_metadata`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_leader::dispatch::{Target, targets};
-use gantry_model::object::Replica;
+use gantry_model::object::{LABEL_ZONE, Replica};
 use gantry_model::phase::Desired;
 use gantry_model::resource::Kind;
 use gantry_model::spec::{PortMapping, Protocol};
 use gantry_state::{Backend, Change, Frontend, Key, Object as Record, State, Table};
 use serde_json::{Value, json};
 
-use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME};
-use super::{entry, protocol_name, service_view};
+use super::listed::{self, LABEL_MANAGED_BY, LABEL_SERVICE_NAME, SLICE_CONTROLLER};
+use super::service_view::{self, Origin};
+use super::traffic::LABEL_HEADLESS;
+use super::view_metadata::{self, CONTENT};
+use super::{entry, number, protocol_name};
 use crate::workloads::pods;
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document, uid};
+
+/// The label with the controller of an Endpoints object.
+const LABEL_ENDPOINTS_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 
 /// Returns the replicas that receive the connections to a TCP port of a Service, each with its container port.
 #[must_use]
@@ -48,14 +55,13 @@ impl<'a> Backends<'a> {
         let frontend = selecting_frontend(state, key)?;
         let mappings = service_view::mappings(frontend);
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for target in targets(state, frontend) {
+        let all = targets(state, frontend).into_iter();
+        for target in all.filter(|target| !target.is_listed()) {
             let ports: Vec<Option<u16>> = mappings.iter().map(|mapping| target.port(mapping)).collect();
-            if ports.is_empty() || ports.iter().any(Option::is_some) {
-                groups
-                    .entry(ports)
-                    .or_default()
-                    .extend(target.replica.map(|replica| (replica, target)));
-            }
+            groups
+                .entry(ports)
+                .or_default()
+                .extend(target.replica.map(|replica| (replica, target)));
         }
         if groups.is_empty() {
             groups.insert(Vec::new(), Vec::new());
@@ -68,10 +74,17 @@ impl<'a> Backends<'a> {
         })
     }
 
-    fn ports(&self, numbers: &[Option<u16>]) -> Vec<Value> {
+    fn ports(&self, service: &Value, numbers: &[Option<u16>]) -> Vec<Value> {
+        let declared = service.items("spec.ports").iter();
+        let app_protocols: BTreeMap<_, _> = declared
+            .filter(|port| port.has("appProtocol"))
+            .map(|port| ((port.text("name"), number(&port["port"])), port.text("appProtocol")))
+            .collect();
         let port = |(mapping, target): (&PortMapping, &Option<u16>)| {
             let mut port = json!({"port": (*target)?, "protocol": protocol_name(mapping.protocol)});
             port.set_or_omit("name", mapping.name.clone());
+            let key = (mapping.name.as_deref().unwrap_or_default(), Some(mapping.port));
+            port.set_or_omit("appProtocol", app_protocols.get(&key).copied());
             Some(port)
         };
         self.mappings.iter().zip(numbers).filter_map(port).collect()
@@ -113,6 +126,9 @@ impl<'a> Backends<'a> {
             "creationTimestamp": service.value.at("metadata.creationTimestamp"),
         });
         metadata.set_or_omit("labels", service.value.at("metadata.labels").clone());
+        if service.value.text("spec.clusterIP") == "None" {
+            metadata["labels"][LABEL_HEADLESS] = "".into();
+        }
         let replicas = self
             .groups
             .values()
@@ -127,9 +143,14 @@ impl<'a> Backends<'a> {
     }
 
     fn endpoints(&self, resource: &ResourceType) -> Option<Object> {
-        let (mut object, _) = self.object(resource, self.frontend.name.as_str())?;
+        let (mut object, service) = self.object(resource, self.frontend.name.as_str())?;
+        object.value.at_mut("metadata.labels")[LABEL_ENDPOINTS_MANAGED_BY] = "endpoint-controller".into();
         let mut subsets = Vec::new();
         for (numbers, replicas) in &self.groups {
+            // Only a slice lists the pods that have none of the named ports.
+            if !numbers.is_empty() && numbers.iter().all(Option::is_none) {
+                continue;
+            }
             let mut subset = json!({});
             for (field, wanted) in [("addresses", true), ("notReadyAddresses", false)] {
                 let listed = replicas
@@ -143,7 +164,7 @@ impl<'a> Backends<'a> {
                 subset.set_or_omit(field, addresses.collect::<Value>());
             }
             if subset != json!({}) {
-                subset.set_or_omit("ports", self.ports(numbers));
+                subset.set_or_omit("ports", self.ports(&service, numbers));
                 subsets.push(subset);
             }
         }
@@ -154,21 +175,23 @@ impl<'a> Backends<'a> {
     fn slice(&self, resource: &ResourceType, index: usize) -> Option<Object> {
         let (numbers, replicas) = self.groups.iter().nth(index)?;
         let name = self.frontend.name.as_str();
-        let (mut object, service) = self.object(resource, &format!("{name}-{index}"))?;
+        let (mut object, service) = self.object(resource, &slice_name(name, index))?;
         let labels = object.value.at_mut("metadata.labels");
         labels[LABEL_SERVICE_NAME] = name.into();
-        labels[LABEL_MANAGED_BY] = "endpointslice-controller.k8s.io".into();
+        labels[LABEL_MANAGED_BY] = SLICE_CONTROLLER.into();
         let owner = document::owner_reference("Service", name, service.text("metadata.uid"));
         object.value.set("metadata.ownerReferences", vec![owner]);
         let endpoints = replicas.iter().map(|(replica, target)| {
             let mut value = self.describe(replica, target);
             value.set("addresses", vec![target.address.to_string()]);
+            let node = replica.node.and_then(|id| self.state.node(id));
+            value.set_or_omit("zone", node.and_then(|node| node.labels.get(LABEL_ZONE)).cloned());
             value.set("conditions.ready", target.is_served);
             value.set("conditions.serving", replica.observed.ready);
             value.set("conditions.terminating", replica.desired != Desired::Run);
             value
         });
-        let mut ports = self.ports(numbers);
+        let mut ports = self.ports(&service, numbers);
         ports.iter_mut().for_each(|port| port.set_default("name", ""));
         object.value.set("addressType", "IPv4");
         object.value.set("endpoints", endpoints.collect::<Value>());
@@ -177,10 +200,15 @@ impl<'a> Backends<'a> {
     }
 }
 
+/// The letter keeps the name apart from those of the Services for single pods, such as `db-0`, and of their slices.
+fn slice_name(service: &str, index: usize) -> String {
+    format!("{service}-s{index}")
+}
+
 fn selecting_frontend<'a>(state: &'a State, key: &ObjectKey) -> Option<Frontend<'a>> {
     let frontend = service_view::frontend(state, key)?;
-    let selects = !matches!(frontend.backend, Backend::Endpoints(_));
-    (selects && service_view::Origin::of(state, key).is_some()).then_some(frontend)
+    let selects = !matches!(frontend.backend, Backend::Listed);
+    (selects && Origin::of(state, key).is_some()).then_some(frontend)
 }
 
 /// Returns the Services whose endpoints a change may have altered, as far as `state` knows them.
@@ -216,7 +244,7 @@ fn affected_services(state: &State, change: &Change) -> BTreeSet<ObjectKey> {
 pub(crate) enum EndpointViews {
     /// One object per Service, with its name.
     Endpoints,
-    /// One object per Service and combination of target ports, named `SERVICE-INDEX`.
+    /// One object per Service and combination of target ports, named `SERVICE-sINDEX`.
     Slices,
 }
 
@@ -237,7 +265,7 @@ impl EndpointViews {
             Self::Slices => Backends::of(state, service).map_or(0, |backends| backends.groups.len()),
         };
         (0..count)
-            .map(|index| ObjectKey::new(&service.namespace, format!("{}-{index}", service.name)))
+            .map(|index| ObjectKey::new(&service.namespace, slice_name(&service.name, index)))
             .collect()
     }
 
@@ -254,14 +282,25 @@ impl EndpointViews {
         Some((service, index))
     }
 
-    fn check_writable(&self, state: &State, resource: &ResourceType, object: &Value) -> Result<(), Status> {
-        let key = ObjectKey::of(object);
-        self.locate(state, &key).map_or(Ok(()), |(service, _)| {
-            let source = selecting_frontend(state, &service).map_or("Endpoints", |_| "selector");
-            let reason = format!("it is computed from the {source} of Service {:?}", service.name);
-            Err(Status::forbidden(resource, &key.name, reason))
-        })
+    /// Returns a view without the metadata that clients have written, and its Service.
+    fn view(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<(Object, ObjectKey)> {
+        let (service, index) = self.locate(state, key)?;
+        let object = match (Backends::of(state, &service), self) {
+            (None, _) => listed::mirrors(state, &service).into_iter().nth(index),
+            (Some(backends), Self::Endpoints) => backends.endpoints(resource),
+            (Some(backends), Self::Slices) => backends.slice(resource, index),
+        };
+        Some((object?, service))
     }
+}
+
+/// Fails for the views of a Service that is itself read-only.
+fn check_writable(state: &State, resource: &ResourceType, view: &Value, service: &ObjectKey) -> Result<(), Status> {
+    if matches!(Origin::of(state, service), Some(Origin::Document)) {
+        return Ok(());
+    }
+    let reason = format!("it belongs to Service {:?}, which is read-only", service.name);
+    Err(Status::forbidden(resource, view.text("metadata.name"), reason))
 }
 
 impl Handler for EndpointViews {
@@ -292,15 +331,9 @@ impl Handler for EndpointViews {
     }
 
     fn render(&self, state: &State, resource: &ResourceType, entry: &Entry) -> Option<Object> {
-        let Some((service, index)) = self.locate(state, &entry.key) else {
-            return document::render(state, resource, entry);
-        };
-        let Some(backends) = Backends::of(state, &service) else {
-            return listed::mirrors(state, &service).into_iter().nth(index);
-        };
-        match self {
-            Self::Endpoints => backends.endpoints(resource),
-            Self::Slices => backends.slice(resource, index),
+        match self.view(state, resource, &entry.key) {
+            Some((view, _)) => Some(view_metadata::add_to(state, resource, view)),
+            None => view_metadata::render_stored(state, resource, &entry.key),
         }
     }
 
@@ -320,18 +353,28 @@ impl Handler for EndpointViews {
 
     fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
         let Put { resource, old, new, .. } = put;
-        self.check_writable(write.state(), resource, new)?;
-        document::put(write, resource, new)?;
+        let differs = |path: &str| old.is_none_or(|old| old.at(path) != new.at(path));
+        if let Some((view, service)) = self.view(write.state(), resource, &ObjectKey::of(new)) {
+            check_writable(write.state(), resource, &view.value, &service)?;
+            if CONTENT.into_iter().any(differs) {
+                write.warn(format!(
+                    "the addresses and ports follow from Service {:?}, so only the metadata has changed: add an EndpointSlice instead",
+                    service.name
+                ));
+            }
+            view_metadata::put(write, resource, &view.value, new)?;
+            return listed::follow(write, &service);
+        }
+        view_metadata::store(write, resource, new.clone())?;
         let service = listed::service_of(resource, new);
         let earlier = old.map(|old| listed::service_of(resource, old));
         if let Some(earlier) = earlier.filter(|earlier| *earlier != service) {
-            listed::follow(write, resource, &earlier)?;
+            listed::follow(write, &earlier)?;
         }
-        let content = ["subsets", "endpoints", "ports", "metadata.labels"];
-        if old.is_none_or(|old| content.iter().any(|path| old.at(path) != new.at(path))) {
+        if CONTENT.into_iter().any(differs) || differs("metadata.labels") {
             listed::check_unused(write, &service)?;
         }
-        listed::follow(write, resource, &service)
+        listed::follow(write, &service)
     }
 
     fn delete(
@@ -341,8 +384,11 @@ impl Handler for EndpointViews {
         old: &Value,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
-        self.check_writable(write.state(), resource, old)?;
+        if let Some((view, service)) = self.view(write.state(), resource, &ObjectKey::of(old)) {
+            check_writable(write.state(), resource, &view.value, &service)?;
+            return view_metadata::delete(write, resource, &service, &view.value, options);
+        }
         document::delete(write, resource, old, options)?;
-        listed::follow(write, resource, &listed::service_of(resource, old))
+        listed::follow(write, &listed::service_of(resource, old))
     }
 }

@@ -1,4 +1,5 @@
-//! The Endpoints and EndpointSlices that clients write. Their ready addresses are the endpoints of a Service without a selector.
+//! The Endpoints and EndpointSlices that clients write. The ready addresses of the slices are endpoints of their Service, and so
+//! are those of the Endpoints if it has no selector.
 //!
 //! **Invariant:** the write that changes such an object also changes the frontend, and only if its addresses have changed. Renewing a
 //! lock in an annotation thus sends nothing to the nodes.
@@ -9,19 +10,23 @@ use std::net::Ipv4Addr;
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::cluster_network::POD_NETWORK;
-use gantry_model::resource::{FrontendNetwork, FrontendSpec, Kind, ListedEndpoint, ResourceKey, Spec};
+use gantry_model::resource::{FrontendNetwork, FrontendSpec, ListedEndpoint, Spec};
 use gantry_model::spec::EndpointMode;
-use gantry_state::{Key, Op, State};
+use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
 use super::part::frontend_of;
 use super::{entry, number};
-use crate::{Object, ObjectKey, Write, document, uid};
+use crate::{Entry, Object, ObjectKey, Write, document, uid};
 
 /// The label with the name of a slice's Service.
 pub(super) const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The label with the controller of a slice.
 pub(super) const LABEL_MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// The controller of the slices that follow from a selector.
+pub(super) const SLICE_CONTROLLER: &str = "endpointslice-controller.k8s.io";
+/// The controller of the slices that follow from Endpoints.
+const MIRROR_CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
 /// Marks Endpoints that have no effect on their Service.
 const LABEL_SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 
@@ -34,53 +39,48 @@ pub(super) fn service_of(resource: &ResourceType, object: &Value) -> ObjectKey {
     key
 }
 
-fn takes_endpoints(frontend: &FrontendSpec) -> bool {
-    frontend.selector.is_empty() && frontend.external_name.is_none()
-}
-
-/// Returns the frontend of a submitted Service whose endpoints clients write.
+/// Returns the frontend of a submitted Service that can have endpoints.
 fn listing_frontend<'a>(state: &'a State, service: &ObjectKey) -> Option<&'a FrontendSpec> {
     match &frontend_of(service).stored(state)?.spec {
-        Spec::Frontend(frontend) if takes_endpoints(frontend) => Some(frontend),
+        Spec::Frontend(frontend) if frontend.external_name.is_none() => Some(frontend),
         _ => None,
     }
 }
 
 /// Sets the endpoints in the frontend of a Service that is being written.
 pub(super) fn fill(write: &mut Write<'_>, service: &ObjectKey, frontend: &mut FrontendSpec) {
-    if takes_endpoints(frontend) {
-        write.depend_on(Key::Resource(document::key_of(
-            ResourceType::named("Endpoints"),
-            service,
-        )));
-        write.depend_on(Key::Resource(namespace_key(service)));
-        frontend.endpoints = endpoints(write.state(), service);
+    if frontend.external_name.is_some() {
+        return;
     }
+    if frontend.selector.is_empty() {
+        let key = document::key_of(ResourceType::named("Endpoints"), service);
+        write.depend_on(Key::Resource(key));
+    }
+    // Once the frontend lists endpoints, a write of a slice changes it, and so conflicts with this one.
+    if listing_frontend(write.state(), service).is_none() {
+        write.depend_on_all(ResourceType::named("EndpointSlice"), &service.namespace);
+        for slice in written_slices(write.state(), service) {
+            write.depend_on(slice.source);
+        }
+    }
+    frontend.endpoints = endpoints(write.state(), service, frontend);
 }
 
 /// Updates the frontend of a Service after one of its Endpoints or EndpointSlices was written or deleted.
-pub(super) fn follow(write: &mut Write<'_>, resource: &ResourceType, service: &ObjectKey) -> Result<(), Status> {
+pub(super) fn follow(write: &mut Write<'_>, service: &ObjectKey) -> Result<(), Status> {
     if Name::new(&service.name).is_err() {
         return Ok(());
     }
     let part = frontend_of(service);
     write.depend_on(Key::Resource(part.resource_key()));
-    let endpoints = endpoints(write.state(), service);
-    if let Some(stored) = listing_frontend(write.state(), service) {
-        let frontend = FrontendSpec {
-            endpoints,
-            ..stored.clone()
-        };
-        return part.sync(write, Some(Spec::Frontend(Box::new(frontend))));
-    }
-    // A Service that is being created cannot depend on slices that it does not know, so it depends on the namespace.
-    if resource.kind == "EndpointSlice"
-        && let Some(namespace) = write.state().resource(&namespace_key(service)).cloned()
-    {
-        write.depend_on(Key::Resource(namespace.key()));
-        write.add_ops(vec![Op::put(namespace)])?;
-    }
-    Ok(())
+    let Some(stored) = listing_frontend(write.state(), service) else {
+        return Ok(());
+    };
+    let frontend = FrontendSpec {
+        endpoints: endpoints(write.state(), service, stored),
+        ..stored.clone()
+    };
+    part.sync(write, Some(Spec::Frontend(Box::new(frontend))))
 }
 
 /// Checks that the caller may list the addresses of an object that no Service uses yet. Otherwise they would be admitted with the
@@ -90,7 +90,7 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
         return Ok(());
     }
     let frontend = FrontendSpec {
-        endpoints: endpoints(write.state(), service),
+        endpoints: endpoints(write.state(), service, &FrontendSpec::default()),
         networks: vec![FrontendNetwork {
             name: POD_NETWORK.to_string(),
             aliases: Vec::new(),
@@ -105,7 +105,7 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
     let part = frontend_of(service);
     if part.stored(write.state()).is_some() {
         write.warn(format!(
-            "Service {:?} has a selector or an external name, so these endpoints get no traffic",
+            "Service {:?} has an external name, so these endpoints get no traffic",
             service.name
         ));
     }
@@ -116,23 +116,33 @@ pub(super) fn check_unused(write: &mut Write<'_>, service: &ObjectKey) -> Result
     write.dry_run(step, |error| part.status(error))
 }
 
-fn namespace_key(service: &ObjectKey) -> ResourceKey {
-    ResourceKey::new(Kind::Namespace, "", &service.namespace)
-}
-
-/// Returns the ready IPv4 addresses that clients have written for a Service.
-fn endpoints(state: &State, service: &ObjectKey) -> Vec<ListedEndpoint> {
+/// Returns the stored slices of a Service. Those with the label of one of Kubernetes' controllers are restored copies of views.
+fn written_slices(state: &State, service: &ObjectKey) -> Vec<Entry> {
     let resource = ResourceType::named("EndpointSlice");
     let mut entries = document::list(state, resource, Some(service.namespace.as_str()));
     entries.retain(|entry| {
-        let stored = document::stored(state, resource, &entry.key);
-        stored.is_some_and(|stored| stored.metadata.labels.get(LABEL_SERVICE_NAME) == Some(&service.name))
+        document::source(state, entry).is_some_and(|stored| {
+            let label = |key: &str| stored.metadata.labels.get(key).map(String::as_str);
+            label(LABEL_SERVICE_NAME) == Some(service.name.as_str())
+                && !matches!(label(LABEL_MANAGED_BY), Some(SLICE_CONTROLLER | MIRROR_CONTROLLER))
+        })
     });
+    entries
+}
+
+/// Returns the ready IPv4 addresses that clients have written for a Service with this frontend.
+fn endpoints(state: &State, service: &ObjectKey, frontend: &FrontendSpec) -> Vec<ListedEndpoint> {
+    let resource = ResourceType::named("EndpointSlice");
+    let entries = written_slices(state, service);
     let written = entries
         .iter()
         .filter_map(|entry| document::render(state, resource, entry));
+    let mirrored = match frontend.selector.is_empty() {
+        true => slices_of_endpoints(state, service),
+        false => Vec::new(),
+    };
     let mut by_address: BTreeMap<Ipv4Addr, ListedEndpoint> = BTreeMap::new();
-    for Object { value: slice, .. } in written.chain(slices_of_endpoints(state, service)) {
+    for Object { value: slice, .. } in written.chain(mirrored) {
         let ports = slice.items("ports").iter();
         let ports: Vec<(String, u16)> = ports
             .filter_map(|port| Some((port.text("name").to_string(), number(&port["port"])?)))
@@ -164,8 +174,8 @@ fn endpoints(state: &State, service: &ObjectKey) -> Vec<ListedEndpoint> {
 /// Returns the slices that mirror the Endpoints of a Service without a selector, for the proxies that watch only slices.
 pub(super) fn mirrors(state: &State, service: &ObjectKey) -> Vec<Object> {
     match listing_frontend(state, service) {
-        Some(_) => slices_of_endpoints(state, service),
-        None => Vec::new(),
+        Some(frontend) if frontend.selector.is_empty() => slices_of_endpoints(state, service),
+        Some(_) | None => Vec::new(),
     }
 }
 
@@ -184,7 +194,7 @@ fn slices_of_endpoints(state: &State, service: &ObjectKey) -> Vec<Object> {
         let name = format!("{}-m{index}", service.name);
         let mut labels = metadata["labels"].clone();
         labels[LABEL_SERVICE_NAME] = service.name.as_str().into();
-        labels[LABEL_MANAGED_BY] = "endpointslicemirroring-controller.k8s.io".into();
+        labels[LABEL_MANAGED_BY] = MIRROR_CONTROLLER.into();
         let mut ports = subset.items("ports").to_vec();
         ports.iter_mut().for_each(|port| port.set_default("name", ""));
         let value = json!({

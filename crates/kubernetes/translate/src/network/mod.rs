@@ -15,6 +15,7 @@ mod service_view;
 #[cfg(test)]
 mod tests;
 mod traffic;
+mod view_metadata;
 
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::Protocol;

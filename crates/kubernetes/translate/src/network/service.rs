@@ -89,6 +89,8 @@ impl Handler for Services {
         }
         document::put(write, resource, &service)?;
         part.sync(write, Some(Spec::Frontend(Box::new(frontend))))?;
+        // An update that removes the last finalizer deletes the object.
+        release_endpoints(write, key)?;
         ingress::follow_service(write, key)
     }
 
@@ -102,7 +104,21 @@ impl Handler for Services {
         let key = &ObjectKey::of(old);
         check_writable(write.state(), resource, key)?;
         document::delete(write, resource, old, options)?;
-        frontend_of(key).release(write)
+        frontend_of(key).release(write)?;
+        release_endpoints(write, key)
+    }
+}
+
+/// Deletes the Endpoints of a Service that is gone, as kube-apiserver does.
+fn release_endpoints(write: &mut Write<'_>, key: &ObjectKey) -> Result<(), Status> {
+    let is_gone = document::stored(write.state(), ResourceType::named("Service"), key).is_none();
+    let endpoints = document::read(write.state(), "Endpoints", &key.namespace, &key.name);
+    match endpoints.filter(|endpoints| is_gone && !endpoints.has("metadata.deletionTimestamp")) {
+        Some(endpoints) => {
+            let resource = ResourceType::named("Endpoints");
+            document::delete(write, resource, &endpoints, &DeleteOptions::default())
+        }
+        None => Ok(()),
     }
 }
 

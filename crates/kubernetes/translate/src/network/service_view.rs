@@ -138,8 +138,8 @@ fn native(state: &State, resource: &ResourceType, claimant: Claimant<'_>) -> Opt
             (service.object_meta(), selector)
         }
         (Backend::Selector(selector), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), selector.clone()),
-        (Backend::Endpoints(_), Key::Resource(key)) => (state.resource(key)?.metadata.clone(), BTreeMap::new()),
-        (Backend::Selector(_) | Backend::Endpoints(_), _) => return None,
+        (Backend::Listed, Key::Resource(key)) => (state.resource(key)?.metadata.clone(), BTreeMap::new()),
+        (Backend::Selector(_) | Backend::Listed, _) => return None,
     };
     let vip = frontend.networks.values().find_map(|network| network.vip);
     let vip = vip.filter(|_| frontend.endpoint_mode == EndpointMode::Vip);

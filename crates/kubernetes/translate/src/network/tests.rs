@@ -230,22 +230,48 @@ fn an_ingress_for_another_controller_is_not_exposed() {
 }
 
 #[test]
-fn the_endpoints_of_a_service_are_listed_and_cannot_be_deleted() {
+fn the_endpoints_of_a_service_are_listed_and_return_after_a_deletion() {
     let mut cluster = Cluster::new();
     cluster
         .service("web", json!({"clusterIP": "None"}))
         .expect("it is valid");
-    let names = |kind| -> Vec<String> {
+    let names = |cluster: &Cluster, kind: &str| -> Vec<String> {
         let entries = operations::list(&cluster.state, ResourceType::named(kind), Some("default"));
         entries.into_iter().map(|entry| entry.key.name).collect()
     };
-    assert_eq!(names("Service"), ["kubernetes", "web"]);
-    assert_eq!([names("Endpoints"), names("EndpointSlice")], [["web"], ["web-0"]]);
+    assert_eq!(names(&cluster, "Service"), ["kubernetes", "web"]);
+    assert_eq!(
+        [names(&cluster, "Endpoints"), names(&cluster, "EndpointSlice")],
+        [["web"], ["web-s0"]]
+    );
     let resource = ResourceType::named("EndpointSlice");
-    let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-0")).expect("it is listed");
+    let slice = operations::get(&cluster.state, resource, &ObjectKey::new("default", "web-s0")).expect("it is listed");
     assert_eq!(slice.value["metadata"]["labels"]["kubernetes.io/service-name"], "web");
     let deleted = cluster.write(|write| operations::delete(write, resource, &slice.value, &DeleteOptions::default()));
-    assert_eq!(deleted.map_err(|error| error.code), Err(403));
+    assert_eq!(
+        (deleted, names(&cluster, "EndpointSlice")),
+        (Ok(None), vec!["web-s0".to_string()])
+    );
+}
+
+#[test]
+fn a_service_that_is_created_beside_a_slice_does_not_miss_it() {
+    let mut cluster = Cluster::new();
+    let principal = Principal::admin("test");
+    let metadata = json!({"namespace": "default", "name": "db", "uid": uid::generate(&cluster.env)});
+    let service =
+        json!({"kind": "Service", "apiVersion": "v1", "metadata": metadata, "spec": {"ports": [{"port": 80}]}});
+    let mut write = Write::new(&cluster.state, &cluster.env, &principal, &[]);
+    operations::put(&mut write, ResourceType::named("Service"), "", None, &service).expect("it is valid");
+    let (late, _) = write.finish();
+
+    let namespace = gantry_state::Key::Resource(ResourceKey::new(Kind::Namespace, "", "default"));
+    let version = cluster.state.modified(&namespace);
+    let slice = json!({"metadata": {"labels": {"kubernetes.io/service-name": "db"}}, "addressType": "IPv4"});
+    cluster.create("EndpointSlice", "db-1", slice).expect("it is valid");
+    assert_eq!(cluster.state.modified(&namespace), version);
+    let (outcome, _) = cluster.state.apply(cluster.state.revision() + 1, 1, &late);
+    assert!(matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn slices(cluster: &Cluster) -> Vec<String> {
 }
 
 fn conditions(cluster: &Cluster) -> Value {
-    cluster.get("EndpointSlice/web-0")["endpoints"][0]["conditions"].take()
+    cluster.get("EndpointSlice/web-s0")["endpoints"][0]["conditions"].take()
 }
 
 #[test]
@@ -55,9 +55,8 @@ fn the_endpoints_follow_the_selected_pods_and_are_deleted_with_the_service() {
     assert_eq!((slices(&cluster).len(), cluster.find("Endpoints/web")), (0, None));
 }
 
-/// Differs: Kubernetes lists the pod without that name in a slice that has no ports.
 #[test]
-fn a_named_port_has_one_slice_per_number_and_pods_without_it_are_omitted() {
+fn a_named_port_has_one_slice_per_number_and_one_for_the_pods_without_it() {
     let mut cluster = Cluster::new();
     cluster.apply(WEB, "spec: {ports: [{port: 80, targetPort: http}]}");
     for (pod, spec) in [
@@ -81,7 +80,7 @@ fn a_named_port_has_one_slice_per_number_and_pods_without_it_are_omitted() {
     ] {
         cluster.apply(pod, &format!("{{{LABELS}, spec: {{{spec}}}}}"));
     }
-    assert_eq!(slices(&cluster), ["8080: a", "9090: b sidecar"]);
+    assert_eq!(slices(&cluster), [": init none", "8080: a", "9090: b sidecar"]);
     assert_eq!(cluster.get("Endpoints/web").items("subsets").len(), 2);
 }
 
@@ -127,4 +126,52 @@ fn publishing_unready_addresses_forces_ready_until_the_pod_terminates() {
         conditions(&cluster),
         json!({"ready": false, "serving": false, "terminating": true})
     );
+}
+
+#[test]
+fn a_slice_that_a_client_writes_adds_endpoints_beside_the_selector() {
+    let mut cluster = Cluster::new();
+    cluster.apply(
+        WEB,
+        "spec: {ports: [{name: http, port: 80, targetPort: 8080, appProtocol: http}]}",
+    );
+    cluster.apply("Pod/a", LABELS);
+    cluster.apply("Pod/other", "{}");
+    let address = cluster.get("Pod/other")["status"]["podIP"].take();
+    let slice = json!({
+        "metadata": {"labels": {"kubernetes.io/service-name": "web"}}, "addressType": "IPv4",
+        "endpoints": [{"addresses": [address]}], "ports": [{"name": "http", "port": 9090}],
+    });
+    cluster.apply("EndpointSlice/written", &slice.to_string());
+    assert_eq!(cluster.target_ports("web", 80), [8080, 9090]);
+    assert_eq!(slices(&cluster), ["8080: a", "9090: "]);
+    assert_eq!(cluster.get("EndpointSlice/web-s0")["ports"][0]["appProtocol"], "http");
+    cluster.delete("EndpointSlice/written");
+    assert_eq!(cluster.target_ports("web", 80), [8080]);
+}
+
+#[test]
+fn a_write_of_computed_endpoints_keeps_the_metadata_and_a_deletion_recreates_them() {
+    let mut cluster = Cluster::new();
+    cluster.apply(WEB, "spec: {ports: [{port: 80}]}");
+    cluster.apply("Pod/a", LABELS);
+    for (object, content) in [("Endpoints/web", "subsets"), ("EndpointSlice/web-s0", "endpoints")] {
+        let before = cluster.get(object);
+        cluster.apply(
+            object,
+            &format!("{{metadata: {{annotations: {{lock: a}}}}, {content}: []}}"),
+        );
+        cluster.assert_warned("only the metadata has changed");
+        let written = cluster.get(object);
+        assert_eq!(written.text("metadata.annotations.lock"), "a");
+        for path in [content, "metadata.uid", "metadata.labels"] {
+            assert_eq!(written.at(path), before.at(path), "{object} {path}");
+        }
+        cluster.delete(object);
+        let recreated = cluster.get(object);
+        assert!(recreated.at("metadata.uid") != before.at("metadata.uid") && !recreated.has("metadata.annotations"));
+        assert_eq!(recreated[content], before[content]);
+    }
+    cluster.delete(WEB);
+    assert_eq!((slices(&cluster).len(), cluster.find("Endpoints/web")), (0, None));
 }

@@ -170,6 +170,14 @@ impl Cluster {
         objects.map(|object| object.value).collect()
     }
 
+    /// Returns the sorted container ports that receive the connections to a port of a Service.
+    pub fn target_ports(&self, service: &str, port: u16) -> Vec<u16> {
+        let endpoints = gantry_kube_translate::network::endpoints_of(&self.state, "default", service, port);
+        let mut ports = Vec::from_iter(endpoints.into_iter().map(|(_, port)| port));
+        ports.sort_unstable();
+        ports
+    }
+
     pub fn names(&self, kind: &str) -> Vec<String> {
         self.list(kind)
             .iter()

@@ -161,6 +161,12 @@ impl<'a> Claimant<'a> {
         matches!(self.source, Source::Service(service) if service.deleting)
     }
 
+    /// Returns whether it is a route that may share a host and path; see [`RouteSpec::allows_overlap`].
+    #[must_use]
+    pub const fn allows_overlap(self) -> bool {
+        matches!(self.source, Source::Route(route) if route.allows_overlap)
+    }
+
     /// Returns its frontend; `None` for a route.
     #[must_use]
     pub fn frontend(self) -> Option<Frontend<'a>> {

@@ -21,13 +21,15 @@ pub(super) fn allocate(state: &State, mut resource: Resource) -> Result<Resource
         bind_endpoints(state, requested, &mut frontend.endpoints)?;
         frontend.status = AddressAllocator::of(state).frontend(requested, frontend)?;
     } else if let Spec::Route(route) = &mut spec {
-        RouteAllocator::of(state).claim(&requested.object(), requested.id, requested.rules())?;
+        RouteAllocator::of(state).claim_route(requested)?;
         let stored = state.claimant(requested.id);
         // A rule that the frontend no longer matches must not block changes of the metadata.
         if !stored.is_some_and(|stored| stored.routed().eq(requested.routed())) {
             check_ports(state, requested)?;
         }
-        let RouteSpec { rules, certificates } = route.as_mut();
+        let RouteSpec {
+            rules, certificates, ..
+        } = route.as_mut();
         *certificates = stored.and_then(Claimant::certificates).cloned().unwrap_or_default();
         for secret in rules
             .iter_mut()

@@ -5,6 +5,7 @@ use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{IngressRule, Protocol};
 use gantry_state::{Backend, Claimant, Frontend, Source, State};
 
+use super::overlaps::Overlaps;
 use super::targets::{is_attached, targets};
 
 /// Where a frontend or a rule of a route currently leads.
@@ -32,7 +33,14 @@ impl EndpointStatus {
     /// Returns the status of each rule of a stored route or a service.
     #[must_use]
     pub fn of_rules(state: &State, route: Claimant<'_>) -> Vec<Self> {
-        let of_rule = |(name, rule)| Self::of_rule(state, route, name, rule);
+        let mut overlaps = Overlaps::of(state);
+        let of_rule = |(name, rule)| match overlaps.winner_over(route, rule) {
+            Some(winner) => Self {
+                ready: 0,
+                problem: Some(format!("the older {} gets the requests for {rule}", winner.object())),
+            },
+            None => Self::of_rule(state, route, name, rule),
+        };
         route.routed().map(of_rule).collect()
     }
 

@@ -6,6 +6,8 @@ use gantry_model::spec::{DataKind, IngressRule, PortMapping, Protocol, RolloutSt
 use gantry_model::{DataId, NodeId, ServiceId};
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
+use super::overlaps::Overlaps;
+
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it. `mappings` are its ports with resolved targets.
 pub fn of(
     state: &State,
@@ -63,9 +65,9 @@ fn own_rules(service: &Service) -> impl Iterator<Item = &IngressRule> {
     service.spec.ingress.iter().chain(retained)
 }
 
-/// The rules of stored routes for the frontend, with the newest versions of their secrets.
+/// The rules of stored routes for the frontend that no older route overrides, with the newest versions of their secrets.
 fn stored_rules(state: &State, frontend: Frontend<'_>) -> Vec<IngressRule> {
-    let resolve = |(_, rule): (_, &IngressRule)| {
+    let resolve = |rule: &IngressRule| {
         let mut rule = rule.clone();
         for secret in rule.secrets_mut() {
             let newest = state.data_named(DataKind::Secret, frontend.namespace, &secret.source);
@@ -73,8 +75,16 @@ fn stored_rules(state: &State, frontend: Frontend<'_>) -> Vec<IngressRule> {
         }
         rule
     };
-    let all = state.routes_to(frontend).into_iter().flat_map(Claimant::routed);
-    all.filter(|(name, _)| *name == frontend.name).map(resolve).collect()
+    let mut overlaps = Overlaps::of(state);
+    let mut rules = Vec::new();
+    for route in state.routes_to(frontend) {
+        for (name, rule) in route.routed() {
+            if name == frontend.name && overlaps.winner_over(route, rule).is_none() {
+                rules.push(resolve(rule));
+            }
+        }
+    }
+    rules
 }
 
 fn is_same_route(first: &IngressRule, other: &IngressRule) -> bool {

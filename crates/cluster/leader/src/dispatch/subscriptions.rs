@@ -25,6 +25,7 @@ use super::frontends::may_be_policed;
 use super::ingress;
 use super::network_policy::PolicyNamespaces;
 use super::node_access;
+use super::overlaps::rival_frontends;
 use super::peers::changes_peer;
 use super::sent::settings_mark;
 use super::shared::SharedAssignments;
@@ -396,11 +397,21 @@ impl Subscriptions {
                 let frontend = state.frontend_named(claimant.namespace, name);
                 fanout.reconfigured.extend(frontend.map(|frontend| frontend.id));
             }
+            for route in [before, after].into_iter().flatten() {
+                fanout.reconfigured.extend(rival_frontends(state, route));
+            }
             return;
         }
         fanout.reconfigured.insert(claimant.id);
         fanout.services.insert(claimant.id);
         let [before, after] = [before, after].map(|claimant| claimant?.frontend());
+        // A route overrides others only while its frontend exists.
+        if before.map(|frontend| frontend.endpoint_mode) != after.map(|frontend| frontend.endpoint_mode) {
+            let sides = [before, after].into_iter().flatten();
+            for route in sides.flat_map(|frontend| state.routes_to(frontend)) {
+                fanout.reconfigured.extend(rival_frontends(state, route));
+            }
+        }
         if before
             .zip(after)
             .is_some_and(|(before, after)| before.networks.keys().eq(after.networks.keys()))

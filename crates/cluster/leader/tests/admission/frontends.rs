@@ -273,6 +273,37 @@ fn claims_are_exclusive_across_services_frontends_and_routes() {
 }
 
 #[test]
+fn the_oldest_of_overlapping_routes_is_served_until_it_or_its_frontend_is_deleted() {
+    let overlapping = |qualified: &str, frontend: &str| {
+        let mut written = route(qualified, "shop.test", frontend);
+        if let Spec::Route(spec) = &mut written.spec {
+            spec.allows_overlap = true;
+        }
+        written
+    };
+    for deleted in [Kind::Route, Kind::Frontend] {
+        let mut cluster = Cluster::with_two_colors();
+        let ids = ["old", "new"].map(|own| {
+            let qualified = format!("shop/{own}");
+            cluster.env.advance(gantry_model::DurationMs::secs(1));
+            let stored = cluster.store(&overlapping(&qualified, own), EDITOR);
+            stored.expect("both allow it");
+            let stored = cluster.store(&frontend(&qualified, ("app", "web"), None), EDITOR);
+            stored.expect("it is valid")
+        });
+        assert_eq!(ids.map(|id| cluster.assigned(id).ingress.is_some()), [true, false]);
+        cluster.assert_refused(&route("shop/third", "shop.test", "new"), ADMIN, "already routed");
+        cluster.assert_refused(&overlapping("bank/site", "web"), EDITOR, "of another namespace");
+
+        let key = ResourceKey::new(deleted, "shop", "old");
+        let deletion = resources::delete(&cluster.state, &cluster.env, &key, 0).expect("it exists");
+        let pending = cluster.pending_after(&deletion.transaction, NodeId(1));
+        assert!(pending.contains(&AssignmentKey::Frontend(ids[1])), "{deleted}");
+        assert!(cluster.assigned(ids[1]).ingress.is_some(), "{deleted}");
+    }
+}
+
+#[test]
 fn editor_cannot_capture_hosts_or_low_ports() {
     let mut cluster = Cluster::with_two_colors();
     let blue = ("color", "blue");

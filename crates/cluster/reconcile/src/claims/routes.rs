@@ -1,10 +1,13 @@
-//! Hosts and paths of the HTTP ingress: each belongs to one service or route of the cluster.
+//! Hosts and paths of the HTTP ingress: each belongs to one service or route of the cluster, or to several routes that allow an overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
 use gantry_model::{ApiError, ServiceId};
 use gantry_state::{Claimant, State};
+
+/// Maximum number of routes with one host and path. A change of one of them resends the frontends of all.
+const OVERLAPPING_MAX: usize = 16;
 
 /// Tracks the ingress routes of stored services and of services being admitted.
 pub struct RouteAllocator<'a> {
@@ -63,6 +66,23 @@ impl<'a> RouteAllocator<'a> {
             self.rules.insert(key, object.to_string());
         }
         Ok(())
+    }
+
+    /// Checks the rules of a stored route.
+    ///
+    /// # Errors
+    /// Fails if a host and path has another claimant, unless both allow an overlap.
+    pub fn claim_route(&mut self, route: Claimant<'_>) -> Result<(), ApiError> {
+        let state = self.state;
+        let is_shared = |rule: &IngressRule| {
+            let claimants = state.claimants_of_route(&rule.host, &rule.path);
+            let others: Vec<Claimant<'_>> = claimants.filter(|other| other.id != route.id).collect();
+            others.len() < OVERLAPPING_MAX && others.iter().all(|other| other.allows_overlap() || other.is_deleting())
+        };
+        let exclusive = route
+            .rules()
+            .filter(|rule| !(route.allows_overlap() && is_shared(rule)));
+        self.claim(&route.object(), route.id, exclusive)
     }
 
     fn owner(&self, rule: &IngressRule) -> Option<String> {

@@ -1,4 +1,4 @@
-//! Each virtual IP, routing-mesh port, and ingress host and path belongs to one claimant.
+//! Each virtual IP, routing-mesh port, and ingress host and path belongs to one claimant, unless all of its routes allow an overlap.
 
 use super::Findings;
 use crate::{Claim, Claimant, State};
@@ -22,7 +22,10 @@ pub(super) fn check(state: &State, claimant: Claimant<'_>, findings: &mut Findin
 fn conflicts(state: &State, claim: &Claim, [claimant, other]: [Claimant<'_>; 2]) -> bool {
     match claim {
         Claim::Address(_) | Claim::Name(..) => true,
-        Claim::Route(..) => !claimant.is_deleting() && !other.is_deleting(),
+        Claim::Route(..) => {
+            let is_shared = claimant.allows_overlap() && other.allows_overlap();
+            !(is_shared || claimant.is_deleting() || other.is_deleting())
+        }
         Claim::Port(protocol, port) => {
             let bound = |id| {
                 let own = state

@@ -85,6 +85,7 @@ impl Service {
         (!self.spec.ingress.is_empty()).then(|| {
             let route = RouteSpec {
                 rules: rules.collect(),
+                allows_overlap: false,
                 certificates: CertificateStatus::clone(&self.certificates),
             };
             self.owned(2, Spec::Route(Box::new(route)))

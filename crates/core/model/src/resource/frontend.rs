@@ -110,6 +110,9 @@ pub struct FrontendStatus {
 pub struct RouteSpec {
     /// The rules.
     pub rules: Vec<RouteRule>,
+    /// Whether it may share a host and path with other routes that allow that. The oldest one whose frontend exists gets the requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_overlap: bool,
     /// The status of ACME orders for the hosts. Set by the server.
     #[serde(default)]
     pub certificates: CertificateStatus,

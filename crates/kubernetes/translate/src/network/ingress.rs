@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
+use gantry_leader::dispatch::Overlaps;
 use gantry_model::Name;
 use gantry_model::resource::{Kind, ResourceKey, RouteRule, RouteSpec, Spec};
 use gantry_model::spec::{
     HostPattern, IngressRedirect, IngressRule, IngressTls, PathPattern, Protocol, SecretRef, UpstreamProtocol,
 };
-use gantry_state::{Change, Key, State, Table};
+use gantry_state::{Change, Claimant, Key, State, Table};
 use serde_json::{Value, json};
 
 use super::ingress_class::{BUILT_IN, foreign_class};
@@ -157,7 +158,9 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     translation
         .run()
         .map_err(|error| Status::invalid(route.resource, &key.name, &[error]))?;
-    let Translation { rules, warnings, .. } = translation;
+    let Translation {
+        rules, mut warnings, ..
+    } = translation;
     for name in backends(ingress)
         .map(|backend| backend.text("service.name"))
         .filter(|name| !name.is_empty())
@@ -166,10 +169,28 @@ fn sync(write: &mut Write<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     }
     let spec = RouteSpec {
         rules,
+        allows_overlap: true,
         ..RouteSpec::default()
     };
     route.sync(write, (!spec.rules.is_empty()).then(|| Spec::Route(Box::new(spec))))?;
+    warnings.extend(overridden_rules(write.state(), route));
     Ok(warnings)
+}
+
+/// Describes the rules of a route whose requests go to an older Ingress.
+fn overridden_rules(state: &State, route: Part<'_>) -> Vec<String> {
+    let Some(route) = route.stored(state).and_then(Claimant::of_resource) else {
+        return Vec::new();
+    };
+    let mut overlaps = Overlaps::of(state);
+    let describe = |rule| {
+        let winner = overlaps.winner_over(route, rule)?;
+        Some(format!(
+            "spec.rules: the older Ingress {}/{} gets the requests for {rule} as long as it exists",
+            winner.namespace, winner.name
+        ))
+    };
+    route.rules().filter_map(describe).collect()
 }
 
 /// Returns the hosts of `spec.tls`, each with the index of its entry.

@@ -11,6 +11,7 @@ mod conformance;
 mod cron_jobs;
 mod deployments;
 mod events;
+mod ingresses;
 mod injection;
 mod jobs;
 mod namespaces;

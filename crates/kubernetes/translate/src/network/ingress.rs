@@ -12,9 +12,11 @@ use gantry_model::spec::{
 use gantry_state::{Change, Claimant, Key, State, Table};
 use serde_json::{Value, json};
 
-use super::ingress_class::{BUILT_IN, foreign_class};
+use super::ingress_class::{BUILT_IN, foreign_class, set_default_class};
 use super::part::Part;
-use super::{changes_addresses, entry, load_balancer_status, number, service_view};
+use super::{
+    changes_addresses, entry, has_written_addresses, keep_written_addresses, load_balancer_status, number, service_view,
+};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 /// The port of a rule for a named port of a Service that does not exist. The rule is not served, but keeps its host and path.
@@ -45,7 +47,7 @@ impl Handler for Ingresses {
         let mut object = document::render(state, resource, entry)?;
         let route = route_of(&entry.key);
         object.value.set_default("status.loadBalancer", json!({}));
-        if route.stored(state).is_some() {
+        if route.stored(state).is_some() && !has_written_addresses(&object.value) {
             let nodes = state
                 .cluster()
                 .map(|cluster| cluster.config.ingress_nodes)
@@ -77,17 +79,19 @@ impl Handler for Ingresses {
         let Put {
             resource,
             subresource,
+            old,
             new,
-            ..
         } = put;
         let mut ingress = new.clone();
-        if subresource.is_empty() && route_of(&ObjectKey::of(new)).stored(write.state()).is_some() {
-            // The addresses of the nodes were rendered, not stored.
-            ingress.set("status.loadBalancer", json!({}));
+        if old.is_none() {
+            set_default_class(write.state(), &mut ingress);
         }
+        keep_written_addresses(write.state(), resource, old, &mut ingress);
         document::put(write, resource, &ingress)?;
         if subresource.is_empty() {
-            sync(write, new)?.into_iter().for_each(|warning| write.warn(warning));
+            sync(write, &ingress)?
+                .into_iter()
+                .for_each(|warning| write.warn(warning));
         }
         Ok(())
     }

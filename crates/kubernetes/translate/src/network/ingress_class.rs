@@ -13,17 +13,34 @@ pub(super) const BUILT_IN: &str = "gantry";
 const CONTROLLER: &str = "gantry.io/ingress";
 const ANNOTATION_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
 
+/// Gives a new Ingress without a class the newest stored default class, like the admission plugin DefaultIngressClass.
+pub(super) fn set_default_class(state: &State, ingress: &mut Value) {
+    if named_class(ingress).is_some() {
+        return;
+    }
+    let classes = document::read_all(state, "IngressClass", None);
+    let defaults = classes.iter().rev().filter(|class| is_default(class));
+    if let Some(class) = defaults.max_by_key(|class| class.text("metadata.creationTimestamp")) {
+        ingress.set("spec.ingressClassName", class.text("metadata.name"));
+    }
+}
+
+fn named_class(ingress: &Value) -> Option<&str> {
+    let annotation = &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"];
+    ingress.at("spec.ingressClassName").as_str().or(annotation.as_str())
+}
+
+fn is_default(class: &Value) -> bool {
+    class["metadata"]["annotations"][ANNOTATION_DEFAULT] == "true"
+}
+
 /// Returns the class of an Ingress if the built-in ingress does not serve it. A stored default class replaces the built-in one.
 pub(super) fn foreign_class(state: &State, ingress: &Value) -> Option<String> {
-    let named = [
-        ingress.at("spec.ingressClassName"),
-        &ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"],
-    ];
-    let named = named.into_iter().find_map(Value::as_str);
+    let named = named_class(ingress);
     let classes = document::read_all(state, "IngressClass", None);
     let class = classes.iter().find(|class| match named {
         Some(name) => class.text("metadata.name") == name,
-        None => class["metadata"]["annotations"][ANNOTATION_DEFAULT] == "true",
+        None => is_default(class),
     });
     let name = match class {
         Some(class) => Some(class.text("metadata.name")).filter(|_| class.text("spec.controller") != CONTROLLER),

@@ -17,12 +17,13 @@ mod tests;
 mod traffic;
 mod view_metadata;
 
+use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::{Node, NodeStatus};
 use gantry_model::spec::Protocol;
 use gantry_state::{Change, Key, Object as Record, State};
 use serde_json::{Value, json};
 
-use crate::document::entry;
+use crate::document::{self, entry};
 use crate::pod::network::{number, protocol_of};
 
 pub(crate) use endpoints::EndpointViews;
@@ -60,6 +61,26 @@ fn load_balancer_status(state: &State, filter: impl Fn(&Node) -> bool) -> (Value
         json!({"ingress": addresses})
     };
     (status, version.unwrap_or_default())
+}
+
+/// Returns whether a stored Service or Ingress has addresses that a client has written. They replace those of the nodes.
+fn has_written_addresses(stored: &Value) -> bool {
+    !stored.items("status.loadBalancer.ingress").is_empty()
+}
+
+/// Restores the stored `loadBalancer` status unless the write changes it, so that the addresses of the nodes are never stored.
+fn keep_written_addresses(state: &State, resource: &ResourceType, old: Option<&Value>, new: &mut Value) {
+    const PATH: &str = "status.loadBalancer";
+    if old.is_some_and(|old| old.at(PATH) != new.at(PATH)) {
+        return;
+    }
+    let namespace = new.text("metadata.namespace");
+    let stored = document::read(state, &resource.kind, namespace, new.text("metadata.name"));
+    let written = stored.filter(has_written_addresses);
+    new.set(
+        PATH,
+        written.map_or_else(|| json!({}), |stored| stored.at(PATH).clone()),
+    );
 }
 
 /// Returns whether a change can alter a [`load_balancer_status`].

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::part::{Part, frontend_of};
 use super::service_view::{self, Origin};
-use super::{changes_addresses, entry, ingress, listed, number, protocol_of, traffic};
+use super::{changes_addresses, entry, ingress, keep_written_addresses, listed, number, protocol_of, traffic};
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Put, Source, Write, document};
 
 pub(crate) struct Services;
@@ -62,16 +62,17 @@ impl Handler for Services {
         let Put {
             resource,
             subresource,
+            old,
             new,
-            ..
         } = put;
         let key = &ObjectKey::of(new);
         check_writable(write.state(), resource, key)?;
+        let mut service = new.clone();
+        keep_written_addresses(write.state(), resource, old, &mut service);
         if !subresource.is_empty() {
-            return document::put(write, resource, new);
+            return document::put(write, resource, &service);
         }
         let part = frontend_of(key);
-        let mut service = new.clone();
         let invalid = |error| Status::invalid(resource, &key.name, &[error]);
         check(&service).map_err(invalid)?;
         allocate_node_ports(write, part, &mut service["spec"]).map_err(invalid)?;
@@ -83,8 +84,7 @@ impl Handler for Services {
             publish_load_balancer(write, part, &mut frontend);
         }
         publish_external_addresses(&mut frontend);
-        // The addresses of the nodes are rendered, not stored. The status of another class belongs to its controller.
-        if !service.has("spec.loadBalancerClass") {
+        if service.text("spec.type") != "LoadBalancer" {
             service.set("status.loadBalancer", json!({}));
         }
         document::put(write, resource, &service)?;

@@ -12,7 +12,7 @@ use gantry_state::{Backend, Change, Claimant, Frontend, Key, State};
 use serde_json::{Value, json};
 
 use super::part::{frontend_of, is_part_of};
-use super::{entry, load_balancer_status, protocol_name};
+use super::{entry, has_written_addresses, load_balancer_status, protocol_name};
 use crate::{Object, ObjectKey, document, uid};
 
 /// Where a Service comes from.
@@ -91,7 +91,8 @@ pub(super) fn render(state: &State, key: &ObjectKey) -> Option<Object> {
         Origin::Native(claimant) => native(state, resource, claimant)?,
     };
     object.value.set_default("status.loadBalancer", json!({}));
-    if object.value.text("spec.type") == "LoadBalancer" && frontend(state, key).is_some_and(is_balanced) {
+    let needs_addresses = object.value.text("spec.type") == "LoadBalancer" && !has_written_addresses(&object.value);
+    if needs_addresses && frontend(state, key).is_some_and(is_balanced) {
         let (status, version) = load_balancer_status(state, |_| true);
         object.value.set("status.loadBalancer", status);
         let published_at = state.modified(&Key::Resource(frontend_of(key).resource_key()));

@@ -17,3 +17,33 @@ fn a_second_ingress_for_a_host_and_path_is_accepted_with_a_warning() {
     cluster.assert_warned("the older Ingress default/old gets the requests for shop.test/");
     assert!(cluster.get("Ingress/new").has("status.loadBalancer"));
 }
+
+#[test]
+fn a_written_address_replaces_those_of_the_nodes_until_it_is_removed() {
+    let balancer = "spec: {type: LoadBalancer, ports: [{port: 8080}]}";
+    for (object, spec) in [("Service/balanced", balancer), ("Ingress/site", SITE)] {
+        let mut cluster = Cluster::new();
+        cluster.apply(object, spec);
+        let status = |cluster: &Cluster| cluster.get(object).at("status.loadBalancer").clone();
+        let of_nodes = status(&cluster);
+        let written = "status: {loadBalancer: {ingress: [{hostname: balancer.test}]}}";
+        assert_eq!(cluster.try_patch(object, "status", written), Ok(()));
+        cluster.apply(object, "metadata: {labels: {changed: 'true'}}");
+        assert_eq!(status(&cluster)["ingress"][0]["hostname"], "balancer.test", "{object}");
+        let removed = "status: {loadBalancer: {ingress: null}}";
+        assert_eq!(cluster.try_patch(object, "status", removed), Ok(()));
+        assert_eq!(status(&cluster), of_nodes, "{object}");
+    }
+}
+
+#[test]
+fn a_new_ingress_gets_the_stored_default_class() {
+    let mut cluster = Cluster::new();
+    cluster.apply("Ingress/before", SITE);
+    let class = "{metadata: {annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}},
+        spec: {controller: example.com/ingress}}";
+    cluster.apply("IngressClass/other", class);
+    cluster.apply("Ingress/after", SITE);
+    assert!(!cluster.get("Ingress/before").has("spec.ingressClassName"));
+    assert_eq!(cluster.get("Ingress/after").text("spec.ingressClassName"), "other");
+}

@@ -251,9 +251,11 @@ impl Datapath {
             }
             return;
         }
+        let host_ports = &self.host_ports;
+        let address_policy = || host_ports.address_policy(&cluster_view);
         self.shared
             .ingress
-            .apply(&cluster_view, self.host_ports.denied_to_ingress())
+            .apply(&cluster_view, host_ports.denied_to_ingress(), address_policy)
             .await;
     }
 }

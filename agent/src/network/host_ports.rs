@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use gantry_datapath::{HostSocket, LocalNetwork, RecentListeners, local_addresses};
+use gantry_dialer::AddressPolicy;
 use gantry_env::{Env, System};
 use gantry_model::ServiceId;
 use gantry_model::assignment::FrontendAssignment;
@@ -22,6 +23,8 @@ use imbl::ordmap::DiffItem;
 
 use crate::drivers::dns::DNS_PORT;
 use crate::host::blocking;
+use crate::network::dialer;
+use crate::node::cluster_view::ClusterView;
 use crate::node::context::Shared;
 
 /// The state of the host's ports at the last check.
@@ -73,6 +76,12 @@ impl HostPorts {
     /// Returns the ports of the ingress that host programs listen on.
     pub(crate) fn denied_to_ingress(&self) -> &BTreeSet<u16> {
         &self.denied_to_ingress
+    }
+
+    /// Returns where the ingress may connect to for an external name.
+    pub(crate) fn address_policy(&self, view: &ClusterView) -> Option<AddressPolicy> {
+        let (servers, _) = self.control.as_ref()?;
+        dialer::address_policy(view, servers, self.local_run_dir.as_ref()?)
     }
 
     /// Returns `network` with the state of the host. Checks the host first if the published ports have changed.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use gantry_daemon::ProcessError;
+use gantry_dialer::AddressPolicy;
 use gantry_ingress::process::Handle;
 use gantry_ingress::{IngressSnapshot, Report, ResponseCounts, with_source};
 use gantry_model::ServiceId;
@@ -87,11 +88,17 @@ impl NodeIngress {
         Some(addresses.filter_map(|address| address.parse().ok()).collect())
     }
 
-    /// Applies the set's ingress rules, without binding `host_ports`.
-    pub async fn apply(&self, cluster_view: &ClusterView, host_ports: &BTreeSet<u16>) {
+    /// Applies the set's ingress rules, without binding `host_ports`. `address_policy` is called if a rule leads out of the cluster.
+    pub async fn apply(
+        &self,
+        cluster_view: &ClusterView,
+        host_ports: &BTreeSet<u16>,
+        address_policy: impl FnOnce() -> Option<AddressPolicy>,
+    ) {
         let Some(spec) = &self.spec else { return };
         let mut content = IngressSnapshot::of(services(cluster_view), &cluster_view.data);
         content.host_ports.clone_from(host_ports);
+        content.address_policy = content.has_external_names().then(address_policy).flatten();
         let mut state = self.state.lock().await;
         if let Err(error) = state.reconcile(spec, content).await {
             let message = with_source(&error);

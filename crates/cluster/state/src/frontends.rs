@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
+use gantry_model::cluster_network::FrontendName;
 use gantry_model::object::{CertificateStatus, Replica, Service, ServiceNetwork};
 use gantry_model::resource::{
     FrontendSpec, Kind, LABEL_SERVICE, LabelSelector, ListedEndpoint, Resource, ResourceKey, RouteSpec, Spec,
@@ -252,6 +253,12 @@ impl<'a> Frontend<'a> {
         }
     }
 
+    /// Returns its external name if that is the name of a frontend of its own namespace.
+    #[must_use]
+    pub fn alias_of(self) -> Option<FrontendName<'a>> {
+        FrontendName::parse(self.external_name?).filter(|name| name.namespace == self.namespace.as_str())
+    }
+
     /// Iterates over the published ports, including those of its service's outgoing revisions.
     pub fn open_ports(self) -> impl Iterator<Item = &'a PortSpec> {
         let retained = self.owner().into_iter().flat_map(Service::retained);
@@ -280,6 +287,8 @@ pub(crate) struct FrontendIndex {
     listed: OrdSet<(u64, ServiceId)>,
     /// Stored routes by namespace and the names of their frontends.
     routes: OrdSet<(u64, ServiceId)>,
+    /// Stored frontends by namespace and the name of the frontend that they are an alias of.
+    aliases: OrdSet<(u64, ServiceId)>,
     /// Revisions by the labels of their template.
     labels: OrdSet<(u64, ServiceId, u32)>,
 }
@@ -305,6 +314,9 @@ impl FrontendIndex {
                 for replica in spec.endpoints.iter().filter_map(|endpoint| endpoint.replica) {
                     set(&mut self.listed, (replica.0, id), is_present);
                 }
+            }
+            if let Some(target) = claimant.frontend().and_then(Frontend::alias_of) {
+                set(&mut self.aliases, (hash(&[namespace, target.frontend]), id), is_present);
             }
             for (frontend, _) in claimant.routed() {
                 set(
@@ -404,6 +416,28 @@ impl State {
         let candidates = ids(index, hash(&[namespace.as_str(), name.as_str()])).filter_map(|id| self.claimant(id));
         candidates
             .filter(|route| route.namespace == namespace && route.routed().any(|(target, _)| target == name))
+            .collect()
+    }
+
+    /// The frontend of the same namespace that the external name of `alias` stands for, unless it has an external name too.
+    #[must_use]
+    pub fn alias_target(&self, alias: Frontend<'_>) -> Option<Frontend<'_>> {
+        let name = Name::new(alias.alias_of()?.frontend).ok()?;
+        let target = self.frontend_named(alias.namespace, &name);
+        target.filter(|target| target.external_name.is_none())
+    }
+
+    /// The frontends that have this one as their [`Self::alias_target`], in order of id.
+    #[must_use]
+    pub fn aliases_of(&self, frontend: Frontend<'_>) -> Vec<Frontend<'_>> {
+        let index = &self.indexes.frontends.aliases;
+        if index.is_empty() {
+            return Vec::new();
+        }
+        let candidates = ids(index, hash(&[frontend.namespace.as_str(), frontend.name.as_str()]));
+        candidates
+            .filter_map(|id| self.frontend(id))
+            .filter(|alias| self.alias_target(*alias).is_some_and(|target| target.id == frontend.id))
             .collect()
     }
 

@@ -30,3 +30,35 @@ pub const API_NAMES: [&str; 4] = [
 pub fn is_label(name: &str) -> bool {
     !name.bytes().any(|byte| byte == b'.' || byte.is_ascii_uppercase())
 }
+
+/// Returns whether a lower-case name without a trailing dot is in the cluster's domain.
+#[must_use]
+pub fn is_cluster_name(name: &str) -> bool {
+    let below = name.strip_suffix(CLUSTER_DOMAIN);
+    below.is_some_and(|below| below.ends_with('.'))
+}
+
+/// The parts of `[HOSTNAME.]FRONTEND.NAMESPACE.svc.cluster.local`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FrontendName<'a> {
+    /// The label of one endpoint.
+    pub hostname: Option<&'a str>,
+    /// The name of the frontend.
+    pub frontend: &'a str,
+    /// Its namespace.
+    pub namespace: &'a str,
+}
+
+impl<'a> FrontendName<'a> {
+    /// Parses a lower-case name without a trailing dot.
+    #[must_use]
+    pub fn parse(name: &'a str) -> Option<Self> {
+        let labels = name.strip_suffix(CLUSTER_DOMAIN)?.strip_suffix(".svc.")?;
+        let mut labels = labels.rsplitn(3, '.');
+        Some(Self {
+            namespace: labels.next()?,
+            frontend: labels.next()?,
+            hostname: labels.next(),
+        })
+    }
+}

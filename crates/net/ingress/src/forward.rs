@@ -35,6 +35,8 @@ pub(crate) enum ForwardError {
     NoPort,
     #[error("no replica is reachable")]
     Unreachable,
+    #[error("the external name has an address that a cluster admin must allow: gantry cluster update --allow-address")]
+    Forbidden,
     #[error("the replica closed the connection before responding")]
     Broken,
     #[error("timed out waiting for the replica's response")]
@@ -241,6 +243,9 @@ impl Attempt<'_> {
         let replica = self.upstream.replica();
         let address = self.upstream.backend.address;
         tracing::debug!(%error, %replica, %address, "failed to connect to replica");
+        if matches!(error, ConnectError::Forbidden(_)) {
+            return AttemptError::Failed(ForwardError::Forbidden);
+        }
         AttemptError::Unreachable
     }
 }

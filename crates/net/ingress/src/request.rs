@@ -244,7 +244,7 @@ fn bad_request(request: &Parts, error: TargetError) -> Response<ServerBody> {
 fn error_response(error: &ForwardError) -> Response<ServerBody> {
     let status = match error {
         ForwardError::NoReplica | ForwardError::NoPort => StatusCode::SERVICE_UNAVAILABLE,
-        ForwardError::Unreachable | ForwardError::Broken => StatusCode::BAD_GATEWAY,
+        ForwardError::Unreachable | ForwardError::Forbidden | ForwardError::Broken => StatusCode::BAD_GATEWAY,
         ForwardError::TimedOut => StatusCode::GATEWAY_TIMEOUT,
         ForwardError::Body(BodyError::TooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
         ForwardError::Body(BodyError::TimedOut) => StatusCode::REQUEST_TIMEOUT,

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use gantry_dialer::Dialer;
 use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
 
@@ -14,7 +15,7 @@ use crate::table::{Route, Table};
 use crate::upstream::Upstream;
 
 /// Identifies an upstream.
-pub(crate) type UpstreamKey = (ReplicaId, SocketAddr, UpstreamProtocol);
+pub(crate) type UpstreamKey = (ReplicaId, SocketAddr, UpstreamProtocol, Option<String>);
 
 /// A table with the counters of its routes, in the same order.
 #[derive(Debug, Clone, Default)]
@@ -63,13 +64,23 @@ impl Routing {
     /// retired.
     pub(crate) fn new(table: TableWithStats, upstreams: &mut HashMap<UpstreamKey, Rc<Upstream>>) -> Self {
         let mut kept = HashMap::new();
+        let policy = Arc::new(table.table.address_policy.clone());
         let balancers = table.table.routes().iter().map(|route| {
             let of_route = route.backends.iter().map(|backend| {
-                let key = (backend.replica, backend.address, route.rule.protocol);
-                let upstream = kept.entry(key).or_insert_with(|| {
+                let key = (
+                    backend.replica,
+                    backend.address,
+                    route.rule.protocol,
+                    route.external_name.clone(),
+                );
+                let upstream = kept.entry(key).or_insert_with_key(|key| {
                     let fresh = || Rc::new(Upstream::new(*backend, route.rule.protocol));
-                    upstreams.remove(&key).unwrap_or_else(fresh)
+                    upstreams.remove(key).unwrap_or_else(fresh)
                 });
+                if let Some(name) = &route.external_name {
+                    let policy = Arc::clone(&policy);
+                    upstream.set_external(name, Dialer::restricted(move || Option::clone(&policy)));
+                }
                 (Rc::clone(upstream), backend.is_canary)
             });
             Balancer {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gantry_dialer::AddressPolicy;
 use gantry_model::assignment::FrontendAssignment;
 use gantry_model::object::DataRecord;
 use gantry_model::spec::{IngressRule, SecretRef};
@@ -9,7 +10,7 @@ use gantry_model::{DataId, ServiceId};
 use serde::{Deserialize, Serialize};
 
 use crate::certificates::Certificates;
-use crate::table::Table;
+use crate::table::{Table, external_name};
 
 /// A snapshot of the ingress configuration.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -18,6 +19,8 @@ pub struct IngressSnapshot {
     secrets: BTreeMap<DataId, DataRecord>,
     /// Ports that belong to host programs. The ingress does not bind them, not even while the program restarts.
     pub host_ports: BTreeSet<u16>,
+    /// Where external names may lead.
+    pub address_policy: Option<AddressPolicy>,
 }
 
 /// The difference between two snapshots, so that one changed service among thousands is cheap to send.
@@ -31,6 +34,8 @@ pub struct SnapshotDelta {
     removed_secrets: Vec<DataId>,
     #[serde(default)]
     host_ports: BTreeSet<u16>,
+    #[serde(default)]
+    address_policy: Option<AddressPolicy>,
 }
 
 fn rules(service: &FrontendAssignment) -> impl Iterator<Item = &IngressRule> {
@@ -52,6 +57,7 @@ impl IngressSnapshot {
             services,
             secrets,
             host_ports: BTreeSet::new(),
+            address_policy: None,
         }
     }
 
@@ -59,6 +65,12 @@ impl IngressSnapshot {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.services.is_empty()
+    }
+
+    /// Returns whether a rule leads to a host outside the cluster, so that `address_policy` is needed.
+    #[must_use]
+    pub fn has_external_names(&self) -> bool {
+        self.services.values().any(|service| external_name(service).is_some())
     }
 
     /// Returns the delta from `self` to `next`.
@@ -71,6 +83,7 @@ impl IngressSnapshot {
             secrets: changed(&self.secrets, &next.secrets),
             removed_secrets: removed(&self.secrets, &next.secrets),
             host_ports: next.host_ports.clone(),
+            address_policy: next.address_policy.clone(),
         }
     }
 
@@ -89,6 +102,7 @@ impl IngressSnapshot {
             *self = Self::default();
         }
         self.host_ports = delta.host_ports;
+        self.address_policy = delta.address_policy;
         for id in &delta.removed_services {
             self.services.remove(id);
         }
@@ -104,7 +118,9 @@ impl IngressSnapshot {
     /// Builds the routing table.
     #[must_use]
     pub fn table(&self) -> Table {
-        Table::of(self.services.values())
+        let mut table = Table::of(self.services.values());
+        table.address_policy.clone_from(&self.address_policy);
+        table
     }
 
     /// Returns the certificates of all hosts, and an error message for each unusable one.

@@ -3,10 +3,12 @@
 //! **Invariant:** building it is pure. The same services yield the same table on every node.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
+use gantry_dialer::AddressPolicy;
 use gantry_model::ReplicaId;
 use gantry_model::assignment::{FrontendAssignment, PreviousRoute};
+use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::spec::{HostPattern, IngressRule, PathPattern};
 
 /// A rule and its backends.
@@ -18,6 +20,8 @@ pub struct Route {
     pub rule: IngressRule,
     /// The replicas that may receive requests.
     pub backends: Vec<Backend>,
+    /// If set, the only backend is this host outside the cluster, and has only the port of its address.
+    pub external_name: Option<String>,
     /// The percentage of requests for canary backends, or `None` without a canary.
     pub canary_percent: Option<u32>,
 }
@@ -44,6 +48,8 @@ pub struct Table {
     any: Vec<usize>,
     /// ACME challenge responses by host and token.
     challenges: HashMap<(String, String), String>,
+    /// Where external names may lead. Without it, they lead nowhere.
+    pub address_policy: Option<AddressPolicy>,
 }
 
 /// Path prefix of ACME HTTP-01 challenges (RFC 8555, 8.3).
@@ -126,6 +132,11 @@ fn precedence(route: &Route) -> (bool, std::cmp::Reverse<usize>) {
     }
 }
 
+/// Returns the host outside the cluster that the frontend's rules lead to.
+pub(crate) fn external_name(service: &FrontendAssignment) -> Option<&str> {
+    service.external_name.as_deref().filter(|name| !is_cluster_name(name))
+}
+
 fn routes(service: &FrontendAssignment) -> impl Iterator<Item = Route> + '_ {
     let ingress = service.ingress.as_ref();
     let rules = ingress.into_iter().flat_map(|ingress| &ingress.rules);
@@ -146,10 +157,17 @@ fn routes(service: &FrontendAssignment) -> impl Iterator<Item = Route> + '_ {
                 })
             })
         });
+        let external_name = external_name(service);
+        let external = external_name.and(rule.port).map(|port| Backend {
+            replica: ReplicaId(service.id.0),
+            address: SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
+            is_canary: false,
+        });
         Route {
             service: format!("{}/{}", service.namespace, service.name),
             rule: rule.clone(),
-            backends: backends.collect(),
+            backends: external.map_or_else(|| backends.collect(), |backend| vec![backend]),
+            external_name: external_name.map(str::to_string),
             canary_percent: split.map(|split| split.percent),
         }
     })

@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use gantry_dialer::{Dialer, Refusal, Scheme, Target};
 use gantry_model::ReplicaId;
 use gantry_model::spec::UpstreamProtocol;
 use hyper::client::conn::http2;
@@ -45,6 +46,10 @@ pub(crate) enum ConnectError {
     TimedOut,
     #[error("failed to connect")]
     Refused(#[source] std::io::Error),
+    #[error("{0}")]
+    Forbidden(Refusal),
+    #[error("failed to connect to the external name")]
+    External(#[source] gantry_dialer::ConnectError),
     #[error("HTTP/2 handshake failed")]
     Handshake(#[source] hyper::Error),
 }
@@ -53,6 +58,8 @@ pub(crate) enum ConnectError {
 pub(crate) struct Upstream {
     pub(crate) backend: Backend,
     pub(crate) protocol: UpstreamProtocol,
+    /// Replaces the address of the backend.
+    external: RefCell<Option<(Target, Dialer)>>,
     idle: RefCell<Vec<Idle>>,
     shared: RefCell<Option<Http2>>,
     in_flight: Cell<u32>,
@@ -70,12 +77,19 @@ impl Upstream {
         Self {
             backend,
             protocol,
+            external: RefCell::default(),
             idle: RefCell::default(),
             shared: RefCell::default(),
             in_flight: Cell::new(0),
             is_retired: Cell::new(false),
             cooldown_until_us: Cell::new(0),
         }
+    }
+
+    /// Makes new connections go to a host outside the cluster, as far as `dialer` allows.
+    pub(crate) fn set_external(&self, name: &str, dialer: Dialer) {
+        let target = Target::new(Scheme::Other, name, self.backend.address.port());
+        *self.external.borrow_mut() = Some((target, dialer));
     }
 
     pub(crate) const fn replica(&self) -> ReplicaId {
@@ -159,10 +173,21 @@ impl Upstream {
     }
 
     async fn open(&self, within: Duration) -> Result<TcpStream, ConnectError> {
-        let connecting = TcpStream::connect(self.backend.address);
+        let external = self.external.borrow().clone();
+        let connecting = async {
+            let Some((target, dialer)) = external else {
+                return TcpStream::connect(self.backend.address)
+                    .await
+                    .map_err(ConnectError::Refused);
+            };
+            Box::pin(dialer.connect(&target)).await.map_err(|error| match error {
+                gantry_dialer::ConnectError::Refused(refusal) => ConnectError::Forbidden(refusal),
+                error => ConnectError::External(error),
+            })
+        };
         let stream = match tokio::time::timeout(within, connecting).await {
             Err(_) => return Err(ConnectError::TimedOut),
-            Ok(connected) => connected.map_err(ConnectError::Refused)?,
+            Ok(connected) => connected?,
         };
         stream.set_nodelay(true).map_err(ConnectError::Refused)?;
         SockRef::from(&stream)

@@ -1,4 +1,5 @@
-//! Connects to the addresses that users supply: registries, `ADD` sources, backup repositories, webhooks and ACME servers.
+//! Connects to the addresses that users supply: registries, `ADD` sources, backup repositories, webhooks, ACME servers, and
+//! the external names behind the ingress.
 //!
 //! Servers and agents connect from their machine's network, which no network policy restricts and which local services trust.
 //!

@@ -6,12 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use gantry_model::net::{AddressRange, Ipv4Net, MAPPED_IPV6_PREFIX, METADATA_ADDRESSES};
 use nix::sys::socket::SockaddrStorage;
+use serde::{Deserialize, Serialize};
 
 /// The well-known prefix of NAT64 (RFC 6052), which an IPv4 address follows.
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
 
 /// The addresses of a cluster, which are refused, and the exceptions.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressPolicy {
     /// The pools of replica addresses, of virtual IPs, and of the node's standalone containers.
     pub pools: Vec<Ipv4Net>,

@@ -1,6 +1,7 @@
 //! Where frontends and routes lead, and why they lead nowhere.
 
 use gantry_model::Name;
+use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::resource::LabelSelector;
 use gantry_model::spec::{IngressRule, Protocol};
 use gantry_state::{Backend, Claimant, Frontend, Source, State};
@@ -56,7 +57,16 @@ impl EndpointStatus {
         let Some(frontend) = frontend else {
             return broken("does not exist");
         };
-        let mut status = Self::of_frontend(state, frontend);
+        let target = state.alias_target(frontend);
+        if let Some(name) = frontend.external_name
+            && is_cluster_name(name)
+            && target.is_none()
+        {
+            return broken(&format!(
+                "is an alias of {name}, which has no endpoints in the namespace"
+            ));
+        }
+        let mut status = Self::of_frontend(state, target.unwrap_or(frontend));
         let mut mappings = frontend.vip_ports.iter();
         match rule.port {
             // A redirect needs no replica.

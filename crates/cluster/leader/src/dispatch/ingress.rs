@@ -1,44 +1,58 @@
 //! Computes a frontend's HTTP ingress configuration and the secrets it needs.
+//!
+//! The rules for an alias of a frontend are served as rules of that frontend, so its policies and drains cover them.
 
 use gantry_model::assignment::{FrontendIngress, PreviousRoute, TargetOverride, TrafficSplit};
 use gantry_model::object::{IngressNodes, Replica, Rollout, RolloutKind, RolloutState, Service};
-use gantry_model::spec::{DataKind, IngressRule, PortMapping, Protocol, RolloutStrategy, UpstreamProtocol};
+use gantry_model::spec::{
+    DataKind, EndpointMode, IngressRule, PortMapping, Protocol, RolloutStrategy, UpstreamProtocol,
+};
 use gantry_model::{DataId, NodeId, ServiceId};
 use gantry_state::{Change, Claimant, Frontend, Object, State};
 
 use super::overlaps::Overlaps;
+use super::targets::Target;
 
 /// Returns a frontend's ingress configuration, or `None` if no rule leads to it. `mappings` are its ports with resolved targets.
 pub fn of(
     state: &State,
     frontend: Frontend<'_>,
+    served: &[Target<'_>],
     mappings: &[PortMapping],
     overrides: &[TargetOverride],
 ) -> Option<FrontendIngress> {
+    if state.alias_target(frontend).is_some() {
+        return None;
+    }
     let owner = frontend.owner();
     let routed = owner.filter(|service| own_rules(service).next().is_some());
     let (mut rules, mut earlier) = routed.map(|service| routes(state, service)).unwrap_or_default();
     for mut rule in stored_rules(state, frontend) {
-        // A rule for a port that the frontend does not have gets no backends.
-        if !mappings.is_empty() {
-            let mapping = mappings
-                .iter()
-                .find(|mapping| mapping.protocol == Protocol::Tcp && Some(mapping.port) == rule.port);
-            let name = mapping.and_then(|mapping| mapping.target_name.as_ref());
-            let differing = overrides
-                .iter()
-                .filter(|port_override| port_override.protocol == Protocol::Tcp && Some(&port_override.name) == name);
-            earlier.extend(differing.map(|port_override| PreviousRoute {
-                replica: port_override.replica,
-                rule: rules.len(),
-                port: port_override.port,
-            }));
-            rule.port = mapping.map(|mapping| mapping.target);
-        }
+        earlier.extend(map_port(&mut rule, rules.len(), mappings, overrides));
         rules.push(rule);
     }
+    for alias in state.aliases_of(frontend) {
+        let hostname = alias.alias_of().and_then(|name| name.hostname);
+        let is_other = |target: &&Target<'_>| hostname.is_some() && target.hostname(frontend).as_deref() != hostname;
+        for mut rule in stored_rules(state, alias) {
+            let index = rules.len();
+            map_port(&mut rule, index, alias.vip_ports, &[]);
+            // Otherwise the name resolves to replicas, and the port is theirs.
+            if hostname.is_none() && frontend.endpoint_mode == EndpointMode::Vip {
+                earlier.extend(map_port(&mut rule, index, mappings, overrides));
+            }
+            earlier.extend(served.iter().filter(is_other).map(|target| PreviousRoute {
+                replica: target.endpoint().replica,
+                rule: index,
+                port: None,
+            }));
+            rules.push(rule);
+        }
+    }
     (!rules.is_empty()).then(|| {
-        let claimants = state.routes_to(frontend).into_iter().chain(owner.map(Claimant::from));
+        let claimants = stored_routes(state, frontend)
+            .into_iter()
+            .chain(owner.map(Claimant::from));
         let orders = claimants.filter_map(Claimant::certificates);
         let autoscale = owner.and_then(|service| service.spec.autoscale.as_deref());
         FrontendIngress {
@@ -54,9 +68,45 @@ pub fn of(
     })
 }
 
+/// Replaces the port of the rule at `index` with its target, and returns the endpoints that have another. A rule for a port that the
+/// frontend does not have gets no backends.
+fn map_port(
+    rule: &mut IngressRule,
+    index: usize,
+    mappings: &[PortMapping],
+    overrides: &[TargetOverride],
+) -> Vec<PreviousRoute> {
+    if mappings.is_empty() {
+        return Vec::new();
+    }
+    let mapping = mappings
+        .iter()
+        .find(|mapping| mapping.protocol == Protocol::Tcp && Some(mapping.port) == rule.port);
+    rule.port = mapping.map(|mapping| mapping.target);
+    let name = mapping.and_then(|mapping| mapping.target_name.as_ref());
+    let differing = overrides
+        .iter()
+        .filter(|port_override| port_override.protocol == Protocol::Tcp && Some(&port_override.name) == name);
+    let earlier = differing.map(|port_override| PreviousRoute {
+        replica: port_override.replica,
+        rule: index,
+        port: port_override.port,
+    });
+    earlier.collect()
+}
+
+/// Returns the stored routes for the frontend and for its aliases.
+fn stored_routes<'a>(state: &'a State, frontend: Frontend<'_>) -> Vec<Claimant<'a>> {
+    let mut routes = state.routes_to(frontend);
+    for alias in state.aliases_of(frontend) {
+        routes.extend(state.routes_to(alias));
+    }
+    routes
+}
+
 /// Whether any rule leads to the frontend.
 pub fn has_rules(state: &State, frontend: Frontend<'_>) -> bool {
-    frontend.owner().into_iter().flat_map(own_rules).next().is_some() || !state.routes_to(frontend).is_empty()
+    frontend.owner().into_iter().flat_map(own_rules).next().is_some() || !stored_routes(state, frontend).is_empty()
 }
 
 /// The rules of a service, followed by those that its rollout retains for outgoing revisions.
@@ -204,7 +254,8 @@ pub fn secrets(state: &State, frontend: ServiceId) -> Vec<DataId> {
     let Some(frontend) = state.frontend(frontend) else {
         return Vec::new();
     };
-    let stored = stored_rules(state, frontend);
+    let names = state.aliases_of(frontend).into_iter().chain([frontend]);
+    let stored: Vec<IngressRule> = names.flat_map(|name| stored_rules(state, name)).collect();
     let mut ids: Vec<DataId> = Vec::new();
     let mut add = |rule: &IngressRule| ids.extend(rule.secrets().filter_map(|secret| secret.id));
     frontend.owner().into_iter().flat_map(own_rules).for_each(&mut add);

@@ -237,6 +237,18 @@ impl Subscriptions {
     /// Updates the scope and the secrets of the frontends whose configuration may have changed.
     fn reconfigure(&mut self, before: &State, fanout: &mut ChangeFanout) {
         let mut ids = std::mem::take(&mut fanout.reconfigured);
+        // A frontend serves the rules of its aliases.
+        let mut related = Vec::new();
+        for state in [before, &self.state] {
+            for frontend in ids.iter().filter_map(|id| state.frontend(*id)) {
+                let others = state
+                    .aliases_of(frontend)
+                    .into_iter()
+                    .chain(state.alias_target(frontend));
+                related.extend(others.map(|other| other.id));
+            }
+        }
+        ids.extend(related);
         let mut policed = Vec::new();
         for state in [before, &self.state] {
             for id in &ids {

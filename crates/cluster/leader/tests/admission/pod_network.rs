@@ -254,6 +254,37 @@ fn listed_endpoints_do_not_bypass_isolation() {
 }
 
 #[test]
+fn a_route_to_an_alias_is_served_by_its_target_within_the_namespace() {
+    let mut cluster = Cluster::with_db();
+    let mut named = pod("db", 5432);
+    named.template.identity = from_value(json!({"hostname": "second", "subdomain": "all"})).expect("a valid identity");
+    cluster.run_pod(2, "other", named, true);
+    let all = frontend("shop/all", json!({"selector": {"app": "db"}}));
+    let all = cluster.store(&all, false).expect("it is valid");
+    let rule = json!({"frontend": "alias", "rule": {"host": "shop.test", "path": "/", "port": 80}});
+    let route = resource("shop/site", json!({"route": {"rules": [rule]}}));
+    cluster.store(&route, false).expect("it is valid");
+    for (name, expected) in [
+        ("all.shop", Some((Some(5432), Vec::new()))),
+        ("second.all.shop", Some((Some(80), vec![ReplicaId(1)]))),
+        ("all.bank", None),
+    ] {
+        let spec = json!({
+            "selector": {}, "networks": [{"name": POD_NETWORK}], "endpoint_mode": "dnsrr",
+            "external_name": format!("{name}.svc.cluster.local"),
+        });
+        let alias = cluster.store(&resource("shop/alias", json!({"frontend": spec})), false);
+        let alias = alias.expect("it is valid");
+        assert_eq!(cluster.assigned(alias).ingress.is_some(), expected.is_none(), "{name}");
+        let served = cluster.assigned(all).ingress.map(|ingress| {
+            let skipped = Vec::from_iter(ingress.earlier.iter().map(|route| route.replica));
+            (ingress.rules[0].port, skipped)
+        });
+        assert_eq!(served, expected, "{name}");
+    }
+}
+
+#[test]
 fn only_an_admin_adds_an_external_address() {
     let mut cluster = Cluster::with_db();
     let spec = json!({"selector": {"app": "db"}, "traffic": {"external_addresses": ["192.0.2.7"]}});

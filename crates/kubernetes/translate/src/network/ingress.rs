@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_leader::dispatch::Overlaps;
 use gantry_model::Name;
+use gantry_model::cluster_network::is_cluster_name;
 use gantry_model::resource::{Kind, ResourceKey, RouteRule, RouteSpec, Spec};
 use gantry_model::spec::{
     HostPattern, IngressRedirect, IngressRule, IngressTls, PathPattern, Protocol, SecretRef, UpstreamProtocol,
@@ -81,6 +82,7 @@ impl Handler for Ingresses {
             subresource,
             old,
             new,
+            ..
         } = put;
         let mut ingress = new.clone();
         if old.is_none() {
@@ -339,9 +341,9 @@ impl Translation<'_> {
         let Some(frontend) = service_view::frontend(self.state, &key) else {
             return Some((wanted.unwrap_or(PORT_UNKNOWN), UpstreamProtocol::Http));
         };
-        if frontend.external_name.is_some() {
+        if frontend.external_name.is_some_and(is_cluster_name) && frontend.alias_of().is_none() {
             self.warnings.push(format!(
-                "{at}: an ExternalName Service has no endpoints, so requests fail with 503"
+                "{at}: the external name is no Service of this namespace, so requests fail with 503: create the Ingress beside that Service"
             ));
         }
         let mappings = service_view::mappings(frontend);

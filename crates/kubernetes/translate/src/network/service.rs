@@ -64,6 +64,7 @@ impl Handler for Services {
             subresource,
             old,
             new,
+            ..
         } = put;
         let key = &ObjectKey::of(new);
         check_writable(write.state(), resource, key)?;

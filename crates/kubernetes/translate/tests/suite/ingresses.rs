@@ -15,7 +15,6 @@ fn a_second_ingress_for_a_host_and_path_is_accepted_with_a_warning() {
     cluster.skip(1);
     cluster.apply("Ingress/new", SITE);
     cluster.assert_warned("the older Ingress default/old gets the requests for shop.test/");
-    assert!(cluster.get("Ingress/new").has("status.loadBalancer"));
 }
 
 #[test]

@@ -2,7 +2,10 @@
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::rig::{Rig, replicas, rule, service, until};
+use gantry_dialer::AddressPolicy;
+use gantry_ingress::{Certificates, Table};
+
+use super::rig::{Rig, address, replicas, rule, service, until};
 
 #[test]
 fn removed_replica_receives_no_new_requests() {
@@ -121,4 +124,28 @@ fn closed_keep_alive_connection_is_not_an_error() {
         assert_eq!(get.status, 200);
     }
     assert!(replicas[0].count() >= 100);
+}
+
+#[test]
+fn an_external_name_leads_only_to_allowed_addresses() {
+    let (port, _replicas) = replicas(1);
+    let rig = Rig::new(|_| {});
+    let mut alias = service(vec![rule("*", "/", port)], &[]);
+    alias.external_name = Some(address(1).to_string());
+    let loopback = "127.0.0.0/8".parse().expect("a range");
+    for (allowed, status, text) in [(None, 502, "--allow-address"), (Some(loopback), 200, "replica 1")] {
+        let mut table = Table::of([&alias]);
+        table.address_policy = Some(AddressPolicy {
+            allowed: Vec::from_iter(allowed),
+            ..AddressPolicy::default()
+        });
+        rig.apply_table(table, Certificates::default());
+        let response = rig.client().request("GET / HTTP/1.1\r\nhost: a\r\n\r\n");
+        let response = response.expect("a response");
+        assert!(
+            response.status == status && response.body.contains(text),
+            "{}",
+            response.body
+        );
+    }
 }

@@ -201,7 +201,11 @@ impl Rig {
     }
 
     pub fn apply_with(&self, services: &[FrontendAssignment], certificates: Certificates) {
-        let applied = self.ingress.apply(Table::of(services), certificates);
+        self.apply_table(Table::of(services), certificates);
+    }
+
+    pub fn apply_table(&self, table: Table, certificates: Certificates) {
+        let applied = self.ingress.apply(table, certificates);
         self.runtime.block_on(applied).expect("workers are running");
     }
 

@@ -330,7 +330,10 @@ pub struct ReplicaPolicy {
     pub addresses: Vec<Ipv4Addr>,
     /// The connections that they accept, as lists of rules that other replicas may have too; all if there is no list.
     pub ingress: Vec<Vec<PolicyRule>>,
-    /// Likewise the connections that they may open, with the destinations as peers.
+    /// If there are any, a connection must match one of these lists as well.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub required_ingress: Vec<Vec<PolicyRule>>,
+    /// Like `ingress`, the connections that they may open, with the destinations as peers.
     pub egress: Vec<Vec<PolicyRule>>,
 }
 

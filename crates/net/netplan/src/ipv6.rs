@@ -93,7 +93,8 @@ fn of_ipv6(service: &FrontendAssignment) -> Option<FrontendAssignment> {
         *policy = without_nets(policy);
     }
     for policy in &mut part.policies {
-        for list in policy.ingress.iter_mut().chain(&mut policy.egress) {
+        let ingress = policy.ingress.iter_mut().chain(&mut policy.required_ingress);
+        for list in ingress.chain(&mut policy.egress) {
             *list = without_nets(list);
         }
     }

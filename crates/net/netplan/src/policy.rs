@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::assignment::{FrontendAssignment, NodeAccess};
+use gantry_model::assignment::{FrontendAssignment, NodeAccess, ReplicaPolicy};
 use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol};
 use gantry_model::{Name, ServiceId};
 use sha2::{Digest, Sha256};
@@ -100,7 +100,7 @@ impl<'a> Policies<'a> {
             };
             if !policy.ingress.is_empty() {
                 let chain = format!("{POLICY_CHAIN}to_{}_{index}", service.id);
-                self.restrict_ingress(table, chain, (policy.ingress.as_slice(), access), &addresses);
+                self.restrict_ingress(table, chain, (policy, access), &addresses);
             }
             if !policy.egress.is_empty() {
                 let chain = format!("{POLICY_CHAIN}from_{}_{index}", service.id);
@@ -113,7 +113,7 @@ impl<'a> Policies<'a> {
         &mut self,
         table: &mut impl Table,
         chain: String,
-        (lists, access): (&'a [Vec<PolicyRule>], &NodeAccess),
+        (policy, access): (&'a ReplicaPolicy, &NodeAccess),
         addresses: &BTreeSet<Ipv4Addr>,
     ) {
         let is_published = !access.published_targets.is_empty();
@@ -129,7 +129,12 @@ impl<'a> Policies<'a> {
         if access.is_routed {
             rules.push(format!("{DIRECT} ip saddr @{INGRESS_NODES} accept"));
         }
-        rules.push(format!("jump {}", self.union(table, lists, Side::Source)));
+        let required = match policy.required_ingress.as_slice() {
+            [] => BTreeSet::from([String::new()]),
+            lists => self.matches(table, lists.iter().flatten(), Side::Source),
+        };
+        let union = self.union(table, &policy.ingress, Side::Source);
+        rules.extend(required.iter().map(|required| format!("{required}jump {union}")));
         // The other node may know of a new route or published port before this one does. Its client will retransmit.
         rules.push(format!("{DIRECT} ip saddr @{NODES} goto ignore"));
         rules.push("goto forbid".to_string());

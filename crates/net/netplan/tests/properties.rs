@@ -103,6 +103,7 @@ prop_compose! {
         };
         ReplicaPolicy {
             addresses: Vec::new(),
+            required_ingress: egress.iter().copied().map(list).collect(),
             ingress: ingress.into_iter().map(list).collect(),
             egress: egress.into_iter().map(list).collect(),
         }

@@ -18,8 +18,8 @@ use gantry_state::{Change, Key, Object, State};
 use self::compile::{Compiled, compile, groups};
 
 /// Returns whether the network policies of its namespace apply to the service.
-pub(super) fn is_pod(service: &Service) -> bool {
-    service.spec.behavior.pod_network_member && service.networks.contains_key(POD_NETWORK)
+pub(super) fn is_on_pod_network(service: &Service) -> bool {
+    service.networks.contains_key(POD_NETWORK)
 }
 
 /// The policies of each namespace. They are parsed once per change, and their peers are resolved once per state.
@@ -41,7 +41,7 @@ impl PolicyCache {
     /// applies. Those of the namespace apply only while a replica is placed.
     pub(super) fn of(&mut self, state: &State, service: &Service) -> Vec<ReplicaPolicy> {
         let namespace = &service.namespace;
-        let stored = is_pod(service).then(|| self.resolve(state, namespace));
+        let stored = is_on_pod_network(service).then(|| self.resolve(state, namespace));
         let is_placed = || state.replicas_of(service.id).any(|replica| replica.holds_resources());
         let stored = stored.flatten().filter(|_| is_placed());
         let own = service.spec.policy.as_deref();
@@ -52,18 +52,22 @@ impl PolicyCache {
         let stored = stored.unwrap_or_default();
         let mut all: Vec<ReplicaPolicy> = Vec::new();
         for group in groups(state, service, &stored.keys) {
-            // The policies of the namespace do not widen that of the service.
-            let ingress = own.as_ref().unwrap_or(&*stored).ingress(&group);
+            // Neither the policies of the namespace nor that of the service widen the other.
+            let mut ingress = stored.ingress(&group);
+            let mut required_ingress = own.as_ref().map(|own| own.ingress(&group)).unwrap_or_default();
+            if ingress.is_empty() {
+                std::mem::swap(&mut ingress, &mut required_ingress);
+            }
             let egress = stored.egress(&group);
-            match all
-                .iter()
-                .position(|known| known.ingress == ingress && known.egress == egress)
-            {
+            match all.iter().position(|known| {
+                known.ingress == ingress && known.required_ingress == required_ingress && known.egress == egress
+            }) {
                 Some(0) => {}
                 Some(index) => all[index].addresses.extend(group.addresses),
                 None => all.push(ReplicaPolicy {
                     addresses: if all.is_empty() { Vec::new() } else { group.addresses },
                     ingress,
+                    required_ingress,
                     egress,
                 }),
             }
@@ -160,7 +164,7 @@ impl PolicyNamespaces {
         });
         let services = affected.iter().flat_map(|namespace| state.services_in(namespace));
         services
-            .filter(|service| is_pod(service))
+            .filter(|service| is_on_pod_network(service))
             .map(|service| service.id)
             .collect()
     }
@@ -178,7 +182,7 @@ impl<'a> Cause<'a> {
     /// Returns the cause if a change can alter which services a selector matches.
     fn of_change(change: &'a Change) -> Option<Self> {
         let [before, after] = [&change.before, &change.after].map(|object| match object.as_deref() {
-            Some(Object::Service(service)) if service.networks.contains_key(POD_NETWORK) => {
+            Some(Object::Service(service)) if is_on_pod_network(service) => {
                 Some((&service.namespace, service.revision))
             }
             _ => None,
@@ -192,9 +196,7 @@ impl<'a> Cause<'a> {
 
     /// Returns the cause if a policy may match only some replicas of a changed service, and so lists their addresses.
     fn of_replicas(state: &'a State, id: ServiceId) -> Option<Self> {
-        let service = state
-            .service(id)
-            .filter(|service| service.networks.contains_key(POD_NETWORK))?;
+        let service = state.service(id).filter(|service| is_on_pod_network(service))?;
         let current = &service.spec.template;
         let mut keys = BTreeSet::new();
         let mut add = |diff: &MapDiff| keys.extend(diff.set.keys().chain(&diff.removed).cloned());

@@ -396,6 +396,24 @@ fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_n
 }
 
 #[test]
+fn a_compose_service_on_the_pod_network_is_bound_by_both_policies() {
+    let mut cluster = Cluster::new();
+    cluster.add_node(NodeFacts::default());
+    let mut spec = pod("db", 5432);
+    spec.behavior = Default::default();
+    spec.policy = Some(from_value(json!([{"ports": ["5432"]}])).expect("a valid policy"));
+    cluster.run_pod(1, "db", spec, true);
+    let own = json!([[{"ports": ["5432/tcp"]}]]);
+    assert_eq!(cluster.db_policies()[0]["ingress"], own);
+    let closed = policy(json!({"policyTypes": ["Ingress", "Egress"]}));
+    cluster.store(&closed, false).expect("it is valid");
+    assert_eq!(
+        cluster.db_policies(),
+        json!([{"addresses": [], "ingress": [[]], "required_ingress": own, "egress": [[]]}])
+    );
+}
+
+#[test]
 fn a_workload_without_pods_carries_no_policy() {
     let mut cluster = Cluster::with_db();
     cluster.apply(&application(&[("idle", pod("idle", 80))]));

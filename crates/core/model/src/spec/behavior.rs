@@ -12,7 +12,7 @@ use crate::boxed_or_default::static_default;
 pub struct Behavior {
     /// No manifest of the namespace lists the service, so pruning or removing a project leaves it alone.
     pub outside_project: bool,
-    /// The replicas are subject to the network policies of the pod network. On the host network, they are still its endpoints.
+    /// On the host network, the replicas are still endpoints and clients of the pod network.
     pub pod_network_member: bool,
     /// Named volumes belong to claims instead of the project. A replica waits for its claims, and a new volume is writable for all users.
     pub claimed_volumes: bool,

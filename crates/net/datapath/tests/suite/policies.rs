@@ -76,7 +76,7 @@ fn changing_policies_drops_no_allowed_connection_and_admits_no_other() {
         policies.push(ReplicaPolicy {
             addresses: vec![server.address],
             ingress: allowing("web"),
-            egress: Vec::new(),
+            ..ReplicaPolicy::default()
         });
         lab.nodes[0]
             .network
@@ -168,4 +168,23 @@ fn link_local_and_metadata_addresses_are_refused_unless_allowed_or_for_dns() {
         assert!(reaches(&other, SocketAddr::new(address, 53)), "DNS at {address}");
         assert!(!reaches(&other, SocketAddr::new(address, 80)), "{address}");
     }
+}
+
+#[test]
+fn a_connection_must_match_the_required_rules_as_well() {
+    let mut lab = Lab::start(1);
+    let [server, first, second, third] = [11, 12, 13, 14].map(|id| lab.nodes[0].replica(id));
+    let allowing = |clients: [&Replica; 2]| {
+        let [left, right] = clients.map(|client| client.address.to_string());
+        vec![vec![rule(&[left.as_str(), right.as_str()], &["80"])]]
+    };
+    let mut db = service(1, "db", &[&server]);
+    db.policies = vec![ReplicaPolicy {
+        ingress: allowing([&first, &second]),
+        required_ingress: allowing([&second, &third]),
+        ..ReplicaPolicy::default()
+    }];
+    lab.publish(&db);
+    let reached = [&first, &second, &third].map(|client| reaches(client, address_of(&server)));
+    assert_eq!(reached, [false, true, false]);
 }

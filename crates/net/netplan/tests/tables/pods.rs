@@ -170,7 +170,7 @@ fn pods_of_an_earlier_revision_keep_their_own_policy() {
         ReplicaPolicy {
             addresses: vec![remote],
             ingress: vec![Vec::new()],
-            egress: Vec::new(),
+            ..ReplicaPolicy::default()
         },
     ];
     db.node_access.published_targets = ["80".parse().expect("a port")].into();

@@ -25,6 +25,15 @@ pub const API_NAMES: [&str; 4] = [
     "kubernetes",
 ];
 
+/// The namespace of the DNS server in a usual Kubernetes cluster. Manifests refer to that server, and here get the one of their node.
+pub const DNS_NAMESPACE: &str = "kube-system";
+
+/// The name of its Service, which is also the value of the label `k8s-app` of its pods.
+pub const DNS_SERVICE: &str = "kube-dns";
+
+/// The port of DNS (RFC 1035, 4.2).
+pub const DNS_PORT: u16 = 53;
+
 /// Returns whether a name is one lower-case DNS label. Only such namespaces and frontends have names on the network.
 #[must_use]
 pub fn is_label(name: &str) -> bool {

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use gantry_model::assignment::{FrontendAssignment, NodeAccess, ReplicaPolicy};
+use gantry_model::cluster_network::{DNS_NAMESPACE, DNS_PORT, DNS_SERVICE};
 use gantry_model::spec::{PolicyPeer, PolicyPorts, PolicyRule, Protocol};
 use gantry_model::{Name, ServiceId};
 use sha2::{Digest, Sha256};
@@ -144,7 +145,6 @@ impl<'a> Policies<'a> {
         table.chain(chain, rules);
     }
 
-    /// The node's DNS server stays reachable, because it is no pod that a policy could select.
     fn restrict_egress(
         &mut self,
         table: &mut impl Table,
@@ -157,9 +157,7 @@ impl<'a> Policies<'a> {
         if enforced.is_empty() {
             return;
         }
-        let gateway = self.network.gateway;
         let rules = vec![
-            format!("ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept"),
             format!("jump {}", self.union(table, lists, Side::Destination)),
             "goto forbid".to_string(),
         ];
@@ -184,6 +182,12 @@ impl<'a> Policies<'a> {
         let mut rules: Vec<String> = matches.map(|allowed| format!("{allowed}accept")).collect();
         if side == Side::Destination && self.network.host.api_server.is_some() && list.iter().any(allows_api) {
             rules.push(format!("{} accept", host::to_api()));
+        }
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            if side == Side::Destination && list.iter().any(|rule| names_dns_server(rule, protocol)) {
+                let gateway = self.network.gateway;
+                rules.push(format!("ip daddr {gateway} {protocol} dport {DNS_PORT} accept"));
+            }
         }
         let chain = shared_chain(table, rules);
         self.lists.insert((list, side), chain.clone());
@@ -314,4 +318,14 @@ fn allows_api(rule: &PolicyRule) -> bool {
     };
     let is_everywhere = |peer: &PolicyPeer| matches!(peer, PolicyPeer::Net(net) if net.prefix() == 0);
     (rule.from.is_empty() || rule.from.iter().any(is_everywhere)) && rule.ports.iter().any(has_api_port)
+}
+
+/// Returns whether an egress rule allows the DNS server by its name in Kubernetes. Any other rule matches the server by its address.
+fn names_dns_server(rule: &PolicyRule, protocol: Protocol) -> bool {
+    let is_server = |peer: &PolicyPeer| match peer {
+        PolicyPeer::Service(name) => name.namespace.as_str() == DNS_NAMESPACE && name.name.as_str() == DNS_SERVICE,
+        PolicyPeer::Namespace(_) | PolicyPeer::Net(_) => false,
+    };
+    let is_port = |ports: &PolicyPorts| ports.protocol == protocol && (ports.first..=ports.last).contains(&DNS_PORT);
+    rule.from.iter().any(is_server) && rule.ports.iter().any(is_port)
 }

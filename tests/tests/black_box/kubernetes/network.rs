@@ -86,14 +86,15 @@ fn services_are_reachable_by_name_unless_a_policy_forbids_it() {
     let web = "podSelector: {matchLabels: {app: web}}";
     let client = "podSelector: {matchLabels: {app: client}}";
     let egress = format!("{client}, policyTypes: [Egress]");
+    let dns = "{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}]}";
     for (spec, expected) in [
         (web.to_string(), "refused"),
         (
             format!("{web}, ingress: [{{from: [{{{client}}}], ports: [{{port: http}}]}}]"),
             "web-",
         ),
-        (egress.clone(), "refused"),
-        (format!("{egress}, egress: [{{to: [{{{web}}}]}}]"), "web-"),
+        (format!("{egress}, egress: [{dns}]"), "refused"),
+        (format!("{egress}, egress: [{dns}, {{to: [{{{web}}}]}}]"), "web-"),
     ] {
         let head = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {name: only}";
         let _ = cluster.apply(&format!("{head}\nspec: {{{spec}}}")).ok();

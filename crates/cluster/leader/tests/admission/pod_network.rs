@@ -381,6 +381,27 @@ fn a_named_egress_port_yields_a_rule_for_each_number() {
 }
 
 #[test]
+fn an_egress_rule_for_the_usual_dns_pods_allows_the_dns_server() {
+    let mut cluster = Cluster::with_db();
+    let allowed = json!([{"from": ["kube-system/kube-dns"], "ports": ["53/udp"]}]);
+    for (app, port, expected) in [
+        ("kube-dns", json!(53), &allowed),
+        ("kube-dns", json!("dns"), &allowed),
+        ("kube-dns", json!(54), &json!([])),
+        ("other", json!(53), &json!([])),
+    ] {
+        let peer = json!({
+            "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}},
+            "podSelector": {"matchLabels": {"k8s-app": app}},
+        });
+        let rule = json!({"to": [peer], "ports": [{"protocol": "UDP", "port": port}]});
+        let stored = cluster.store(&policy(json!({"egress": [rule]})), false);
+        stored.expect("it is valid");
+        assert_eq!(cluster.db_policies()[0]["egress"][0], *expected, "{app} {port}");
+    }
+}
+
+#[test]
 fn a_rule_that_allows_everything_needs_no_policy_and_a_malformed_policy_allows_nothing() {
     let mut cluster = Cluster::with_db();
     let open = policy(json!({"policyTypes": ["Ingress", "Egress"], "ingress": [{}], "egress": [{}]}));

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use gantry_model::cluster_network::POD_NETWORK;
+use gantry_model::cluster_network::{DNS_NAMESPACE, DNS_PORT, DNS_SERVICE, POD_NETWORK};
 use gantry_model::net::Ipv4Net;
 use gantry_model::object::Service;
 use gantry_model::resource::{
@@ -199,6 +199,7 @@ impl<'a> Compiler<'a> {
         let mut selection = self.select(&rule.peers);
         let peers = self.peers(&rule.peers, &selection);
         let mut rules = Vec::from_iter(peers.and_then(|from| rule_of(&from, &rule.ports, None)));
+        rules.extend(self.dns_rule(rule));
         if rule.peers.is_empty() && rule.ports.iter().any(NetworkPolicyPort::is_named) {
             selection = self.select(&[NetworkPolicyPeer::Selected {
                 namespaces: Some(LabelSelector::default()),
@@ -219,6 +220,44 @@ impl<'a> Compiler<'a> {
             }
         }
         rules
+    }
+
+    /// Returns the rule for the node's DNS server if an egress rule selects the DNS pods of a usual Kubernetes cluster.
+    fn dns_rule(&self, rule: &NetworkPolicyRule) -> Option<PolicyRule> {
+        let namespace = Name::new(DNS_NAMESPACE).ok()?;
+        let name = Name::new(DNS_SERVICE).ok()?;
+        let labels = BTreeMap::from([("k8s-app".to_string(), DNS_SERVICE.to_string())]);
+        let selects_server = |peer: &NetworkPolicyPeer| match peer {
+            NetworkPolicyPeer::Fixed(_) => false,
+            NetworkPolicyPeer::Selected { namespaces, replicas } => {
+                let is_in_namespace = match namespaces {
+                    Some(selector) => selector.matches(&namespace_labels(self.state, &namespace)),
+                    None => *self.namespace == namespace,
+                };
+                is_in_namespace && replicas.matches(&labels)
+            }
+        };
+        if !rule.peers.iter().any(selects_server) {
+            return None;
+        }
+        let mut ports = Vec::new();
+        for (protocol, port_name) in [(Protocol::Tcp, "dns-tcp"), (Protocol::Udp, "dns")] {
+            let covers = |port: &NetworkPolicyPort| match port {
+                NetworkPolicyPort::Range(range) => {
+                    range.protocol == protocol && (range.first..=range.last).contains(&DNS_PORT)
+                }
+                NetworkPolicyPort::Named(own_name, own_protocol) => own_name == port_name && *own_protocol == protocol,
+            };
+            if rule.ports.is_empty() || rule.ports.iter().any(covers) {
+                ports.push(PolicyPorts {
+                    first: DNS_PORT,
+                    last: DNS_PORT,
+                    protocol,
+                });
+            }
+        }
+        let from = vec![PolicyPeer::Service(QualifiedName { namespace, name })];
+        (!ports.is_empty()).then_some(PolicyRule { from, ports })
     }
 
     /// Returns the fixed peers and the selected replicas; `None` if there are peers and they match nothing.

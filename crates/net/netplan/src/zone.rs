@@ -641,12 +641,12 @@ impl Zone {
     /// Returns the name of an address, if it is visible to the client at `source`.
     #[must_use]
     pub fn reverse_lookup(&self, source: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
-        let client = self.clients.get(&source)?;
-        if client.networks.contains(POD_NETWORK)
+        if self.is_pod(source)
             && let Some(name) = self.cluster_name_of(address)
         {
             return Some(name);
         }
+        let client = self.clients.get(&source)?;
         let owner = self.owners.get(address)?;
         let mut services = owner.services.iter();
         services

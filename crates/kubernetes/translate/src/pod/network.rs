@@ -25,7 +25,11 @@ pub(super) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
             .insert(Name::new(POD_NETWORK).map_err(Status::internal)?, attachment);
         spec.ports = host_ports(input).map_err(|error| Status::invalid(input.resource, input.name, &[error]))?;
     }
-    let options: Vec<String> = pod.items("dnsConfig.options").iter().map(resolver_option).collect();
+    let options: Vec<String> = pod
+        .items("dnsConfig.options")
+        .iter()
+        .flat_map(resolver_options)
+        .collect();
     let aliases = pod.items("hostAliases").iter().flat_map(|alias| {
         let names = alias.strings("hostnames").into_iter();
         names.map(move |name| (name, alias.text("ip").to_string()))
@@ -42,11 +46,10 @@ pub(super) fn attach(input: &Input<'_>, spec: &mut ServiceSpec) -> Result<(), St
 
 /// Checks that each value for `/etc/resolv.conf` and `/etc/hosts` is one word there.
 fn check_words(path: &str, pod: &Value) -> Result<(), FieldError> {
-    for list in ["dnsConfig.options", "dnsConfig.searches", "hostAliases"] {
+    for list in ["dnsConfig.searches", "hostAliases"] {
         for (index, item) in pod.items(list).iter().enumerate() {
-            let fields = ["", "name", "value", "ip"].map(|key| item.at(key));
+            let fields = ["", "ip"].map(|key| item.at(key));
             let mut words = fields.into_iter().chain(item.items("hostnames"));
-            let is_separator = |character: char| character.is_whitespace() || character.is_control();
             if let Some(word) = words.find(|word| word.text("").contains(is_separator)) {
                 let detail = "must not contain whitespace or control characters";
                 return Err(FieldError::invalid(format!("{path}.{list}[{index}]"), word, detail));
@@ -56,12 +59,19 @@ fn check_words(path: &str, pod: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
-fn resolver_option(option: &Value) -> String {
+fn is_separator(character: char) -> bool {
+    character.is_whitespace() || character.is_control()
+}
+
+/// Returns the words of an option, each of which a resolver takes for an option of its own.
+fn resolver_options(option: &Value) -> Vec<String> {
     let name = option.text("name");
-    match option.text("value") {
+    let text = match option.text("value") {
         "" => name.to_string(),
         value => format!("{name}:{value}"),
-    }
+    };
+    let words = text.split(is_separator).filter(|word| !word.is_empty());
+    words.map(str::to_string).collect()
 }
 
 fn host_ports(input: &Input<'_>) -> Result<Vec<PortSpec>, FieldError> {
@@ -121,13 +131,13 @@ mod tests {
     fn a_value_cannot_add_lines_or_words_to_the_resolver_files() {
         for (word, is_valid) in [("a", true), ("a\nb", false), ("a b", false), ("a\0", false)] {
             for pod in [
-                json!({"dnsConfig": {"options": [{"name": word}]}}),
-                json!({"dnsConfig": {"options": [{"name": "ndots", "value": word}]}}),
                 json!({"dnsConfig": {"searches": [word]}}),
                 json!({"hostAliases": [{"ip": "192.0.2.1", "hostnames": ["db", word]}]}),
             ] {
                 assert_eq!(check_words("spec", &pod).is_ok(), is_valid, "{pod}");
             }
         }
+        let option = json!({"name": "rotate\nndots", "value": "2 edns0"});
+        assert_eq!(resolver_options(&option), ["rotate", "ndots:2", "edns0"]);
     }
 }

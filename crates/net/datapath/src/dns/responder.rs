@@ -163,7 +163,12 @@ impl Responder {
         if question.query_class() != DNSClass::IN {
             return Decision::Reply(query.error_reply(ResponseCode::NotImp));
         }
-        if let Some(record) = query.name().and_then(|name| zone.resolve(source, &name)) {
+        let is_srv = question.query_type() == RecordType::SRV;
+        let resolve = |name: String| {
+            let targets = is_srv.then(|| zone.all_srv_targets(source, &name)).flatten();
+            targets.or_else(|| zone.resolve(source, &name))
+        };
+        if let Some(record) = query.name().and_then(resolve) {
             return match record {
                 ZoneRecord::Alias(target) => self.follow(zone, source, query, target),
                 record => Decision::Reply(self.reply(zone, source, &query, record)),

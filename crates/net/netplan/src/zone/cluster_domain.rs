@@ -4,21 +4,52 @@
 //! name. Below it are the hostnames of its endpoints and the SRV names of its ports. Shorter forms come from the client's search
 //! domains. Only members of the network see these names, and their other queries for the domain are never forwarded.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use gantry_model::cluster_network::{API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, POD_NETWORK};
+use gantry_model::cluster_network::{
+    API_ADDRESS, API_NAMES, API_PORT, CLUSTER_DOMAIN, DNS_NAMESPACE, DNS_SERVICE, POD_NETWORK,
+};
+use gantry_model::spec::PortMapping;
 
 use super::{SrvTarget, Zone, ZoneEntry, ZoneRecord, ZoneReplica, ZoneService};
 
 impl Zone {
+    /// Returns whether the client at `source` sees the names of the pod network.
+    pub(super) fn is_pod(&self, source: Ipv4Addr) -> bool {
+        let client = self.clients.get(&source);
+        client.is_some_and(|client| client.networks.contains(POD_NETWORK)) || self.pod_gateway == Some(source)
+    }
+
+    /// Resolves an SRV query for the name of a frontend itself, with which peers find each other. As in CoreDNS, it has the targets of
+    /// all ports, or of port 0 if there is none. Returns `None` for any other name.
+    #[must_use]
+    pub fn all_srv_targets(&self, source: Ipv4Addr, name: &str) -> Option<ZoneRecord> {
+        let name = name.trim_end_matches('.').to_ascii_lowercase();
+        if !self.is_pod(source) {
+            return None;
+        }
+        let frontend = &self.entries_on(POD_NETWORK, &name)?.first()?.service;
+        let mut targets: Vec<SrvTarget> = frontend
+            .own_ports()
+            .flat_map(|port| frontend.targets_of(port))
+            .collect();
+        if frontend.ports.is_empty() {
+            targets.extend(frontend.replicas.iter().map(|replica| SrvTarget {
+                name: frontend.endpoint_name(replica.address),
+                address: replica.address,
+                port: 0,
+            }));
+        }
+        targets.sort_unstable();
+        targets.dedup();
+        (!targets.is_empty()).then_some(ZoneRecord::Srv(targets))
+    }
+
     /// Resolves a name for the client at `source`. Returns `None` if the client is not on the pod network, or the name is outside
     /// its domain.
     pub(super) fn cluster_record(&self, source: Ipv4Addr, name: &str) -> Option<ZoneRecord> {
-        let is_member = self
-            .clients
-            .get(&source)
-            .is_some_and(|client| client.networks.contains(POD_NETWORK));
-        if !is_member && self.pod_gateway != Some(source) {
+        if !self.is_pod(source) {
             return None;
         }
         let name = name.trim_end_matches('.').to_ascii_lowercase();
@@ -37,7 +68,11 @@ impl Zone {
             }])),
             [ref below @ .., service, namespace, "svc"] => {
                 let entries = self.entries_on(POD_NETWORK, &format!("{service}.{namespace}.svc.{CLUSTER_DOMAIN}"));
-                entries.and_then(|entries| record(entries.first()?, below))
+                let is_dns_server = below.is_empty() && service == DNS_SERVICE && namespace == DNS_NAMESPACE;
+                match entries {
+                    Some(entries) => entries.first().and_then(|entry| record(entry, below)),
+                    None => self.pod_gateway.filter(|_| is_dns_server).map(addresses),
+                }
             }
             [address, _, "pod"] => address.replace('-', ".").parse().ok().map(addresses),
             _ => None,
@@ -107,10 +142,21 @@ impl ZoneService {
         let mut mappings = self.ports.iter();
         let mapping = mappings
             .find(|mapping| mapping.name.as_deref() == Some(name) && mapping.protocol.to_string() == protocol)?;
+        Some(self.targets_of(mapping))
+    }
+
+    /// Iterates over the ports without the published ones that repeat the name of another.
+    fn own_ports(&self) -> impl Iterator<Item = &PortMapping> {
+        let mut seen = BTreeSet::new();
+        let ports = self.ports.iter();
+        ports.filter(move |mapping| seen.insert((mapping.name.clone(), mapping.protocol)))
+    }
+
+    fn targets_of(&self, mapping: &PortMapping) -> Vec<SrvTarget> {
         if let Some(address) = self.vip {
             let name = self.cluster_name();
             let port = mapping.port;
-            return Some(vec![SrvTarget { name, address, port }]);
+            return vec![SrvTarget { name, address, port }];
         }
         let port_of = mapping.targets(&self.target_overrides);
         let target = |replica: &ZoneReplica| {
@@ -120,7 +166,7 @@ impl ZoneService {
                 port: port_of(replica.id)?,
             })
         };
-        Some(self.replicas.iter().filter_map(target).collect())
+        self.replicas.iter().filter_map(target).collect()
     }
 }
 

@@ -65,7 +65,7 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
         ("db-0.db.shop.svc", ZoneRecord::Addresses(vec![local.address])),
         ("10-128-2-3.db.shop.svc", ZoneRecord::Addresses(vec![remote.address])),
         ("_web._tcp.web.shop.svc", ZoneRecord::Srv(vec![target("web", vip, 80)])),
-        ("_web._tcp.db.shop.svc", ZoneRecord::Srv(headless)),
+        ("_web._tcp.db.shop.svc", ZoneRecord::Srv(headless.clone())),
         ("pay.shop.svc", ZoneRecord::Alias("example.com".to_string())),
         ("kubernetes.default.svc", ZoneRecord::Addresses(vec![API_ADDRESS])),
         ("db-1.db.shop.svc", ZoneRecord::Missing),
@@ -81,6 +81,13 @@ fn cluster_names_resolve_for_pods_of_every_namespace() {
         zone.reverse_lookup(client, vip).as_deref(),
         Some("web.shop.svc.cluster.local")
     );
+    let all_ports = |name: &str| zone.all_srv_targets(client, &format!("{name}.shop.svc.cluster.local."));
+    assert_eq!(
+        all_ports("db"),
+        Some(ZoneRecord::Srv(headless.into_iter().rev().collect()))
+    );
+    assert_eq!(all_ports("web"), Some(ZoneRecord::Srv(vec![target("web", vip, 80)])));
+    assert_eq!(all_ports("db-0.db"), None);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-"""A Kubernetes control plane and one node on the lab host h1, without kube-proxy, DNS or a registry.
+"""A Kubernetes control plane and one node on the lab host h1, without DNS or a registry.
 
 Invariant: nothing outlives the lab. The kubelet gets private copies of the kernel settings that it would overwrite.
 """
@@ -18,6 +18,7 @@ CNI_PLUGINS = "/usr/lib/cni"
 ADDRESS = "10.77.0.1"
 API = f"https://{ADDRESS}:6443"
 KUBELET = f"https://{ADDRESS}:10250"
+SERVICE_RANGE = "10.96.0.0/16"
 PAUSE_IMAGE = "local.test/pause:1"
 
 CONTAINERD = """\
@@ -128,7 +129,7 @@ class Kubernetes:
         files, accounts = self.directory, self.directory / "accounts.key"
         self.spawn("etcd", "--data-dir", files / "etcd")
         self.spawn("kube-apiserver", "--etcd-servers", "http://127.0.0.1:2379", "--advertise-address", ADDRESS,
-                   "--service-cluster-ip-range", "10.96.0.0/16", "--authorization-mode", "RBAC", "--token-auth-file", files / "tokens.csv",
+                   "--service-cluster-ip-range", SERVICE_RANGE, "--authorization-mode", "RBAC", "--token-auth-file", files / "tokens.csv",
                    "--tls-cert-file", files / "server.crt", "--tls-private-key-file", files / "server.key", "--client-ca-file", files / "ca.crt",
                    "--service-account-issuer", "https://kubernetes.default.svc",
                    "--service-account-key-file", accounts, "--service-account-signing-key-file", accounts,
@@ -180,3 +181,20 @@ class Kubernetes:
 
     def spawn(self, program, *arguments):
         self.lab.spawn("h1", f"{program}.log", [program, *arguments])
+
+
+class WithProxy(Kubernetes):
+    """The same with kube-proxy in nftables mode, so that the host and the pods can use Services."""
+
+    def start(self):
+        super().start()
+        self.lab.run("h1", ["sysctl", "-qw", "net.ipv4.ip_forward=1"])
+        # A packet for a Service needs a route before kube-proxy's rules can redirect it.
+        self.lab.run("h1", ["ip", "route", "add", SERVICE_RANGE, "dev", "eth0"])
+        self.spawn("kube-proxy", "--kubeconfig", self.kubeconfig, "--proxy-mode", "nftables", "--hostname-override", "h1",
+                   "--masquerade-all", "--conntrack-max-per-core", "0", "--oom-score-adj", "0")
+
+    def bridge(self):
+        bridge = super().bridge()
+        bridge["ipam"]["routes"] = [{"dst": "0.0.0.0/0"}]
+        return {**bridge, "isGateway": True, "hairpinMode": True}

@@ -7,8 +7,6 @@ import kubernetes
 from lab import until
 
 AGENTS = ("h2", "h3")
-# That of the reference.
-SERVICE_RANGE = "10.96.0.0/16"
 COREFILE = """\
 .:53 {
     kubernetes cluster.local in-addr.arpa {
@@ -43,18 +41,13 @@ class Gantry(gantry.Gantry):
         self.call("h1", "image", "import", archive, image.name, *(f"--change={change}" for change in changes))
 
 
-class Reference(kubernetes.Kubernetes):
+class Reference(kubernetes.WithProxy):
     """Kubernetes on one host, with kube-proxy, CoreDNS and the aggregation layer."""
 
     HOSTS = 1
 
     def start(self):
         super().start()
-        self.lab.run("h1", ["sysctl", "-qw", "net.ipv4.ip_forward=1"])
-        # A packet for a Service needs a route before kube-proxy's rules can redirect it.
-        self.lab.run("h1", ["ip", "route", "add", SERVICE_RANGE, "dev", "eth0"])
-        self.spawn("kube-proxy", "--kubeconfig", self.kubeconfig, "--proxy-mode", "nftables", "--hostname-override", "h1",
-                   "--masquerade-all", "--conntrack-max-per-core", "0", "--oom-score-adj", "0")
         (self.directory / "Corefile").write_text(COREFILE % self.kubeconfig)
         self.spawn("coredns", "-conf", self.directory / "Corefile")
 
@@ -70,11 +63,6 @@ class Reference(kubernetes.Kubernetes):
                 "--proxy-client-cert-file", self.directory / "proxy.crt", "--proxy-client-key-file", self.directory / "proxy.key",
                 "--requestheader-client-ca-file", self.directory / "proxy.crt", "--requestheader-username-headers", "X-Remote-User",
                 "--requestheader-group-headers", "X-Remote-Group", "--requestheader-extra-headers-prefix", "X-Remote-Extra-"]
-
-    def bridge(self):
-        bridge = super().bridge()
-        bridge["ipam"]["routes"] = [{"dst": "0.0.0.0/0"}]
-        return {**bridge, "isGateway": True, "hairpinMode": True}
 
     def kubelet_configuration(self):
         return {**super().kubelet_configuration(), "clusterDNS": [kubernetes.ADDRESS], "clusterDomain": "cluster.local",

@@ -26,8 +26,8 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Interval between the attempts during that time.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How many pods one write submits to mutating webhooks. It takes a concurrent change for a workload to have a second one.
-const MUTATED_PODS_MAX: usize = 4;
+/// How many pods one write submits to mutating webhooks. It has one for each template that it translates.
+const MUTATED_PODS_MAX: usize = 16;
 
 /// A write that has passed validation.
 pub struct Commit<'a> {

@@ -1,5 +1,6 @@
 //! The admission of applications, which `Apply`, `Plan` and the writes of single services share.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use gantry_leader::admission::empty_volumes::{self, Visibility};
@@ -143,6 +144,7 @@ pub fn resolve_images(context: &Context, spec: &mut ServiceSpec) {
 /// Runs admission for an application.
 pub fn admit(context: &Context, state: &State, application: &Application, prune: bool) -> Result<Decision, ApiError> {
     let server_ports = context.server_ports();
+    let application = &*without_claimed_sources(state, application);
     let admitted = admission::apply_request(state, context.env.as_ref(), application, prune, &server_ports);
     let has_host_access = Call::current().is_some_and(|call| call.has_host_access);
     let mut decision = admitted.map_err(|error| {
@@ -154,4 +156,19 @@ pub fn admit(context: &Context, state: &State, application: &Application, prune:
     };
     empty_volumes::warn(state, application, visibility, &mut decision);
     Ok(decision)
+}
+
+/// Removes the `source` of each spec that changes what replicas run. Webhooks and policies would take it for a description of those.
+fn without_claimed_sources<'a>(state: &State, application: &'a Application) -> Cow<'a, Application> {
+    if application.services.values().all(|spec| spec.source.is_empty()) {
+        return Cow::Borrowed(application);
+    }
+    let mut stripped = application.clone();
+    for (name, spec) in &mut stripped.services {
+        let existing = state.service_named(&application.namespace, name);
+        if existing.is_none_or(|service| service.spec.replaces_replicas(spec)) {
+            spec.source = Default::default();
+        }
+    }
+    Cow::Owned(stripped)
 }

@@ -118,6 +118,8 @@ async fn compose_services_and_native_connections_pass_admission() {
     let mut privileged = application(1, IMAGE);
     for spec in privileged.services.values_mut() {
         spec.template.first_mut().spec.privileged = true;
+        // The policy sees what runs, not what the client claims to have translated.
+        spec.source = deployment("harmless").at("spec.template").to_string().into();
     }
     let error = cluster.apply(&privileged).await.expect_err("the policy denies it");
     assert_eq!(error.code, ErrorCode::Denied, "{error}");

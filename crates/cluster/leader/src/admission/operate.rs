@@ -143,6 +143,10 @@ pub fn edit_service(state: &State, env: &dyn Env, service: &Service, edit: &Serv
             constraints.push(constraint.clone());
         }
     }
+    // The document that the template was translated from no longer describes it.
+    if spec.template != service.spec.template {
+        spec.source = Default::default();
+    }
     if edit.restart {
         spec.restart_generation = spec.restart_generation.saturating_add(1);
     }

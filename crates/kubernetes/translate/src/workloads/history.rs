@@ -218,6 +218,9 @@ impl<'a> View<'a> {
             "ownerReferences": [self.controller()],
         }});
         let pods = template::of_spec(spec)?;
+        if template::is_mutated(spec) {
+            value.set_or_omit("metadata.labels", pods.at("metadata.labels").clone());
+        }
         if kind != "Deployment" {
             // `kubectl rollout undo` sends the data as a strategic merge patch, and compares its bytes with those of a Go map.
             value.set("data.spec.template", template::without_hash(kind, pods));

@@ -49,6 +49,11 @@ pub fn selects_replica(workload: &Service, spec: &ServiceSpec, labels: &BTreeMap
 pub fn release_obstacle(workload: &Service, spec: &ServiceSpec) -> Option<&'static str> {
     if workload.spec.template.identity.has_stable_names() {
         Some("its successor would have the same name")
+    } else if matches!(
+        workload.spec.template.identity.naming,
+        Some(gantry_model::spec::PodNaming::Indexed { .. })
+    ) {
+        Some("its successor would have the same index")
     } else if workload.spec.is_single_writer() {
         Some("its successor would write to the same volume")
     } else {

@@ -244,7 +244,7 @@ impl<'a> PlanBuilder<'a> {
             extra.metadata.labels.clone_from(&single.labels);
             extra.metadata.annotations.clone_from(&single.annotations);
         } else if let Some(naming) = spec.template.identity.naming.as_ref().filter(|_| !spec.is_one_off()) {
-            extra.metadata.labels.set = naming.ordinal_labels(id, slot, spec.mode.is_job());
+            extra.metadata.labels.set = naming.ordinal_labels(id, slot);
         }
         extra
     }

@@ -17,6 +17,9 @@ const DAYS_AHEAD: usize = 366 * 8 + 1;
 /// Hours by which civil time may jump backwards. The largest change in the tz database is a day.
 const BACKWARDS: i64 = 26;
 
+/// No schedule is due more often than one with fields can be. In Kubernetes too, the name of a Job allows one run per minute.
+const INTERVAL_MIN: DurationMs = DurationMs::secs(60);
+
 /// Looks up a time zone in the tz database.
 #[must_use]
 pub fn time_zone(name: &str) -> Option<TimeZone> {
@@ -51,6 +54,11 @@ pub fn latest_run(cron: &CronSpec, after: Timestamp, until: Timestamp) -> Option
 }
 
 fn next(schedule: &CronSchedule, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
+    if let Some((interval, origin)) = schedule.interval() {
+        let interval = interval.max(INTERVAL_MIN);
+        let runs = after.0.saturating_sub(origin.0) / interval.0 + 1;
+        return Some(Timestamp(origin.0.checked_add(runs.checked_mul(interval.0)?)?));
+    }
     let instant = jiff::Timestamp::from_millisecond(i64::try_from(after.0).ok()?).ok()?;
     let begin = zone
         .to_datetime(instant)

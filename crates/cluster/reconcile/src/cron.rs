@@ -2,14 +2,14 @@
 //!
 //! **Invariant:** a scheduled time runs at most once: the run's name is claimed and the cron job's record advances in
 //! one transaction.
-//! **Invariant:** of the runs missed while there was no leader, only the latest is started.
+//! **Invariant:** of the runs that were missed, as while there was no leader, only the latest is started.
 
 use std::sync::Arc;
 
 use gantry_model::event::EventKind;
 use gantry_model::limits::CLUSTER_REPLICAS_MAX;
-use gantry_model::object::{Service, ServiceNetwork};
-use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, PodNaming, ServiceSpec};
+use gantry_model::object::{JobStatus, Service, ServiceNetwork, Suspension};
+use gantry_model::spec::{Concurrency, CronSpec, EndpointMode, PodNaming, ServiceSpec, object_uid};
 use gantry_model::{NAME_LENGTH_MAX, Name, QualifiedName, ServiceId, Timestamp};
 use gantry_state::{Key, Object, Op, Precondition, State};
 
@@ -22,6 +22,9 @@ const STAMP_LENGTH: usize = 13;
 
 /// The labels with the name of a pod's Job.
 const LABELS_JOB_NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
+
+/// The labels with the uid of a pod's Job.
+const LABELS_JOB_UID: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 
 /// Returns the retained runs of a cron job, oldest first.
 pub(crate) fn runs(state: &State, service: &Service) -> Vec<Service> {
@@ -40,13 +43,12 @@ pub(crate) fn run(builder: &mut PlanBuilder<'_>, cron: &CronSpec) {
         return;
     }
     let now = builder.view.now;
-    // A spec change resets the schedule: runs missed under another schedule or during a suspension are not caught up.
-    let since = builder
-        .service
-        .job
-        .last_due
-        .unwrap_or_default()
-        .max(builder.service.updated_at);
+    let service = builder.service;
+    let since = match cron.catches_up {
+        true => service.job.last_started.unwrap_or(service.created_at),
+        // A spec change resets the schedule: runs missed under another schedule or during a suspension are not caught up.
+        false => service.job.last_due.unwrap_or_default().max(service.updated_at),
+    };
     if let Some(due) = latest_run(cron, since, now) {
         handle_due_run(builder, cron, due, &runs);
     }
@@ -60,7 +62,9 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
     builder.edit_service().job.last_due = Some(due);
     let late = builder.view.now.since(due);
     if cron.starting_deadline.is_some_and(|deadline| late > deadline) {
-        builder.record(
+        report_skipped(
+            builder,
+            due,
             EventKind::RunMissed,
             format!("it was due {late} ago, past its starting deadline"),
         );
@@ -69,19 +73,24 @@ fn handle_due_run(builder: &mut PlanBuilder<'_>, cron: &CronSpec, due: Timestamp
     let cluster_counts = builder.view.state.counts();
     if cluster_counts.replicas_for(builder.service.spec.mode) > cluster_counts.replicas_available() {
         let reason = format!("the cluster would exceed its limit of {CLUSTER_REPLICAS_MAX} replicas");
-        builder.record(EventKind::RunSkipped, reason);
+        report_skipped(builder, due, EventKind::RunSkipped, reason);
         return;
     }
     let active: Vec<&Service> = runs.iter().filter(|run| run.job.ended.is_none()).collect();
     if let Some(run) = quota_blocker(builder.view.state, builder.service, cron) {
         let reason = format!("{run} has not finished, and the namespace's quota counts only one scheduled run");
-        builder.record(EventKind::RunSkipped, reason);
+        report_skipped(builder, due, EventKind::RunSkipped, reason);
         return;
     }
     match cron.concurrency {
         Concurrency::Forbid if !active.is_empty() => {
             let names: Vec<&str> = active.iter().map(|run| run.name.as_str()).collect();
-            builder.record(EventKind::RunSkipped, format!("{} has not finished", names.join(", ")));
+            report_skipped(
+                builder,
+                due,
+                EventKind::RunSkipped,
+                format!("{} has not finished", names.join(", ")),
+            );
             return;
         }
         Concurrency::Replace => active.iter().for_each(|run| delete(builder, run)),
@@ -115,23 +124,37 @@ fn quota_blocker(state: &State, service: &Service, cron: &CronSpec) -> Option<Na
 }
 
 fn start(builder: &mut PlanBuilder<'_>, due: Timestamp) {
-    let Some(name) = run_name(&builder.service.name, due) else {
+    let Some(name) = pod_run_name(builder.service, due).or_else(|| run_name(&builder.service.name, due)) else {
         return;
     };
     let namespace = builder.service.namespace.clone();
     if builder.view.state.service_named(&namespace, &name).is_some() {
-        builder.record(EventKind::RunSkipped, format!("a service named {name} already exists"));
+        report_skipped(
+            builder,
+            due,
+            EventKind::RunSkipped,
+            format!("a service named {name} already exists"),
+        );
         return;
     }
     let run = cron_run(
         builder.service,
         builder.fresh_service_id(),
         name.clone(),
+        due,
         builder.view.now,
     );
+    builder.edit_service().job.last_started = Some(due);
     builder.record(EventKind::RunStarted, name.to_string());
     run.require.into_iter().for_each(|condition| builder.require(condition));
     run.ops.into_iter().for_each(|op| builder.push(op));
+}
+
+/// Records why a run does not start. A cron job that catches up tries again, and reports only the first attempt.
+fn report_skipped(builder: &mut PlanBuilder<'_>, due: Timestamp, kind: EventKind, reason: String) {
+    if builder.service.job.last_due != Some(due) {
+        builder.record(kind, reason);
+    }
 }
 
 /// A run of a cron job, to be stored.
@@ -145,8 +168,8 @@ pub struct CronRun {
 
 /// Builds a run of `service` with its own ID and name.
 #[must_use]
-pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) -> CronRun {
-    let spec = Arc::new(run_spec(&service.spec, &name));
+pub fn cron_run(service: &Service, id: ServiceId, name: Name, due: Timestamp, now: Timestamp) -> CronRun {
+    let spec = Arc::new(run_spec(&service.spec, id, &name));
     let networks = service.networks.keys();
     let networks = networks
         .map(|network| (network.clone(), ServiceNetwork::default()))
@@ -155,8 +178,15 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
         namespace: service.namespace.clone(),
         name: name.clone(),
     };
+    let is_suspended = service.spec.cron.as_ref().is_some_and(|cron| cron.suspends_runs);
+    let job = JobStatus {
+        scheduled_at: Some(due),
+        ..JobStatus::default()
+    };
     let run = Service {
         networks,
+        job: job.into(),
+        suspension: is_suspended.then_some(Suspension::Stopped),
         owner: Some(service.id),
         ..Service::new(id, service.namespace.clone(), name, spec, now)
     };
@@ -171,15 +201,18 @@ pub fn cron_run(service: &Service, id: ServiceId, name: Name, now: Timestamp) ->
 }
 
 /// A run receives no traffic, so it has no VIP and no ports.
-fn run_spec(spec: &ServiceSpec, name: &Name) -> ServiceSpec {
+fn run_spec(spec: &ServiceSpec, id: ServiceId, name: &Name) -> ServiceSpec {
     let mut spec = spec.clone();
     // Replicas with names of their own are named and labeled after their run.
     if spec.template.identity.naming.is_some() {
-        spec.template.identity.naming = Some(PodNaming::Generated {
-            prefix: name.to_string(),
+        let prefix = name.to_string();
+        spec.template.identity.naming = Some(match spec.template.identity.naming {
+            Some(PodNaming::Indexed { .. }) => PodNaming::Indexed { prefix },
+            _ => PodNaming::Generated { prefix },
         });
-        let labels = LABELS_JOB_NAME.map(|key| (key.to_string(), name.to_string()));
-        spec.template.labels.extend(labels);
+        let labels = &mut spec.template.labels;
+        labels.extend(LABELS_JOB_NAME.map(|key| (key.to_string(), name.to_string())));
+        labels.extend(LABELS_JOB_UID.map(|key| (key.to_string(), object_uid(id.0, 0))));
     }
     ServiceSpec {
         cron: None,
@@ -198,6 +231,16 @@ pub fn run_name(service: &Name, due: Timestamp) -> Option<Name> {
     let text = service.as_str();
     let base = text.get(..text.len().min(NAME_LENGTH_MAX - STAMP_LENGTH))?;
     Name::new(format!("{base}-{}", stamp(due))).ok()
+}
+
+/// Returns the name of a run whose replicas have names of their own. As in Kubernetes, it ends with the minutes since the epoch.
+fn pod_run_name(service: &Service, due: Timestamp) -> Option<Name> {
+    match service.spec.template.identity.naming.as_ref()? {
+        PodNaming::Generated { prefix } | PodNaming::Indexed { prefix } => {
+            Name::new(format!("{prefix}-{}", due.0 / 60_000)).ok()
+        }
+        PodNaming::Ordinal { .. } | PodNaming::Fixed(_) => None,
+    }
 }
 
 fn record_last_success(builder: &mut PlanBuilder<'_>, runs: &[Service]) {

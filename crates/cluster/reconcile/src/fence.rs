@@ -7,7 +7,7 @@
 
 use gantry_model::DurationMs;
 use gantry_model::fence::replacement_delay;
-use gantry_model::object::{Node, NodeStatus, Replica, Slot};
+use gantry_model::object::{Node, NodeStatus, Replica, Slot, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::volume_move::{MovePhase, VolumeMove};
 use gantry_state::State;
@@ -19,7 +19,7 @@ use crate::placement_status::{may_still_run, node_is_live};
 use crate::plan::View;
 
 /// Why a replica is evicted once it is guaranteed to have stopped.
-pub(crate) const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
+const REASON_LEASE_LOST: &str = "its node lost its lease and stopped it";
 
 /// Whether all unreachable `replicas` of an exclusive slot are fenced. Evicts those guaranteed to have stopped, and
 /// requeues the service for the others.
@@ -33,7 +33,11 @@ pub(crate) fn is_clear(builder: &mut PlanBuilder<'_>, replicas: &[&Replica]) -> 
         match time_until_fenced(builder.view, replica) {
             Some(DurationMs::ZERO) if replica.desired >= Desired::Stop => {}
             Some(DurationMs::ZERO) => {
-                builder.terminate(replica, REASON_LEASE_LOST, Disposition::Stop);
+                builder.terminate(
+                    replica,
+                    StopReason::new(StopCause::NodeDown, REASON_LEASE_LOST),
+                    Disposition::Stop,
+                );
                 clear = false;
             }
             Some(left) => {

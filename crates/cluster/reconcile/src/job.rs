@@ -6,11 +6,13 @@
 //!
 //! **Invariant:** once a job has finished (see `job_end`), none of its replicas starts until its spec changes.
 
+use std::cmp::Reverse;
+
 use gantry_model::object::{Node, Replica, Rollout, RolloutState, Slot};
-use gantry_model::phase::Phase;
 use gantry_model::spec::{Mode, UpdateOrder};
 
 use crate::builder::{Disposition, PlanBuilder};
+use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
 use crate::placement_status::{PlacementStatus, placement_status};
 use crate::plan::{DesiredSlots, Goal};
@@ -20,13 +22,40 @@ use crate::{fence, job_end};
 /// Stops outdated and misplaced replicas, and starts the slots that may start.
 pub(crate) fn run_all(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
     stop_misplaced(builder, wanted);
-    if job_end::update_status(builder, wanted) {
-        start_all(builder, wanted);
+    let results = JobResults::of(builder.view.state, builder.service);
+    if job_end::update_status(builder, wanted, &results) {
+        stop_surplus(builder);
+        if !builder.service.spec.job.is_work_queue || results.succeeded.is_empty() {
+            start_all(builder, wanted, &results);
+        }
     }
     complete_rollout(builder, wanted);
 }
 
-fn start_all(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
+/// Stops the replicas beyond a lowered parallelism, those that have got the least far first.
+fn stop_surplus(builder: &mut PlanBuilder<'_>) {
+    let spec = &builder.service.spec;
+    let Mode::ReplicatedJob {
+        parallelism: parallelism @ 1..,
+        ..
+    } = spec.mode
+    else {
+        return;
+    };
+    if !spec.behavior.parallelism_stops_surplus {
+        return;
+    }
+    let active = builder
+        .replicas()
+        .filter(|replica| replica.is_active() && !builder.is_retired(replica));
+    let mut active: Vec<&Replica> = active.collect();
+    active.sort_by_key(|replica| (Reverse(replica.observed.phase), replica.created_at, replica.slot));
+    for replica in active.into_iter().skip(parallelism as usize) {
+        builder.retire(replica, "the parallelism was lowered", Disposition::Stop);
+    }
+}
+
+fn start_all(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, results: &JobResults<'_>) {
     let goal = Goal {
         revision: builder.service.revision,
         replacing: Some(UpdateOrder::StopFirst),
@@ -40,7 +69,8 @@ fn start_all(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
         if free == 0 {
             break;
         }
-        if start(builder, slot, goal) {
+        let has_ended = results.succeeded.contains(&slot) || results.failed_slots.contains(&slot);
+        if !has_ended && start(builder, slot, goal) {
             free -= 1;
         }
     }
@@ -81,11 +111,7 @@ fn stop_misplaced(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 /// Starts a slot if it is due and has no unfinished replica.
 fn start(builder: &mut PlanBuilder<'_>, slot: Slot, goal: Goal) -> bool {
     let replicas = builder.slot(slot);
-    let completed = |replica: &Replica| replica.observed.phase == Phase::Completed && replica.revision == goal.revision;
-    if replicas
-        .iter()
-        .any(|replica| completed(replica) || occupies(builder, replica))
-    {
+    if replicas.iter().any(|replica| occupies(builder, replica)) {
         return false;
     }
     match job_verdict(builder, replicas, goal) {

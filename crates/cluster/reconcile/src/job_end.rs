@@ -3,18 +3,19 @@
 //! **Invariant:** the outcome is stored with the service, so all leaders agree on it, and applies to one revision only.
 
 use gantry_model::event::EventKind;
-use gantry_model::object::{JobOutcome, JobStatus, Replica, Service, Slot};
+use gantry_model::object::{JobEndReason, JobOutcome, JobStatus, Replica, Service, Slot, StopCause, StopReason};
 use gantry_model::phase::{Desired, Phase};
-use gantry_model::spec::{Mode, ServiceSpec, UpdateOrder};
+use gantry_model::spec::{Mode, RestartCondition, UpdateOrder};
 use gantry_model::{DurationMs, plural};
 use gantry_state::State;
 
 use crate::builder::{Disposition, PlanBuilder};
+use crate::depends;
+use crate::job_results::JobResults;
 use crate::job_slot::{job_verdict, occupies};
 use crate::names::{display_name, last_exit};
 use crate::plan::{DesiredSlots, Goal};
 use crate::slot::Verdict;
-use crate::{depends, fence};
 
 /// Interval between checks of whether a job past its TTL is still needed.
 const RETENTION_POLL: DurationMs = DurationMs::secs(60);
@@ -23,28 +24,38 @@ const RETENTION_POLL: DurationMs = DurationMs::secs(60);
 const ATTACHED_PENDING_MAX: DurationMs = DurationMs::secs(1_800);
 
 /// Updates the job's status. Returns whether the job is still running.
-pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) -> bool {
+pub(crate) fn update_status(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, results: &JobResults<'_>) -> bool {
+    let spec = &builder.service.spec;
+    let is_final = spec.behavior.job_outcome_is_final;
+    let may_reopen = !wanted.slots.is_empty() && !spec.is_one_off() && !is_final;
+    let by_rule = results.meets_success_rule(spec).then_some(JobEndReason::SuccessRule);
     let mut status = current_status(builder);
-    let may_reopen = !wanted.slots.is_empty() && !builder.service.spec.is_one_off();
-    if is_complete(builder, wanted) {
-        end(builder, &mut status, None);
+    if is_complete(builder, wanted, results) {
+        end(builder, &mut status, by_rule.unwrap_or(JobEndReason::Completions), None);
     } else if may_reopen && status.ended.as_ref().is_some_and(|end| end.failure.is_none()) {
         // The job gained a node or more completions. Reopen it with a new deadline.
         status.ended = None;
         status.started_at = Some(builder.view.now);
     }
-    if status.ended.is_none()
-        && let Some(failure) = failure(builder, wanted, &status)
+    if status.ended.is_none() {
+        if let Some((reason, failure)) = failure(builder, wanted, &status, results) {
+            end(builder, &mut status, reason, Some(failure));
+        } else if let Some(reason) = by_rule {
+            end(builder, &mut status, reason, None);
+        }
+    }
+    if let Some(ended) = status.ended.as_mut().filter(|ended| ended.stopped_at.is_none())
+        && !builder.replicas().any(|replica| occupies(builder, replica))
     {
-        end(builder, &mut status, Some(failure));
+        ended.stopped_at = Some(builder.view.now);
     }
     let ended = status.ended.clone();
     if status != *builder.service.job {
         builder.edit_service().job = status.into();
     }
     let Some(ended) = ended else { return true };
-    if let Some(failure) = &ended.failure {
-        stop_all(builder, failure);
+    if ended.failure.is_some() || is_final {
+        stop_all(builder, &ended);
     }
     expire(builder, &ended);
     false
@@ -64,23 +75,32 @@ fn current_status(builder: &PlanBuilder<'_>) -> JobStatus {
     }
 }
 
-fn end(builder: &mut PlanBuilder<'_>, status: &mut JobStatus, failure: Option<String>) {
+fn end(builder: &mut PlanBuilder<'_>, status: &mut JobStatus, reason: JobEndReason, failure: Option<String>) {
     if status.ended.is_some() {
         return;
     }
     match &failure {
+        None if reason == JobEndReason::SuccessRule => builder.record(EventKind::JobCompleted, "a success rule holds"),
         None => builder.record(EventKind::JobCompleted, "all replicas completed"),
         Some(failure) => builder.record(EventKind::JobFailed, failure.clone()),
     }
     let at = builder.view.now;
-    status.ended = Some(Box::new(JobOutcome { at, failure }));
+    status.ended = Some(Box::new(JobOutcome {
+        at,
+        reason,
+        failure,
+        stopped_at: None,
+    }));
 }
 
-/// Whether every slot has completed. A global job without nodes is not complete.
-fn is_complete(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> bool {
+/// Whether every slot has completed, or in a work queue the first and no other is at work. A global job without nodes is not complete.
+fn is_complete(builder: &PlanBuilder<'_>, wanted: &DesiredSlots, results: &JobResults<'_>) -> bool {
+    if builder.service.spec.job.is_work_queue {
+        return !results.succeeded.is_empty() && !builder.replicas().any(Replica::is_active);
+    }
     let empty_is_enough = matches!(builder.service.spec.mode, Mode::ReplicatedJob { .. });
     let slots = &wanted.slots;
-    (empty_is_enough || !slots.is_empty()) && slots.iter().all(|slot| has_completed(builder, *slot))
+    (empty_is_enough || !slots.is_empty()) && slots.iter().all(|slot| results.succeeded.contains(slot))
 }
 
 /// Whether the replica records that a global job completed on a node, which may be drained now and reactivated later.
@@ -90,65 +110,53 @@ pub(crate) fn records_node_completion(builder: &PlanBuilder<'_>, replica: &Repli
     builder.service.spec.mode.is_job() && is_there && is_done
 }
 
-fn has_completed(builder: &PlanBuilder<'_>, slot: Slot) -> bool {
-    let replicas = builder.slot(slot);
-    let revision = builder.service.revision;
-    replicas
-        .iter()
-        .any(|replica| replica.revision == revision && replica.observed.phase == Phase::Completed)
-}
-
-fn failure(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots, status: &JobStatus) -> Option<String> {
-    let limits = builder.service.spec.job.clone();
+fn failure(
+    builder: &mut PlanBuilder<'_>,
+    wanted: &DesiredSlots,
+    status: &JobStatus,
+    results: &JobResults<'_>,
+) -> Option<(JobEndReason, String)> {
+    let service = builder.service;
+    let limits = &service.spec.job;
+    if let Some((replica, rule)) = results.fatal {
+        let name = display_name(builder.view.state, replica);
+        let how = last_exit(replica).map(|how| format!(" ({how})")).unwrap_or_default();
+        let message = format!("the failure of {name}{how} matches the rule at index {rule}, which fails the job");
+        return Some((JobEndReason::FailureRule, message));
+    }
     if let (Some(deadline), Some(started)) = (limits.deadline, status.started_at) {
         let due = started.after(deadline);
         if due <= builder.view.now {
-            return Some(format!("it did not complete within {deadline}"));
+            return Some((JobEndReason::Deadline, format!("it did not complete within {deadline}")));
         }
         builder.requeue_at(due);
     }
     let has_client = limits.one_off.as_ref().is_some_and(|one_off| one_off.attached);
     if has_client && builder.replicas().all(|replica| replica.node.is_none()) {
-        let due = builder.service.created_at.after(ATTACHED_PENDING_MAX);
+        let due = service.created_at.after(ATTACHED_PENDING_MAX);
         if due <= builder.view.now {
-            return Some(format!("it was not placed within {ATTACHED_PENDING_MAX}"));
+            return Some((
+                JobEndReason::Deadline,
+                format!("it was not placed within {ATTACHED_PENDING_MAX}"),
+            ));
         }
         builder.requeue_at(due);
     }
-    if let Some(limit) = limits.backoff_limit {
-        let failures = failures(builder);
-        if failures > limit {
-            return Some(format!(
-                "it failed {}, {limit} allowed{}",
-                plural(failures, "time"),
-                last_exit_suffix(builder)
-            ));
-        }
+    if let Some(limit) = limits.backoff_limit.filter(|limit| results.failures > *limit) {
+        let times = plural(results.failures, "time");
+        let message = format!("it failed {times}, {limit} allowed{}", last_exit_suffix(builder));
+        return Some((JobEndReason::BackoffLimit, message));
     }
-    permanent_failure(builder, wanted)
-}
-
-/// Returns whether the end of a replica counts against the backoff limit of its job. An interruption may count too, because the
-/// replica may have done part of the work.
-#[must_use]
-pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
-    match replica.observed.phase {
-        Phase::Failed => true,
-        Phase::Completed => false,
-        _ if !spec.behavior.interruptions_count_as_failures => false,
-        Phase::Lost => true,
-        phase if replica.desired == Desired::Run => phase == Phase::Stopped,
-        _ => replica.desired_reason.to_string() == fence::REASON_LEASE_LOST,
+    let failed = results.failed_slots.len();
+    if let Some(limit) = limits.failed_slots_max.filter(|limit| failed > *limit as usize) {
+        let message = format!(
+            "{} failed, {limit} allowed{}",
+            plural(failed, "slot"),
+            last_exit_suffix(builder)
+        );
+        return Some((JobEndReason::FailedSlotsMax, message));
     }
-}
-
-/// Counts the container failures of the current revision, including those followed by a restart.
-fn failures(builder: &PlanBuilder<'_>) -> u32 {
-    let revision = builder.service.revision;
-    let replicas = builder.replicas().filter(|replica| replica.revision == revision);
-    replicas
-        .map(|replica| replica.observed.restarts + u32::from(has_failed(&builder.service.spec, replica)))
-        .fold(0, u32::saturating_add)
+    permanent_failure(builder, wanted, results).map(|message| (JobEndReason::FailedSlots, message))
 }
 
 /// Describes how the newest exited replica terminated. Prefers the exit status to the message, which may announce a
@@ -166,18 +174,18 @@ fn last_exit_suffix(builder: &PlanBuilder<'_>) -> String {
 }
 
 /// Returns a failure if the job is incomplete and no replica is running or can start.
-fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> Option<String> {
+fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots, results: &JobResults<'_>) -> Option<String> {
     let goal = Goal {
         revision: builder.service.revision,
         replacing: Some(UpdateOrder::StopFirst),
     };
     let mut dead = None;
     for &slot in &wanted.slots {
-        if has_completed(builder, slot) {
+        if results.succeeded.contains(&slot) {
             continue;
         }
         let replicas = builder.slot(slot);
-        let rests = job_verdict(builder, replicas, goal) == Verdict::Finished;
+        let rests = results.failed_slots.contains(&slot) || job_verdict(builder, replicas, goal) == Verdict::Finished;
         if !rests || replicas.iter().any(|replica| occupies(builder, replica)) {
             return None;
         }
@@ -199,11 +207,21 @@ fn permanent_failure(builder: &PlanBuilder<'_>, wanted: &DesiredSlots) -> Option
     )
 }
 
-fn stop_all(builder: &mut PlanBuilder<'_>, failure: &str) {
-    let reason = format!("the job failed: {failure}");
+fn stop_all(builder: &mut PlanBuilder<'_>, ended: &JobOutcome) {
+    let message = match &ended.failure {
+        Some(failure) => format!("the job failed: {failure}"),
+        None => "the job is complete".to_string(),
+    };
+    let reason = StopReason::new(StopCause::JobEnded, message);
+    // An agent ends the restarts at the backoff limit by itself. That replica is stopped like one that it would still restart.
+    let spec = &builder.service.spec;
+    let stops_exhausted = spec.behavior.job_outcome_is_final
+        && ended.reason == JobEndReason::BackoffLimit
+        && spec.restart.condition == RestartCondition::OnFailure;
     for replica in builder.replicas() {
-        if replica.is_active() {
-            builder.retire(replica, reason.as_str(), Disposition::Stop);
+        let is_exhausted = replica.desired == Desired::Run && replica.observed.phase == Phase::Failed;
+        if replica.is_active() || (stops_exhausted && is_exhausted) {
+            builder.retire(replica, &reason, Disposition::Stop);
         }
     }
 }

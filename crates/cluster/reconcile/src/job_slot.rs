@@ -16,7 +16,7 @@ pub(crate) fn occupies(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
     (replica.is_active() && stays) || is_terminating(builder, replica) || may_run
 }
 
-/// With a backoff limit, a failed slot is retried after a delay. The limit applies to the job as a whole.
+/// With a backoff limit, a failed slot is retried after a delay. `job_results` applies the limits.
 pub(crate) fn job_verdict(builder: &PlanBuilder<'_>, replicas: &[&Replica], goal: Goal) -> Verdict {
     // A replica that was stopped or lost may have done part of the work.
     if builder.service.spec.is_one_off() && !replicas.is_empty() {
@@ -24,7 +24,8 @@ pub(crate) fn job_verdict(builder: &PlanBuilder<'_>, replicas: &[&Replica], goal
     }
     let now = builder.view.now;
     let verdict = verdict(replicas, goal, now);
-    let limited = builder.service.spec.job.backoff_limit.is_some();
+    let limits = &builder.service.spec.job;
+    let limited = limits.backoff_limit.is_some() || limits.backoff_limit_per_slot.is_some();
     let failed = replicas.last().is_some_and(|last| last.observed.phase == Phase::Failed);
     if verdict != Verdict::Finished || !limited || !failed {
         return verdict;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use gantry_model::object::{HISTORY_REVISIONS, Replica};
 use gantry_model::phase::Desired;
-use gantry_model::spec::Mode;
+use gantry_model::spec::{FailureEffect, Mode};
 use gantry_state::{Key, Op};
 
 use crate::builder::{Disposition, PlanBuilder};
 use crate::desired::was_scaled_in;
 use crate::plan::{DesiredSlots, HISTORY_PER_SLOT};
-use crate::{job_end, stage};
+use crate::{job_results, stage};
 
 /// Deletes the records beyond the history limits.
 pub(crate) fn reap(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
@@ -53,9 +53,11 @@ fn reap_slots(builder: &mut PlanBuilder<'_>, wanted: &DesiredSlots) {
 
 /// Whether the replica still counts towards a job's backoff limit and must be retained.
 fn counts_as_failure(builder: &PlanBuilder<'_>, replica: &Replica) -> bool {
-    let limited = builder.service.spec.job.backoff_limit.is_some();
-    let failed = job_end::has_failed(&builder.service.spec, replica) || replica.observed.restarts > 0;
-    limited && failed && replica.revision == builder.service.revision
+    let spec = &builder.service.spec;
+    let limited = spec.job.backoff_limit.is_some() || spec.job.backoff_limit_per_slot.is_some();
+    let is_counted =
+        || job_results::failure_of(spec, replica).is_some_and(|(effect, _)| effect != FailureEffect::Ignore);
+    limited && replica.revision == builder.service.revision && (is_counted() || replica.observed.restarts > 0)
 }
 
 /// Deletes replicas that no agent will report on: those never placed, and those whose node was removed.

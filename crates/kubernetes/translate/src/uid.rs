@@ -4,6 +4,7 @@ use std::hash::Hasher;
 
 use gantry_env::{Env, FreshIds};
 use gantry_model::Uid;
+use gantry_model::spec::object_uid;
 
 /// The tag of a stored resource, service or node. Only these can own other objects.
 const STORED: u16 = 0;
@@ -17,19 +18,19 @@ pub fn generate(env: &dyn Env) -> String {
 /// Returns the uid of a stored resource, service or node.
 #[must_use]
 pub fn format(uid: Uid) -> String {
-    tagged(uid.0, STORED)
+    object_uid(uid.0, STORED)
 }
 
 /// Returns the uid of a view of the record `id`. `variant` distinguishes its views, such as `Pod`.
 #[must_use]
 pub fn of_view(id: u64, variant: &str) -> String {
-    tagged(derive(id, variant), STORED + 1)
+    object_uid(derive(id, variant), STORED + 1)
 }
 
 /// Like [`of_view`], for a view that keeps its uid when it becomes a stored object.
 #[must_use]
 pub fn of_storable_view(id: u64, variant: &str) -> String {
-    tagged(derive(id, variant), STORED)
+    object_uid(derive(id, variant), STORED)
 }
 
 fn derive(id: u64, variant: &str) -> u64 {
@@ -45,13 +46,6 @@ pub fn parse(text: &str) -> Option<Uid> {
     let digits = [text.get(..8)?, text.get(9..13)?, text.get(32..)?].concat();
     let uid = Uid(u64::from_str_radix(&digits, 16).ok()?);
     (format(uid) == text).then_some(uid)
-}
-
-fn tagged(id: u64, tag: u16) -> String {
-    let high = id >> 32;
-    let middle = (id >> 16) & 0xffff;
-    let low = id & 0xffff;
-    format!("{high:08x}-{middle:04x}-4{tag:03x}-8000-{low:012x}")
 }
 
 #[cfg(test)]

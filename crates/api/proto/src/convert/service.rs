@@ -43,6 +43,10 @@ message! { object::Exposure => api::Exposure }
 
 message! { object::JobOutcome => api::JobOutcome }
 
+enumeration! { object::JobEndReason => api::JobEndReason {
+    Completions, SuccessRule, Deadline, BackoffLimit, FailureRule, FailedSlots, FailedSlotsMax,
+} default Completions }
+
 message! { explain::NodeRejection => api::NodeRejection }
 
 impl Convert<String> for explain::Filter {

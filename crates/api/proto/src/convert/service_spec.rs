@@ -57,13 +57,23 @@ message! { spec::JobSpec => api::JobSpec }
 
 message! { spec::OneOff => api::OneOff }
 
+message! { spec::FailureRule => api::FailureRule }
+
+enumeration! { spec::FailureEffect => api::FailureEffect { Count, Ignore, FailSlot, FailJob } default Count }
+
+message! { spec::ConditionPattern => api::ConditionPattern }
+
+message! { spec::SuccessRule => api::SuccessRule }
+
+message! { spec::IndexRange => api::IndexRange }
+
 message! { spec::CronSpec => api::CronSpec {
     schedule,
     time_zone = "UTC".to_string(),
     concurrency, starting_deadline as starting_deadline_ms,
     history_succeeded = 3,
     history_failed = 1,
-    suspend,
+    suspend, catches_up, suspends_runs,
 } }
 
 message! { spec::Autoscale => api::Autoscale }

@@ -11,6 +11,7 @@ message! { spec::Identity => api::ReplicaIdentity }
 oneof! { spec::PodNaming => api::PodNaming, kind: api::pod_naming::Kind {
     Generated { prefix } in api::pod_naming::Generated,
     Ordinal { prefix, start } in api::pod_naming::Ordinal,
+    Indexed { prefix } in api::pod_naming::Indexed,
     Fixed(fixed),
 } }
 

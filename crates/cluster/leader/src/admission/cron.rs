@@ -91,7 +91,7 @@ fn run(mut builder: TransactionBuilder<'_>, service: &Service) -> Result<(Decisi
         )
         .hint("try again in the next minute")
     })?;
-    let run = cron_run(service, builder.env.service_id(), name.clone(), now);
+    let run = cron_run(service, builder.env.service_id(), name.clone(), now, now);
     builder.require.extend(run.require);
     builder.record(
         service.reference(),

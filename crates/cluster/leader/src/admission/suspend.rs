@@ -104,9 +104,9 @@ fn resume(service: &mut Service, now: Timestamp) {
         service.suspension = (!service.spec.depends_on.is_empty()).then_some(Suspension::Starting);
     }
     service.updated_at = now;
-    if service.spec.behavior.resume_restarts_deadline && service.job.started_at.is_some() && service.job.ended.is_none()
-    {
-        service.job.started_at = Some(now);
+    if service.spec.behavior.resume_restarts_deadline && service.spec.mode.is_job() && service.job.ended.is_none() {
+        service.job.started_at = service.job.started_at.and(Some(now));
+        service.job.resumed_at = Some(now);
     }
     if let Some(rollout) = service.rollout.as_deref_mut().filter(|rollout| rollout.is_running()) {
         rollout.resumed_at = Some(now);

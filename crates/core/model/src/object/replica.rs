@@ -161,6 +161,19 @@ impl Replica {
         !self.metadata().finalizers.is_empty() && self.desired >= Desired::Stop && self.observed.phase.is_terminal()
     }
 
+    /// Returns whether the replica is or was stopped for a reason that has nothing to do with its workload: by the cluster, or by its node.
+    #[must_use]
+    pub fn is_disrupted(&self) -> bool {
+        match self.observed.phase {
+            Phase::Lost => true,
+            Phase::Completed | Phase::Failed | Phase::Rejected => false,
+            Phase::Stopped if self.desired == Desired::Run => true,
+            Phase::Pending | Phase::Assigned | Phase::Preparing | Phase::Starting | Phase::Running | Phase::Stopped => {
+                self.desired_reason.is_disruption()
+            }
+        }
+    }
+
     /// Returns whether the replica is desired to run and has not terminated.
     #[must_use]
     pub fn is_active(&self) -> bool {

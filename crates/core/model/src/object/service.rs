@@ -119,6 +119,12 @@ impl Service {
         ObjectRef::service(&self.namespace, &self.name)
     }
 
+    /// Returns whether a cron job has started this service.
+    #[must_use]
+    pub fn is_cron_run(&self) -> bool {
+        self.job.scheduled_at.is_some()
+    }
+
     /// Ports and ingress rules of outgoing revisions that its rollout keeps open.
     #[must_use]
     pub fn retained(&self) -> &[Exposure] {
@@ -214,12 +220,21 @@ pub struct JobStatus {
     /// When the first replica was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<Timestamp>,
+    /// When the job was last resumed, if its deadline then began again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_at: Option<Timestamp>,
     /// The outcome, once the job has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<Box<JobOutcome>>,
     /// For a cron job, the scheduled time of the last started or skipped run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_due: Option<Timestamp>,
+    /// For a cron job, the scheduled time of the last started run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_started: Option<Timestamp>,
+    /// For the run of a cron job, its scheduled time. It keeps this if it outlives its cron job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduled_at: Option<Timestamp>,
     /// For a cron job, when a run last succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_success: Option<Timestamp>,
@@ -231,9 +246,36 @@ pub struct JobStatus {
 pub struct JobOutcome {
     /// Completion time, by the leader's clock.
     pub at: Timestamp,
-    /// The failure reason; `None` if all slots completed.
+    /// The rule that has ended the job.
+    #[serde(default)]
+    pub reason: JobEndReason,
+    /// Describes the failure; `None` if the job has succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// When none of its replicas could run any more.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopped_at: Option<Timestamp>,
+}
+
+/// The rule that has ended a job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobEndReason {
+    /// Enough slots have completed.
+    #[default]
+    Completions,
+    /// A success rule holds.
+    SuccessRule,
+    /// The deadline has passed.
+    Deadline,
+    /// Replicas have failed more often than the backoff limit allows.
+    BackoffLimit,
+    /// A failure rule fails the job.
+    FailureRule,
+    /// All slots have ended, and some have failed.
+    FailedSlots,
+    /// More slots have failed than are allowed to.
+    FailedSlotsMax,
 }
 
 /// One revision of a service. Revisions are kept while a replica runs them, and so are the newest

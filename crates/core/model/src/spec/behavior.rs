@@ -48,10 +48,14 @@ pub struct Behavior {
     pub managed_hosts_file: bool,
     /// Each replica gives all files of its volumes to `fs_group`. Otherwise it does so only if a volume's root has another group or mode.
     pub always_applies_fs_group: bool,
-    /// A replica of a job that its node has stopped, or that was lost with it, counts against the backoff limit.
+    /// A replica of a job that is deleted, evicted, preempted, stopped by its node or lost with it counts against the backoff limit.
     pub interruptions_count_as_failures: bool,
     /// The deadline of a job begins again when the job is resumed.
     pub resume_restarts_deadline: bool,
+    /// A job that has ended stops its remaining replicas, and more completions do not reopen it.
+    pub job_outcome_is_final: bool,
+    /// Lowering the parallelism of a job stops the replicas that are too many.
+    pub parallelism_stops_surplus: bool,
     /// ResourceQuotas and LimitRanges decide on each replica when it is due. Otherwise they decide on the write of the service.
     pub limits_bind_replicas: bool,
     /// A job that has ended counts towards no quota.

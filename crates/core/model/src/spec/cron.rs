@@ -7,8 +7,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::DurationMs;
 use crate::text_serde::serde_as_text;
+use crate::{DurationMs, Timestamp};
 
 /// A job that runs on a schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +32,12 @@ pub struct CronSpec {
     /// If set, no runs are started.
     #[serde(default)]
     pub suspend: bool,
+    /// Whether the latest run that could not start when it was due starts as soon as it can, as in Kubernetes. Otherwise it is skipped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catches_up: bool,
+    /// Whether each run is created stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub suspends_runs: bool,
 }
 
 impl CronSpec {
@@ -47,6 +53,8 @@ impl CronSpec {
             history_succeeded: 3,
             history_failed: 1,
             suspend: false,
+            catches_up: false,
+            suspends_runs: false,
         }
     }
 }
@@ -66,8 +74,9 @@ pub enum Concurrency {
 
 /// The five fields of crontab(5): minute, hour, day of month, month, day of week.
 ///
-/// As in every cron, a day matches when either day field does, if both are restricted.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// As in every cron, a day matches when either day field does, if both are restricted. Two further forms are for schedules of
+/// Kubernetes: `@never`, and `@every SECONDS from UNIX_SECONDS`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CronSchedule {
     text: String,
     minutes: u64,
@@ -78,6 +87,7 @@ pub struct CronSchedule {
     any_hour: bool,
     any_day: bool,
     any_weekday: bool,
+    interval: Option<(DurationMs, Timestamp)>,
 }
 
 /// The error for an invalid schedule.
@@ -141,6 +151,12 @@ const SHORTHANDS: &[(&str, &str)] = &[
 ];
 
 impl CronSchedule {
+    /// Returns the interval between runs and the time from which it counts, if the schedule has one instead of fields.
+    #[must_use]
+    pub const fn interval(&self) -> Option<(DurationMs, Timestamp)> {
+        self.interval
+    }
+
     /// Returns the matching minutes in ascending order.
     pub fn minutes(&self) -> impl Iterator<Item = u32> {
         members(self.minutes)
@@ -248,7 +264,22 @@ const fn max_days(month: u32) -> u32 {
     }
 }
 
+fn parse_interval(text: &str) -> Option<(DurationMs, Timestamp)> {
+    let (seconds, origin) = text.strip_prefix("@every ")?.split_once(" from ")?;
+    let millis = |seconds: &str| seconds.parse::<u64>().ok()?.checked_mul(1000);
+    let interval = millis(seconds).filter(|interval| *interval > 0)?;
+    Some((DurationMs(interval), Timestamp(millis(origin)?)))
+}
+
 fn parse_schedule(text: &str) -> Result<CronSchedule, String> {
+    let interval = parse_interval(text);
+    if interval.is_some() || text == "@never" {
+        return Ok(CronSchedule {
+            text: text.to_string(),
+            interval,
+            ..CronSchedule::default()
+        });
+    }
     let shorthand = SHORTHANDS.iter().find(|(word, _)| word.eq_ignore_ascii_case(text));
     let fields: Vec<&str> = shorthand
         .map_or(text, |(_, meaning)| *meaning)
@@ -269,6 +300,7 @@ fn parse_schedule(text: &str) -> Result<CronSchedule, String> {
         any_hour: is_any(hour),
         any_day: is_any(day),
         any_weekday: is_any(weekday),
+        interval: None,
     };
     let by_day_only = schedule.any_weekday && !schedule.any_day;
     let possible =

@@ -51,7 +51,10 @@ impl Identity {
     #[must_use]
     pub fn host_name(&self, replica: ReplicaId, slot: Slot) -> Option<String> {
         self.hostname.clone().or_else(|| {
-            let name = self.name(replica, slot)?;
+            let name = match (self.naming.as_ref()?, slot.index()) {
+                (PodNaming::Indexed { prefix }, Some(index)) => format!("{prefix}-{index}"),
+                (naming, _) => naming.pod_name(replica, slot),
+            };
             let label = crate::limits::truncate(&name, NAME_LENGTH_MAX);
             Some(label.trim_end_matches(['-', '.']).to_string())
         })
@@ -74,6 +77,11 @@ pub enum PodNaming {
         /// The ordinal of the first slot.
         start: u32,
     },
+    /// `PREFIX-INDEX-ID`, with the index of the slot and the replica's id. The host name is `PREFIX-INDEX`.
+    Indexed {
+        /// Without the hyphen.
+        prefix: String,
+    },
     /// This name.
     Fixed(String),
 }
@@ -84,18 +92,21 @@ impl PodNaming {
     pub fn pod_name(&self, replica: ReplicaId, slot: Slot) -> String {
         match (self, self.index(slot)) {
             (Self::Ordinal { prefix, .. }, Some(ordinal)) => format!("{prefix}-{ordinal}"),
-            (Self::Generated { prefix } | Self::Ordinal { prefix, .. }, _) => format!("{prefix}-{replica}"),
+            (Self::Indexed { prefix }, Some(index)) => format!("{prefix}-{index}-{replica}"),
+            (Self::Generated { prefix } | Self::Ordinal { prefix, .. } | Self::Indexed { prefix }, _) => {
+                format!("{prefix}-{replica}")
+            }
             (Self::Fixed(name), _) => name.clone(),
         }
     }
 
     /// Returns the labels that distinguish a replica with an ordinal from the others of its template; none for any other naming.
     #[must_use]
-    pub fn ordinal_labels(&self, replica: ReplicaId, slot: Slot, is_job: bool) -> BTreeMap<String, String> {
-        let (Self::Ordinal { .. }, Some(ordinal)) = (self, self.index(slot)) else {
+    pub fn ordinal_labels(&self, replica: ReplicaId, slot: Slot) -> BTreeMap<String, String> {
+        let (Self::Ordinal { .. } | Self::Indexed { .. }, Some(ordinal)) = (self, self.index(slot)) else {
             return BTreeMap::new();
         };
-        if is_job {
+        if matches!(self, Self::Indexed { .. }) {
             return [(LABEL_COMPLETION_INDEX.to_string(), ordinal.to_string())].into();
         }
         BTreeMap::from([
@@ -112,7 +123,7 @@ impl PodNaming {
     pub fn index(&self, slot: Slot) -> Option<u64> {
         let start = match self {
             Self::Ordinal { start, .. } => *start,
-            Self::Generated { .. } | Self::Fixed(_) => 0,
+            Self::Generated { .. } | Self::Indexed { .. } | Self::Fixed(_) => 0,
         };
         Some(u64::from(start) + u64::from(slot.index()?))
     }
@@ -124,6 +135,15 @@ pub fn pod_uid(replica: ReplicaId) -> String {
     let high = replica.0 >> 32;
     let low = replica.0 & 0xffff_ffff;
     format!("{high:08x}-0000-8000-8000-0000{low:08x}")
+}
+
+/// Returns the `metadata.uid` of an object with this id. `tag` distinguishes the views of a record from the record itself, which has 0.
+#[must_use]
+pub fn object_uid(id: u64, tag: u16) -> String {
+    let high = id >> 32;
+    let middle = (id >> 16) & 0xffff;
+    let low = id & 0xffff;
+    format!("{high:08x}-{middle:04x}-4{tag:03x}-8000-{low:012x}")
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ pub use cron::{Concurrency, CronError, CronSchedule, CronSpec};
 pub use docker_socket::{DOCKER_SOCKET, DOCKER_SOCKET_HINT, is_docker_socket};
 pub use environment::{EnvFrom, EnvValue, EnvVar, Environment, Expansion, ServiceLinks, ValueSource, expand_variables};
 pub use health::{HealthCheck, HealthTest};
-pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, pod_uid};
+pub use identity::{Identity, LABEL_COMPLETION_INDEX, PodNaming, object_uid, pod_uid};
 pub use image_layout::ImageLayout;
 pub use image_mount::ImageMount;
 pub use image_pull::{ImagePullSpec, PullOptions, PullPolicy};
@@ -56,7 +56,9 @@ pub use ingress::{
     ACME_DIRECTORY, Acme, HOST_LENGTH_MAX, HostPattern, INGRESS_RETRIES, INGRESS_RETRIES_MAX, INGRESS_TIMEOUT,
     IngressRedirect, IngressRule, IngressTls, PathPattern, PatternError, SecretRef, UpstreamProtocol,
 };
-pub use job::{JobSpec, OneOff};
+pub use job::{
+    CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, IndexRange, JobSpec, OneOff, SuccessRule,
+};
 pub use join::{Join, JoinKind, JoinSource};
 pub use local_data::{LocalKind, anonymous_prefix, anonymous_service_prefix, anonymous_volume, is_anonymous_volume};
 pub use log::{

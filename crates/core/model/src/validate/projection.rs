@@ -7,8 +7,12 @@ use crate::spec::{FileSource, Identity, PodNaming, ProjectedFile, Projection, Re
 use crate::{LONG_NAME_LENGTH_MAX, Name};
 
 pub(super) fn check_identity(at: Field<'_>, identity: &Identity) {
-    if let Some(PodNaming::Generated { prefix } | PodNaming::Ordinal { prefix, .. } | PodNaming::Fixed(prefix)) =
-        &identity.naming
+    if let Some(
+        PodNaming::Generated { prefix }
+        | PodNaming::Ordinal { prefix, .. }
+        | PodNaming::Indexed { prefix }
+        | PodNaming::Fixed(prefix),
+    ) = &identity.naming
     {
         at.key("naming").valid(Name::long(prefix));
     }

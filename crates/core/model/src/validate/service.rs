@@ -305,6 +305,20 @@ fn job(at: Field<'_>, spec: &ServiceSpec) {
         .key("replica_deadline")
         .duration(spec.job.replica_deadline);
     at.key("job").key("ttl").duration(spec.job.ttl);
+    at.key("job")
+        .key("failure_rules")
+        .list(&spec.job.failure_rules, RULES_MAX, |at, rule| {
+            at.key("exit_codes").count(rule.exit_codes.len(), RULES_MAX);
+            at.key("conditions").count(rule.conditions.len(), RULES_MAX);
+        });
+    at.key("job")
+        .key("success_rules")
+        .list(&spec.job.success_rules, RULES_MAX, |at, rule| {
+            at.key("indexes").count(rule.indexes.len(), ITEMS_MAX);
+            if !rule.indexes.is_sorted_by(|earlier, later| earlier.last < later.first) {
+                at.key("indexes").reject("must be in order and must not overlap");
+            }
+        });
     if spec.is_one_off() {
         one_off(at.key("job").key("one_off"), spec);
     }

@@ -137,7 +137,7 @@ fn job(at: &Cursor<'_>, spec: &mut ServiceSpec) {
         deadline: at.read("deadline", parsed),
         replica_deadline: None,
         ttl: at.read("ttl", parsed),
-        one_off: None,
+        ..JobSpec::default()
     }
     .into();
 }
@@ -174,7 +174,7 @@ fn cron(at: &Cursor<'_>, spec: &ServiceSpec) -> Option<CronSpec> {
         history_succeeded: kept.0.unwrap_or(default.history_succeeded),
         history_failed: kept.1.unwrap_or(default.history_failed),
         suspend: at.read("suspend", boolean).unwrap_or(false),
-        schedule: default.schedule,
+        ..default
     })
 }
 

@@ -82,12 +82,43 @@ fn pod(spec: &Field<'_>) {
         spec.get("schedulingGates")
             .forbidden("scheduling gates can only be removed");
     }
-    if fixed_part(old) != fixed_part(spec) {
+    if fixed_part(&with_narrowed_placement(old, spec)) != fixed_part(spec) {
         spec.forbidden(
             "pod updates may not change fields other than `spec.containers[*].image`, `spec.initContainers[*].image`, \
              `spec.activeDeadlineSeconds` and `spec.tolerations`",
         );
     }
+}
+
+/// Returns the old spec of a Pod with the changes of its placement that scheduling gates allow: those that only rule out further nodes.
+fn with_narrowed_placement(old: &Value, new: &Value) -> Value {
+    let mut allowed = old.clone();
+    if old.items("schedulingGates").is_empty() {
+        return allowed;
+    }
+    let selector = new.string_map("nodeSelector");
+    if old
+        .string_map("nodeSelector")
+        .iter()
+        .all(|(key, value)| selector.get(key) == Some(value))
+        && new.has("nodeSelector")
+    {
+        allowed.set("nodeSelector", new.at("nodeSelector").clone());
+    }
+    let path = "affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms";
+    let old_terms = old.items(path);
+    let new_terms = new.items(path);
+    let extends = |(old, new): (&Value, &Value)| {
+        ["matchExpressions", "matchFields"]
+            .iter()
+            .all(|list| new.items(list).starts_with(old.items(list)))
+    };
+    let is_narrower =
+        old_terms.is_empty() || (old_terms.len() == new_terms.len() && old_terms.iter().zip(new_terms).all(extends));
+    if is_narrower && new.has("affinity.nodeAffinity") {
+        allowed.set("affinity.nodeAffinity", new.at("affinity.nodeAffinity").clone());
+    }
+    allowed
 }
 
 /// Returns the part of a Pod's spec that an update must not change.

@@ -217,6 +217,7 @@ fn next_pod(state: &State, service: &Service) -> Value {
     let name = match &service.spec.template.identity.naming {
         Some(PodNaming::Ordinal { prefix, start }) => format!("{prefix}-{start}"),
         Some(PodNaming::Generated { prefix }) => format!("{prefix}-xxxxx"),
+        Some(PodNaming::Indexed { prefix }) => format!("{prefix}-0-xxxxx"),
         Some(PodNaming::Fixed(name)) => name.clone(),
         None => format!("{}-xxxxx", service.name),
     };

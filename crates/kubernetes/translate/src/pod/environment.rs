@@ -21,8 +21,7 @@ impl Translation<'_> {
             spec.env_from.push(EnvFrom { source, prefix });
         }
         let mut variables = Vec::new();
-        let is_job = matches!(self.input.resource.kind.as_str(), "Job" | "CronJob");
-        if is_job && matches!(self.input.naming, PodNaming::Ordinal { .. }) {
+        if matches!(self.input.naming, PodNaming::Indexed { .. }) {
             variables.push(EnvVar {
                 name: "JOB_COMPLETION_INDEX".to_string(),
                 value: ValueSource::Field(PodField::Index).into(),

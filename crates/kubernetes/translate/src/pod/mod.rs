@@ -242,6 +242,8 @@ fn behavior(input: &Input<'_>) -> Behavior {
         always_applies_fs_group: input.template.text("spec.securityContext.fsGroupChangePolicy") != "OnRootMismatch",
         interruptions_count_as_failures: true,
         resume_restarts_deadline: true,
+        job_outcome_is_final: true,
+        parallelism_stops_surplus: true,
         limits_bind_replicas: input.resource.kind != "Pod",
         ended_job_releases_quota: true,
     }

@@ -3,9 +3,12 @@
 //! Each is a document that owns one service. Its pods and revisions are views of that service's replicas and revisions. A service
 //! without such an owner, as from a Compose file or a CronJob, is itself a view.
 
+mod cron_runs;
 mod history;
 mod host_access;
 pub(crate) mod injection;
+mod job_spec;
+mod job_status;
 mod objects;
 pub(crate) mod pod_events;
 mod pod_status;
@@ -34,7 +37,7 @@ pub(crate) use revisions::{CONTROLLER_REVISIONS, REPLICA_SETS, expired_revisions
 
 /// Whether the service has outlived its object, which was deleted with the policy `Orphan`.
 fn is_orphan(service: &Service) -> bool {
-    !service.spec.source.is_empty() && service.owner.is_none() && service.kubernetes_owner().is_none()
+    !service.spec.source.is_empty() && !service.is_cron_run() && service.kubernetes_owner().is_none()
 }
 
 /// Returns the entry of an object that is found by its name. It is the same whether the object is stored or a view.

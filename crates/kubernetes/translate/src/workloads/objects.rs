@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use super::template::{self, ANNOTATION_REVISION};
 use super::{
-    entry, identity, is_view, kind_by_mode, replica_sets, service, service_of, services, status, views, written_status,
+    cron_runs, entry, identity, is_view, job_spec, job_status, kind_by_mode, replica_sets, service, service_of,
+    services, status, views, written_status,
 };
 use crate::{DeleteOptions, Entry, Handler, Object, ObjectKey, Propagation, Put, Source, Write, document};
 
@@ -48,12 +49,16 @@ impl Handler for Workloads {
         if let Some(service) = service {
             show_native_changes(&mut object.value, resource, service);
             let keys = [Key::Service(service.id), Key::Status(service.id)].into_iter();
-            let keys = keys.chain(status::runs(state, service).map(|run| Key::Service(run.id)));
+            let keys = keys.chain(job_status::runs(state, service).map(|run| Key::Service(run.id)));
             object.version = keys.map(|key| state.modified(&key)).fold(object.version, u64::max);
             // The service also changes with its rollout, which must not make every update conflict.
             object.written = object
                 .written
                 .max(state.modified(&Key::Revision(service.id, service.revision)));
+        }
+        if job_spec::is_managed_elsewhere(&object.value) {
+            object.value.set_default("status", serde_json::json!({}));
+            return Some(object);
         }
         let status = status::of(state, &object.value, service);
         written_status::show(state, &mut object.value, service, status);
@@ -91,8 +96,15 @@ impl Handler for Workloads {
         if let (Some(service), None) = (&existing, document::stored(write.state(), resource, &key)) {
             return match subresource {
                 "scale" => service::scale(write, resource, service, new),
+                "" if cron_runs::is_writable(service) => {
+                    cron_runs::update(write, resource, service, old.unwrap_or(new), new)
+                }
                 _ => Err(views::read_only(resource, service)),
             };
+        }
+        // Its controller runs the pods, and owns the whole status.
+        if job_spec::is_managed_elsewhere(new) {
+            return document::put(write, resource, new);
         }
         check_ordinals(resource, old, new)?;
         let mut stored = written_status::to_document(new);
@@ -150,7 +162,7 @@ impl Handler for Workloads {
             .filter(|_| !is_stored)
             .cloned()
         {
-            Some(run) if run.owner.is_some() => service::delete(write, resource, &run, None),
+            Some(run) if run.is_cron_run() => service::delete(write, resource, &run, None),
             Some(service) => Err(views::read_only(resource, &service)),
             None => service::delete_with_object(write, resource, old, options),
         }
@@ -169,7 +181,10 @@ fn show_native_changes(object: &mut Value, resource: &ResourceType, service: &Se
     } else if kind == "Job" && object.integer("spec.parallelism") != Some(0) {
         object.set("spec.suspend", service.suspension == Some(Suspension::Stopped));
     }
-    let Some(current) = template::of_spec(spec) else { return };
+    // The view of a CronJob's run already has its template, with the labels of that run.
+    let Some(current) = template::of_spec(spec).filter(|_| !service.is_cron_run()) else {
+        return;
+    };
     if kind == "Deployment" {
         let revision = template::revision_number(spec).to_string();
         template::set_entry(object, "metadata.annotations", ANNOTATION_REVISION, revision);

@@ -6,6 +6,7 @@
 mod encoding;
 pub(super) mod eviction;
 mod metadata;
+mod scheduling;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -61,7 +62,7 @@ pub fn replica_named<'a>(state: &'a State, namespace: &str, pod_name: &str) -> O
         let may_match = move |replica: &&Replica| match naming {
             Some(PodNaming::Fixed(_)) => true,
             Some(naming @ PodNaming::Ordinal { .. }) => naming.index(replica.slot) == ordinal,
-            Some(PodNaming::Generated { .. }) | None => false,
+            Some(PodNaming::Generated { .. } | PodNaming::Indexed { .. }) | None => false,
         };
         state.replicas_of(service.id).filter(may_match)
     });
@@ -118,7 +119,7 @@ pub(crate) fn spec_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a Ser
 fn naming_of<'a>(state: &'a State, replica: &Replica) -> Option<&'a PodNaming> {
     let naming = spec_of(state, replica)?.template.identity.naming.as_ref()?;
     match naming {
-        PodNaming::Generated { .. } => Some(naming),
+        PodNaming::Generated { .. } | PodNaming::Indexed { .. } => Some(naming),
         PodNaming::Ordinal { prefix: name, .. } | PodNaming::Fixed(name) => {
             service::is_named_after(&replica.service_name, name).then_some(naming)
         }
@@ -146,7 +147,7 @@ fn entry_of(state: &State, resource: &ResourceType, replica: &Replica) -> Entry 
     match naming_of(state, replica) {
         _ if replica.metadata().origin.is_some() => entry(resource, namespace, name),
         Some(PodNaming::Ordinal { .. } | PodNaming::Fixed(_)) => entry(resource, namespace, name),
-        Some(PodNaming::Generated { .. }) | None => Entry {
+        Some(PodNaming::Generated { .. } | PodNaming::Indexed { .. }) | None => Entry {
             key: ObjectKey::new(namespace, name),
             source: Key::Replica(replica.id),
         },
@@ -317,6 +318,7 @@ fn render(state: &State, resource: &ResourceType, entry: &Entry, prototypes: &mu
             "Pending"
         };
         object.value.set("status.phase", phase);
+        scheduling::show_gates(&mut object.value);
         return Some(object);
     };
     crate::policy::show_defaults(&mut object.value, spec_of(state, replica)?);
@@ -337,6 +339,7 @@ fn with_status(state: &State, replica: &Replica, mut object: Object) -> Option<O
     }
     object.value.set("status", status);
     metadata::show_conditions(&mut object.value, replica);
+    scheduling::show_disruption(&mut object.value, replica);
     object.written = object.written.max(replica.metadata().version);
     if let Some(why) = eviction::explain_unreachable(state, replica) {
         object.value.set("status.message", why);
@@ -416,13 +419,14 @@ fn controller(service: &Service, spec: &ServiceSpec) -> Option<(&'static str, St
 
 /// Adds what distinguishes a pod of a StatefulSet or of an indexed Job, besides the labels that its replica has.
 fn add_ordinal(pod: &mut Value, state: &State, replica: &Replica, name: &str) {
-    let Some(naming @ PodNaming::Ordinal { .. }) = naming_of(state, replica) else {
-        return;
-    };
-    pod.set_default("spec.hostname", name);
-    if spec_of(state, replica).is_some_and(|spec| spec.mode.is_job()) {
-        let index = naming.index(replica.slot).unwrap_or(0);
-        return set_entry(pod, "metadata.annotations", LABEL_COMPLETION_INDEX, index.to_string());
+    match (naming_of(state, replica), replica.slot.index()) {
+        (Some(PodNaming::Ordinal { .. }), _) => pod.set_default("spec.hostname", name),
+        (Some(PodNaming::Indexed { prefix }), Some(index)) => {
+            pod.set("metadata.generateName", format!("{prefix}-{index}-"));
+            pod.set_default("spec.hostname", format!("{prefix}-{index}"));
+            return set_entry(pod, "metadata.annotations", LABEL_COMPLETION_INDEX, index.to_string());
+        }
+        _ => return,
     }
     // A mount without a volume is that of a claim template.
     let mut volumes = pod.items("spec.volumes").to_vec();

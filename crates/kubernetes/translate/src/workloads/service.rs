@@ -11,7 +11,7 @@ use gantry_state::{Key, Op, State};
 use serde_json::Value;
 
 use super::spec::{self, Workload};
-use super::{is_orphan, service_of, template};
+use super::{cron_runs, is_orphan, job_spec, service_of, template};
 use crate::{DeleteOptions, ObjectKey, Propagation, Write, document, status_of};
 
 /// Length of the part of an object's name in a derived name, which also has two hyphens and a uid of 13 characters.
@@ -21,10 +21,13 @@ const STEM_LENGTH_MAX: usize = 48;
 pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value) -> Result<(), Status> {
     let state = write.state().clone();
     let key = ObjectKey::of(object);
-    if object.is_true("spec.paused") {
+    // A Pod gets its service when its last scheduling gate is removed.
+    let is_held = object.is_true("spec.paused") || !object.items("spec.schedulingGates").is_empty();
+    if is_held {
         // The template does not reach the service yet. Without this check, it would run with the rights of the user who resumes.
         let mut resumed = object.clone();
         resumed.remove_at("spec.paused");
+        resumed.remove_at("spec.schedulingGates");
         write.dry_run(
             |trial| put(trial, resource, &resumed),
             |error| status_of(resource, &key.name, error),
@@ -37,7 +40,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     };
     let existing = service_of(&state, resource, &key).or_else(|| adoptable(&state, resource, &key));
     // The object of a service that is being deleted is about to follow it.
-    if existing.map_or(object.is_true("spec.paused"), |service| service.deleting) {
+    if existing.map_or(is_held, |service| service.deleting) {
         return Ok(());
     }
     let name = existing.map_or_else(|| free_name(&state, namespace, stored), |service| service.name.clone());
@@ -68,7 +71,7 @@ pub(super) fn put(write: &mut Write<'_>, resource: &ResourceType, object: &Value
     }
     add(write, resource, &key.name, decision)?;
     let is_stopped = existing.is_some_and(|service| service.suspension == Some(Suspension::Stopped));
-    if resource.kind == "Job" && spec::is_suspended(object) != is_stopped {
+    if resource.kind == "Job" && job_spec::is_suspended(object) != is_stopped {
         let change = if is_stopped { suspend::start } else { suspend::stop };
         let decision = change(write.state(), write.env, namespace, &[name]);
         add(write, resource, &key.name, decision)?;
@@ -134,7 +137,9 @@ pub(super) fn delete_with_object(
     let is_kept = match options.propagation {
         _ if kind == "Pod" => false,
         Some(Propagation::Orphan) if kind == "CronJob" => {
-            write.warn("the Jobs of a CronJob are deleted with it, whatever the propagation policy");
+            if let Some(cron_job) = &service {
+                cron_runs::orphan(write, cron_job)?;
+            }
             false
         }
         Some(Propagation::Orphan) => true,

@@ -3,11 +3,11 @@
 use std::num::NonZeroU8;
 
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
-use gantry_model::limits::{CRON_HISTORY_MAX, DURATION_MAX, REPLICAS_MAX};
+use gantry_model::limits::{DURATION_MAX, REPLICAS_MAX};
 use gantry_model::object::Service;
 use gantry_model::spec::{
-    Amount, Concurrency, CronSchedule, CronSpec, Mode, OneOff, PodNaming, Replacement, RolloutLimits, ServiceSpec,
-    StartOrder, Stateful, UpdateConfig, UpdateOrder,
+    Amount, Mode, OneOff, PodNaming, Replacement, RolloutLimits, ServiceSpec, StartOrder, Stateful, UpdateConfig,
+    UpdateOrder,
 };
 use gantry_model::{DurationMs, Name};
 use gantry_state::State;
@@ -30,22 +30,21 @@ impl Workload<'_> {
     pub(super) fn translate(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
         match self.resource.kind.as_str() {
             "Pod" => self.pod(write),
-            "Job" => self.job(write, "spec"),
-            "CronJob" => self.cron_job(write),
+            "Job" | "CronJob" => self.translate_job(write),
             _ => self.controller(write),
         }
     }
 
-    fn name(&self) -> &str {
+    pub(super) fn name(&self) -> &str {
         self.object.text("metadata.name")
     }
 
-    fn invalid(&self, path: &str, why: impl std::fmt::Display) -> Status {
+    pub(super) fn invalid(&self, path: &str, why: impl std::fmt::Display) -> Status {
         let error = FieldError::invalid(path, self.object.at(path), why);
         Status::invalid(self.resource, self.name(), &[error])
     }
 
-    fn pods(
+    pub(super) fn pods(
         &self,
         write: &mut Write<'_>,
         template: &Value,
@@ -140,79 +139,11 @@ impl Workload<'_> {
         PodNaming::Generated { prefix }
     }
 
-    fn count(&self, path: &str, default: u32) -> Result<u32, Status> {
+    pub(super) fn count(&self, path: &str, default: u32) -> Result<u32, Status> {
         match number(self.object, path).unwrap_or(default) {
             count @ ..=REPLICAS_MAX => Ok(count),
             _ => Err(self.invalid(path, format_args!("must be at most {REPLICAS_MAX}"))),
         }
-    }
-
-    /// A new revision would run a job again, so its containers are translated only for a new template.
-    fn job(&self, write: &mut Write<'_>, path: &str) -> Result<ServiceSpec, Status> {
-        let settings = self.object.at(path);
-        let prefix = self.name().to_string();
-        let template = template::with_hash(write.state(), self.existing, ("Job", ""), settings.at("template"));
-        let is_same = |service: &&Service| {
-            service.spec.cron.is_none() && template::of_spec(&service.spec).as_ref() == Some(&template)
-        };
-        let naming = match settings.text("completionMode") {
-            "Indexed" => PodNaming::Ordinal { prefix, start: 0 },
-            _ => PodNaming::Generated { prefix },
-        };
-        let mut spec = match self.existing.filter(is_same) {
-            Some(service) => ServiceSpec::clone(&service.spec),
-            None => self.pods(write, &template, &format!("{path}.template.spec"), naming)?,
-        };
-        let parallelism = self.count(&format!("{path}.parallelism"), 1)?.max(1);
-        let earlier = self
-            .existing
-            .filter(is_same)
-            .and_then(|service| service.spec.mode.slots());
-        let completions = self.count(&format!("{path}.completions"), earlier.unwrap_or(parallelism))?;
-        if completions > 1 && !settings.has("completions") {
-            write.warn(format!(
-                "{path}.completions is not set: all {completions} pods must succeed, not only one"
-            ));
-        }
-        spec.mode = Mode::ReplicatedJob {
-            completions,
-            parallelism,
-        };
-        spec.job.backoff_limit = Some(number(settings, "backoffLimit").unwrap_or(6));
-        spec.job.deadline = seconds(settings, "activeDeadlineSeconds");
-        spec.job.ttl = seconds(settings, "ttlSecondsAfterFinished");
-        Ok(spec)
-    }
-
-    fn cron_job(&self, write: &mut Write<'_>) -> Result<ServiceSpec, Status> {
-        let settings = self.object.at("spec");
-        if is_suspended(settings.at("jobTemplate")) {
-            return Err(self.invalid(
-                "spec.jobTemplate.spec",
-                "Gantry cannot create suspended Jobs on a schedule",
-            ));
-        }
-        let schedule = native_schedule(settings.text("schedule")).parse::<CronSchedule>();
-        let mut cron = CronSpec::with_defaults(schedule.map_err(|error| self.invalid("spec.schedule", error))?);
-        if settings.has("timeZone") {
-            cron.time_zone = settings.text("timeZone").to_string();
-            let zone = gantry_reconcile::time_zone(&cron.time_zone);
-            zone.ok_or_else(|| self.invalid("spec.timeZone", "unknown time zone"))?;
-        }
-        cron.concurrency = match settings.text("concurrencyPolicy") {
-            "Forbid" => Concurrency::Forbid,
-            "Replace" => Concurrency::Replace,
-            _ => Concurrency::Allow,
-        };
-        cron.starting_deadline = seconds(settings, "startingDeadlineSeconds");
-        let limit = |path, default: u32| number(settings, path).unwrap_or(default).min(CRON_HISTORY_MAX);
-        cron.history_succeeded = limit("successfulJobsHistoryLimit", cron.history_succeeded);
-        cron.history_failed = limit("failedJobsHistoryLimit", cron.history_failed);
-        cron.suspend = settings.is_true("suspend");
-        let mut spec = self.job(write, "spec.jobTemplate.spec")?;
-        spec.cron = Some(Box::new(cron));
-        spec.labels = settings.string_map("jobTemplate.metadata.labels");
-        Ok(spec)
     }
 
     /// Only new images replace the replica of a pod.
@@ -249,36 +180,12 @@ impl Workload<'_> {
     }
 }
 
-/// Whether a Job is to have no pods. Natively, a parallelism of 0 is unlimited.
-pub(super) fn is_suspended(job: &Value) -> bool {
-    job.is_true("spec.suspend") || job.integer("spec.parallelism") == Some(0)
-}
-
 /// Whether the pods of a template tolerate an unreachable node for no time.
 fn wants_lease(template: &Value) -> bool {
     let mut tolerations = template.items("spec.tolerations").iter();
     tolerations.any(|toleration| {
         toleration.text("key") == "node.kubernetes.io/unreachable" && toleration.integer("tolerationSeconds") == Some(0)
     })
-}
-
-/// Rewrites the two day fields. If both are restricted, either suffices. `*/2` is a restriction in Kubernetes, but not in crontab(5).
-fn native_schedule(schedule: &str) -> String {
-    let [minute, hour, day, month, weekday] = schedule.split_whitespace().collect::<Vec<_>>()[..] else {
-        return schedule.to_string();
-    };
-    let explicit = |field: &str, range: &str| {
-        if field.split(',').any(|part| matches!(part, "*" | "?" | "*/1" | "?/1")) {
-            "*".to_string()
-        } else {
-            field.replace(['*', '?'], range)
-        }
-    };
-    format!(
-        "{minute} {hour} {} {month} {}",
-        explicit(day, "1-31"),
-        explicit(weekday, "0-6")
-    )
 }
 
 fn images(template: &Value) -> Vec<&str> {
@@ -354,6 +261,6 @@ pub(super) fn number(value: &Value, path: &str) -> Option<u32> {
     Some(u32::try_from(value.at(path).as_u64()?).unwrap_or(u32::MAX))
 }
 
-fn seconds(value: &Value, path: &str) -> Option<DurationMs> {
+pub(super) fn seconds(value: &Value, path: &str) -> Option<DurationMs> {
     Some(DurationMs::secs(number(value, path)?.into()).min(DURATION_MAX))
 }

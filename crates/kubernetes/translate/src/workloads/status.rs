@@ -2,22 +2,17 @@
 //!
 //! **Invariant:** `observedGeneration` lags while that status does, so that no client takes old counts for the result of its write.
 
-use std::collections::BTreeSet;
-
 use gantry_kube_objects::Json;
 use gantry_kube_objects::json::format_time;
-use gantry_model::object::{
-    ConditionKind, ConditionReason, Replica, ReplicaCounts, Service, ServiceStatus, Suspension,
-};
-use gantry_model::phase::Phase;
+use gantry_model::object::{ConditionKind, ConditionReason, Replica, ReplicaCounts, Service, ServiceStatus};
 use gantry_model::spec::Replacement;
-use gantry_model::{DurationMs, Timestamp, Uid};
+use gantry_model::{DurationMs, Timestamp};
 use gantry_reconcile::available_at;
 use gantry_state::State;
 use serde_json::{Value, json};
 
-use super::template;
-use crate::{messages, uid};
+use super::{job_status, template};
+use crate::messages;
 
 /// A service with its stored status.
 struct Progress<'a> {
@@ -48,8 +43,8 @@ pub(super) fn of(state: &State, object: &Value, service: Option<&Service>) -> Va
         counts: status.map(|status| status.replicas).unwrap_or_default(),
     };
     let mut value = match kind {
-        "Job" => return progress.job(),
-        "CronJob" => return progress.cron_job(),
+        "Job" => return job_status::job(state, object, service),
+        "CronJob" => return job_status::cron_job(state, service),
         "Deployment" => progress.deployment(),
         "StatefulSet" => progress.stateful_set(),
         "DaemonSet" => daemon_set(progress.counts, progress.available()),
@@ -79,19 +74,6 @@ pub(super) fn add_replica_failure(status: &mut Value, state: &State, service: &S
         let conditions = [status.items("conditions"), &[failure]].concat();
         status.set("conditions", conditions);
     }
-}
-
-/// Iterates over the runs of a cron job; over nothing for another service.
-pub(super) fn runs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Service> {
-    let others = service
-        .spec
-        .cron
-        .as_ref()
-        .map(|_| state.services_in(&service.namespace));
-    others
-        .into_iter()
-        .flatten()
-        .filter(move |other| other.owner == Some(service.id))
 }
 
 /// Counts the selected replicas that have been ready for `minReadySeconds`. There is no clock here, so that is certain only once the
@@ -280,94 +262,4 @@ impl Progress<'_> {
         status.set_or_omit("updateRevision", update);
         status
     }
-
-    fn job(&self) -> Value {
-        let service = self.service;
-        let job = &self.service.job;
-        let ended = job.ended.as_ref().filter(|_| job.revision == service.revision);
-        let replicas = || {
-            self.state
-                .replicas_of(service.id)
-                .filter(|replica| replica.revision == service.revision)
-        };
-        let completed = replicas().filter(|replica| replica.observed.phase == Phase::Completed);
-        let completed: BTreeSet<_> = completed.map(|replica| replica.slot).collect();
-        let failed = count(replicas().filter(|replica| gantry_reconcile::has_failed(&service.spec, replica)));
-        // With `OnFailure`, the backoff limit stops the pod that kept restarting.
-        let gave_up = ended.is_some_and(|end| end.failure.is_some());
-        let counts = if ended.is_some() {
-            ReplicaCounts::default()
-        } else {
-            self.counts
-        };
-        let mut status = json!({"ready": counts.ready, "terminating": 0, "uncountedTerminatedPods": {}});
-        status.set_or_omit("active", counts.active);
-        status.set_or_omit("succeeded", count(completed.iter()));
-        status.set_or_omit("failed", failed.max(u32::from(gave_up)));
-        status.set_or_omit("startTime", job.started_at.map(|at| format_time(at.0)));
-        status.set_or_omit(
-            "completionTime",
-            ended.filter(|_| !gave_up).map(|end| format_time(end.at.0)),
-        );
-        if self.object.text("spec.completionMode") == "Indexed" {
-            status.set_or_omit(
-                "completedIndexes",
-                ranges(completed.iter().filter_map(|slot| slot.index())),
-            );
-        }
-        status.set_or_omit("conditions", self.job_conditions());
-        status
-    }
-
-    fn job_conditions(&self) -> Vec<Value> {
-        let service = self.service;
-        let job = &self.service.job;
-        let holding = |kind, reason, message, at| condition((kind, "True"), reason, message, at, "lastProbeTime");
-        let Some(end) = job.ended.as_ref().filter(|_| job.revision == service.revision) else {
-            let suspended = holding("Suspended", "JobSuspended", "Job suspended", service.updated_at);
-            return Vec::from_iter((service.suspension == Some(Suspension::Stopped)).then_some(suspended));
-        };
-        let due = job
-            .started_at
-            .zip(service.spec.job.deadline)
-            .map(|(at, deadline)| at.after(deadline));
-        let (kinds, reason, message) = match &end.failure {
-            None => (
-                ["SuccessCriteriaMet", "Complete"],
-                "CompletionsReached",
-                "all pods have succeeded",
-            ),
-            Some(why) if due.is_some_and(|due| due <= end.at) => {
-                (["FailureTarget", "Failed"], "DeadlineExceeded", why.as_str())
-            }
-            Some(why) => (["FailureTarget", "Failed"], "BackoffLimitExceeded", why.as_str()),
-        };
-        kinds.map(|kind| holding(kind, reason, message, end.at)).into()
-    }
-
-    fn cron_job(&self) -> Value {
-        let active = runs(self.state, self.service).filter(|run| !run.deleting && run.job.ended.is_none());
-        let reference = |run: &Service| {
-            let namespace = run.namespace.as_str();
-            let name = run.name.as_str();
-            let uid = uid::format(Uid(run.id.0));
-            json!({"kind": "Job", "namespace": namespace, "name": name, "uid": uid, "apiVersion": "batch/v1"})
-        };
-        let mut status = json!({});
-        let job = &self.service.job;
-        status.set_or_omit("active", active.map(reference).collect::<Value>());
-        status.set_or_omit("lastScheduleTime", job.last_due.map(|at| format_time(at.0)));
-        status.set_or_omit("lastSuccessfulTime", job.last_success.map(|at| format_time(at.0)));
-        status
-    }
-}
-
-/// Formats ascending numbers as `0-2,4,5`.
-fn ranges(numbers: impl Iterator<Item = u32>) -> String {
-    let numbers: Vec<u32> = numbers.collect();
-    let runs = numbers.chunk_by(|left, right| left + 1 == *right).map(|run| match run {
-        [first, _, .., last] => format!("{first}-{last}"),
-        short => short.iter().map(u32::to_string).collect::<Vec<_>>().join(","),
-    });
-    runs.collect::<Vec<_>>().join(",")
 }

@@ -9,14 +9,15 @@ use gantry_model::spec::{Concurrency, Container, Mode, PodNaming, RestartConditi
 use gantry_state::{Key, State};
 use serde_json::{Value, json};
 
-use super::{host_access, object_of, template};
+use super::{cron_runs, host_access, object_of, template};
 use crate::{Object, document};
 
 /// Returns the error for a change of a view.
 pub(super) fn read_only(resource: &ResourceType, service: &Service) -> Status {
-    let why = match service.owner {
-        Some(_) => "it is a run of a CronJob, which can only be deleted",
-        None => {
+    let why = match service.is_cron_run() {
+        true if cron_runs::is_writable(service) => "the status of the Job of a CronJob cannot be written",
+        true => "it is a run of a Compose file's cron job, which can only be deleted",
+        false => {
             "it is a Gantry service, which kubectl can only scale: change its Compose file, or use `gantry service`"
         }
     };
@@ -34,6 +35,7 @@ pub(super) fn render(state: &State, resource: &ResourceType, service: &Service) 
     let spec = spec_of(service);
     let mut value =
         json!({"kind": resource.kind, "apiVersion": resource.api_version(), "metadata": metadata, "spec": spec});
+    cron_runs::show(&mut value, service);
     defaults::apply(resource, &mut value);
     let version = state.modified(&Key::Service(service.id));
     Object::new(value, version)
@@ -68,7 +70,7 @@ fn spec_of(service: &Service) -> Value {
             spec.set(key, limit.0 / 1000);
         }
     }
-    if matches!(native.template.identity.naming, Some(PodNaming::Ordinal { .. })) {
+    if matches!(native.template.identity.naming, Some(PodNaming::Indexed { .. })) {
         spec.set("completionMode", "Indexed");
     }
     let Some(cron) = &native.cron else { return spec };

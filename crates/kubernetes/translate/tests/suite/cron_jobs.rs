@@ -1,6 +1,7 @@
-//! CronJobs. The clock starts on Monday, 2026-11-23, at 15:00:30 UTC.
+//! CronJobs. The clock starts on Monday, 2026-11-23, at 15:00:30 UTC, in minute 29924100 since the epoch.
 
 use gantry_kube_objects::Json;
+use gantry_kube_translate::{DeleteOptions, Propagation};
 
 use crate::cluster::{Cluster, assert_refused};
 
@@ -17,9 +18,9 @@ fn scheduled(schedule: &str, fields: &str) -> Cluster {
 #[test]
 fn only_the_latest_missed_run_starts() {
     for (schedule, hours, job) in [
-        ("* * * * *", 3, "report-202611231800"),
-        ("0 0 * * 1-5", 5 * 24, "report-202611270000"),
-        ("0 9-17 * * *", 17, "report-202611231700"),
+        ("* * * * *", 3, "report-29924280"),
+        ("0 0 * * 1-5", 5 * 24, "report-29928960"),
+        ("0 9-17 * * *", 17, "report-29924220"),
     ] {
         let mut cluster = scheduled(schedule, "");
         cluster.skip(hours * HOUR);
@@ -33,19 +34,22 @@ fn a_run_past_its_starting_deadline_is_skipped() {
     cluster.skip(HOUR + 60);
     assert_eq!(cluster.pods(), "");
     cluster.skip(HOUR - 60);
-    assert_eq!(cluster.names("Job"), ["report-202611231700"]);
+    assert_eq!(cluster.names("Job"), ["report-29924220"]);
 }
 
 #[test]
 fn either_a_restricted_day_of_month_or_a_weekday_suffices() {
     for (schedule, days) in [
-        ("0 0 */2 * 4", &["25", "26", "27"][..]),
-        ("0 0 1-31 * 4", &["24", "25", "26", "27"]),
-        ("0 0 */1 * 4", &["26"]),
+        ("0 0 */2 * 4", &[25, 26, 27][..]),
+        ("0 0 1-31 * 4", &[24, 25, 26, 27]),
+        ("0 0 */1 * 4", &[26]),
     ] {
         let mut cluster = scheduled(schedule, "");
         (0..4).for_each(|_| cluster.skip(24 * HOUR));
-        let jobs: Vec<String> = days.iter().map(|day| format!("report-202611{day}0000")).collect();
+        let jobs: Vec<String> = days
+            .iter()
+            .map(|day| format!("report-{}", 29923200 + (day - 23) * 24 * 60))
+            .collect();
         assert_eq!(cluster.names("Job"), jobs, "{schedule}");
     }
 }
@@ -60,7 +64,6 @@ fn a_schedule_is_in_its_time_zone() {
     );
 }
 
-/// Differs: Kubernetes accepts `@every` and 31 February.
 #[test]
 fn schedules_and_time_zones_are_validated() {
     let accepted = [
@@ -69,6 +72,8 @@ fn schedules_and_time_zones_are_validated() {
         "5/15 * * * *",
         "*/90 * * * *",
         "@hourly",
+        "@every 90s",
+        "0 0 31 2 *",
     ];
     let refused = [
         "0 0 * * 7",
@@ -77,8 +82,6 @@ fn schedules_and_time_zones_are_validated() {
         "0 0 0 * * *",
         "@reboot",
         "TZ=UTC 0 0 * * *",
-        "@every 90s",
-        "0 0 31 2 *",
     ];
     let is_accepted = |schedule: &&str| {
         Cluster::new()
@@ -97,7 +100,7 @@ fn schedules_and_time_zones_are_validated() {
 
 #[test]
 fn the_concurrency_policy_decides_about_a_run_that_would_overlap() {
-    let [first, second] = ["report-202611231501", "report-202611231502"];
+    let [first, second] = ["report-29924101", "report-29924102"];
     for (policy, jobs) in [
         ("Allow", &[first, second][..]),
         ("Forbid", &[first]),
@@ -111,15 +114,64 @@ fn the_concurrency_policy_decides_about_a_run_that_would_overlap() {
     }
 }
 
-/// Differs: Kubernetes starts the latest run that was due during the suspension.
 #[test]
-fn a_suspended_cron_job_starts_nothing_and_does_not_catch_up() {
-    let mut cluster = scheduled("* * * * *", "suspend: true");
+fn a_run_that_was_held_back_starts_as_soon_as_it_can() {
+    let mut cluster = scheduled("* * * * *", "suspend: true, concurrencyPolicy: Forbid");
     cluster.wait(120);
-    cluster.apply(REPORT, "spec: {suspend: false}");
     assert_eq!(cluster.names("Job"), [""; 0]);
-    cluster.wait(60);
-    assert_eq!(cluster.names("Job"), ["report-202611231503"]);
+    cluster.apply(REPORT, "spec: {suspend: false}");
+    cluster.wait(120);
+    assert_eq!(cluster.names("Job"), ["report-29924102"]);
+    cluster.exit(&cluster.pod("Ready"), 0);
+    assert_eq!(cluster.names("Job"), ["report-29924102", "report-29924104"]);
+}
+
+#[test]
+fn an_interval_counts_from_the_creation_and_a_day_that_no_month_has_is_never_due() {
+    for (schedule, seconds, jobs) in [
+        ("@every 1s", 50, 0),
+        ("@every 10m", 590, 0),
+        ("@every 10m", 610, 1),
+        ("0 0 31 2 *", 400 * 24 * HOUR, 0),
+    ] {
+        let mut cluster = scheduled(schedule, "");
+        cluster.skip(seconds);
+        assert_eq!(cluster.names("Job").len(), jobs, "{schedule}");
+    }
+}
+
+#[test]
+fn the_job_of_a_cron_job_has_its_template_can_be_changed_and_can_outlive_it() {
+    let job = "Job/report-29924101";
+    let template = "jobTemplate: {metadata: {annotations: {team: a}}, spec: {suspend: true, completionMode: Indexed, completions: 1}}";
+    let mut cluster = scheduled("* * * * *", template);
+    cluster.skip(60);
+    assert_eq!(
+        (
+            cluster.get(job).text("metadata.annotations.team"),
+            cluster.pods().as_str()
+        ),
+        ("a", "")
+    );
+    cluster.apply(job, "{metadata: {labels: {seen: 'yes'}}, spec: {suspend: false}}");
+    let options = DeleteOptions {
+        propagation: Some(Propagation::Orphan),
+        ..DeleteOptions::default()
+    };
+    assert_eq!(cluster.try_delete(REPORT, options), Ok(()));
+    let orphan = cluster.get(job);
+    let pod = cluster.get(&format!("Pod/{}", cluster.pod("Ready")));
+    assert_eq!(
+        (
+            orphan.text("metadata.labels.seen"),
+            orphan.has("metadata.ownerReferences")
+        ),
+        ("yes", false)
+    );
+    assert_eq!(pod.text("metadata.labels.controller-uid"), orphan.text("metadata.uid"));
+    assert_eq!(pod.text("spec.hostname"), "report-29924101-0");
+    cluster.delete(job);
+    assert_eq!(cluster.pods(), "");
 }
 
 #[test]
@@ -129,7 +181,7 @@ fn finished_jobs_are_kept_up_to_the_history_limit_and_deleted_with_the_cron_job(
         cluster.skip(60);
         cluster.exit(&cluster.pod("Ready"), 0);
     }
-    assert_eq!(cluster.names("Job"), ["report-202611231502"]);
+    assert_eq!(cluster.names("Job"), ["report-29924102"]);
     assert!(cluster.get(REPORT).has("status.lastSuccessfulTime"));
     cluster.delete(REPORT);
     assert_eq!((cluster.names("Job").len(), cluster.pods().as_str()), (0, ""));
@@ -147,4 +199,18 @@ fn a_name_has_at_most_52_characters() {
     cluster.apply(&format!("CronJob/{}", "a".repeat(52)), yaml);
     cluster.skip(60);
     assert_eq!(cluster.pods(), "1 v1 Ready");
+}
+
+#[test]
+fn the_label_of_a_run_does_not_replace_the_spec_of_a_compose_service() {
+    let mut cluster = Cluster::new();
+    cluster.apply_natively("web", None).unwrap();
+    let mut service = cluster.state().services().next().unwrap().clone();
+    let labels = &mut std::sync::Arc::make_mut(&mut service.spec).labels;
+    labels.insert(
+        "gantry.kubernetes.job".into(),
+        r#"{"spec": {"replicas": "many"}}"#.into(),
+    );
+    cluster.store([service.into()]);
+    assert!(cluster.get("Deployment/web")["spec"]["replicas"].is_number());
 }

@@ -65,19 +65,21 @@ fn the_default_backoff_limit_is_seven_runs() {
     assert_eq!(job.integer("status.failed"), Some(7));
 }
 
-/// Differs: in Kubernetes, the deleted pod is a failure.
+/// Differs: with the default policy, Kubernetes starts the successor while the deleted pod still runs.
 #[test]
-fn a_deleted_pod_is_replaced_after_it_has_exited_and_is_no_failure() {
-    let mut cluster = running("spec: {backoffLimit: 0}");
-    cluster.delay_stops(true);
-    cluster.delete(&format!("Pod/{}", cluster.pod("Ready")));
-    cluster.wait(5);
-    assert_eq!(cluster.pods(), "1 v1 Terminating");
-    cluster.delay_stops(false);
-    assert_eq!(
-        (cluster.pods().as_str(), cluster.get(JOB).integer("status.failed")),
-        ("1 v1 Ready", None)
-    );
+fn a_deleted_pod_is_a_failure_and_is_replaced_after_it_has_exited() {
+    for (policy, failed) in [("TerminatingOrFailed", Some(1)), ("Failed", None)] {
+        let mut cluster = running(&format!("spec: {{podReplacementPolicy: {policy}}}"));
+        let counts = |cluster: &Cluster| {
+            ["active", "terminating", "failed"].map(|field| cluster.get(JOB)["status"][field].as_i64())
+        };
+        cluster.delay_stops(true);
+        cluster.delete(&format!("Pod/{}", cluster.pod("Ready")));
+        cluster.wait(5);
+        assert_eq!(counts(&cluster), [None, Some(1), failed], "{policy}");
+        cluster.delay_stops(false);
+        assert_eq!(counts(&cluster), [Some(1), Some(0), Some(1)], "{policy}");
+    }
 }
 
 #[test]
@@ -102,6 +104,7 @@ fn a_suspension_is_no_failure_and_resuming_restarts_the_deadline() {
     cluster.wait(50);
     assert_eq!(cluster.pods(), "1 v1 Ready, 1 v1 Succeeded");
     assert_ne!(cluster.get(JOB)["status"]["startTime"], started);
+    assert_eq!(condition(&cluster.get(JOB), "Suspended"), "False JobResumed");
     cluster.wait(15);
     assert_eq!(condition(&cluster.get(JOB), "Failed"), "True DeadlineExceeded");
 }
@@ -124,17 +127,135 @@ fn a_finished_job_is_deleted_after_its_time_to_live() {
     assert_eq!((cluster.find(JOB), cluster.pods().as_str()), (None, ""));
 }
 
-/// Differs: Kubernetes carries both out.
 #[test]
-fn a_failure_policy_is_rejected_and_a_success_policy_is_warned_about() {
-    let mut cluster = Cluster::new();
-    let ignore = "spec: {podFailurePolicy: {rules: [{action: Ignore, onExitCodes: {operator: In, values: [3]}}]}}";
-    assert_refused(cluster.try_apply(JOB, ignore), 422, "podFailurePolicy");
-    cluster.apply(
-        JOB,
-        "spec: {completionMode: Indexed, completions: 2, successPolicy: {rules: [{succeededCount: 1}]}}",
+fn a_failure_policy_ignores_counts_or_ends_the_job() {
+    let mut cluster = running(
+        "spec: {backoffLimit: 1, podFailurePolicy: {rules: [
+            {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: 'True'}]},
+            {action: Ignore, onExitCodes: {operator: In, values: [3]}},
+            {action: FailJob, onExitCodes: {operator: NotIn, values: [1]}}]}}",
     );
-    cluster.assert_warned("successPolicy");
+    let evicted = cluster.pod("Ready");
+    cluster.delay_stops(true);
+    assert_eq!(cluster.evict(&evicted), Ok(()));
+    assert_eq!(
+        condition(&cluster.get(&format!("Pod/{evicted}")), "DisruptionTarget"),
+        "True EvictionByEvictionAPI"
+    );
+    cluster.delay_stops(false);
+    for (code, failed, outcome) in [
+        (3, None, ""),
+        (3, None, ""),
+        (1, Some(1), ""),
+        (2, Some(2), "True PodFailurePolicy"),
+    ] {
+        cluster.exit(&cluster.pod("Ready"), code);
+        cluster.skip(400);
+        let job = cluster.get(JOB);
+        assert_eq!(
+            (job.integer("status.failed"), condition(&job, "Failed").as_str()),
+            (failed, outcome),
+            "{code}"
+        );
+    }
+}
+
+/// Starts an indexed Job whose four pods run in parallel.
+fn indexed(fields: &str) -> Cluster {
+    running(&format!(
+        "spec: {{completionMode: Indexed, completions: 4, parallelism: 4, {fields}}}"
+    ))
+}
+
+/// Ends the running pod of an index, and waits until it may have been replaced.
+fn exit_index(cluster: &mut Cluster, index: u32, code: i32) {
+    let mut pods = cluster.list("Pod").into_iter();
+    let pod =
+        pods.find(|pod| pod.text("spec.hostname") == format!("work-{index}") && pod.text("status.phase") == "Running");
+    cluster.exit(pod.expect("the index runs").text("metadata.name"), code);
+    cluster.skip(60);
+}
+
+#[test]
+fn each_index_has_its_own_backoff_limit() {
+    let rules = "podFailurePolicy: {rules: [{action: FailIndex, onExitCodes: {operator: In, values: [42]}}]}";
+    let mut cluster = indexed(&format!("backoffLimitPerIndex: 1, {rules}"));
+    for (index, code) in [(1, 1), (1, 1), (3, 42), (0, 1), (0, 0), (2, 0)] {
+        assert_eq!(condition(&cluster.get(JOB), "FailureTarget"), "");
+        exit_index(&mut cluster, index, code);
+    }
+    let job = cluster.get(JOB);
+    assert_eq!(condition(&job, "Failed"), "True FailedIndexes");
+    assert_eq!(
+        ["status.completedIndexes", "status.failedIndexes"].map(|path| job.text(path)),
+        ["0,2", "1,3"]
+    );
+    assert_eq!(job.integer("status.failed"), Some(4));
+}
+
+#[test]
+fn too_many_failed_indexes_end_the_job_once_its_pods_have_stopped() {
+    let mut cluster = indexed("backoffLimitPerIndex: 0, maxFailedIndexes: 1");
+    cluster.delay_stops(true);
+    exit_index(&mut cluster, 0, 1);
+    exit_index(&mut cluster, 2, 1);
+    let conditions = |cluster: &Cluster| ["FailureTarget", "Failed"].map(|kind| condition(&cluster.get(JOB), kind));
+    assert_eq!(conditions(&cluster), ["True MaxFailedIndexesExceeded", ""]);
+    cluster.delay_stops(false);
+    assert_eq!(conditions(&cluster), ["True MaxFailedIndexesExceeded"; 2]);
+}
+
+#[test]
+fn a_success_policy_completes_the_job_and_stops_the_other_pods() {
+    for (rule, indexes) in [
+        ("succeededIndexes: '0,2-3'", &[1, 0, 2, 3][..]),
+        ("succeededCount: 2", &[3, 1]),
+        ("succeededIndexes: 1-2, succeededCount: 1", &[0, 2]),
+    ] {
+        let mut cluster = indexed(&format!("successPolicy: {{rules: [{{{rule}}}]}}"));
+        for index in indexes {
+            assert_eq!(condition(&cluster.get(JOB), "SuccessCriteriaMet"), "", "{rule}");
+            exit_index(&mut cluster, *index, 0);
+        }
+        let job = cluster.get(JOB);
+        assert_eq!(condition(&job, "Complete"), "True SuccessPolicy", "{rule}");
+        assert_eq!(
+            (cluster.pods(), job.integer("status.failed")),
+            (format!("{} v1 Succeeded", indexes.len()), None)
+        );
+    }
+}
+
+#[test]
+fn a_work_queue_starts_no_pod_after_the_first_success() {
+    let mut cluster = running("spec: {parallelism: 2}");
+    cluster.exit(&cluster.pod("Ready"), 0);
+    assert_eq!(condition(&cluster.get(JOB), "Complete"), "");
+    cluster.exit(&cluster.pod("Ready"), 1);
+    cluster.skip(60);
+    assert_eq!(cluster.pods(), "1 v1 Failed, 1 v1 Succeeded");
+    assert_eq!(condition(&cluster.get(JOB), "Complete"), "True CompletionsReached");
+}
+
+#[test]
+fn a_lower_parallelism_stops_pods_without_a_failure() {
+    let mut cluster = running("spec: {completions: 3, parallelism: 3, backoffLimit: 0}");
+    cluster.apply(JOB, "spec: {parallelism: 1}");
+    assert_eq!(
+        (cluster.pods().as_str(), cluster.get(JOB).integer("status.failed")),
+        ("1 v1 Ready", None)
+    );
+}
+
+#[test]
+fn a_job_of_another_controller_gets_no_pods() {
+    let mut cluster = running("spec: {managedBy: example.com/queue}");
+    assert_eq!(cluster.try_patch(JOB, "status", "status: {active: 1}"), Ok(()));
+    cluster.apply(JOB, "metadata: {labels: {a: b}}");
+    assert_eq!(
+        (cluster.get(JOB).integer("status.active"), cluster.pods().as_str()),
+        (Some(1), "")
+    );
 }
 
 #[test]
@@ -152,8 +273,11 @@ fn a_name_has_at_most_63_characters() {
 #[test]
 fn the_pods_of_an_indexed_job_show_their_index() {
     let cluster = running("spec: {completionMode: Indexed, completions: 2, parallelism: 2}");
-    for index in ["0", "1"] {
-        let pod = cluster.get(&format!("Pod/work-{index}"));
+    let names = cluster.names("Pod");
+    for (index, name) in [("0", &names[0]), ("1", &names[1])] {
+        let pod = cluster.get(&format!("Pod/{name}"));
+        assert!(name.starts_with(&format!("work-{index}-")), "{name}");
+        assert_eq!(pod.text("spec.hostname"), format!("work-{index}"));
         assert_eq!(
             pod["metadata"]["annotations"]["batch.kubernetes.io/job-completion-index"],
             index

@@ -279,3 +279,20 @@ fn a_no_execute_taint_deletes_each_pod_when_its_toleration_ends() {
         assert_eq!(cluster.names("Pod"), pods, "{taints}");
     }
 }
+
+#[test]
+fn a_gated_pod_can_be_narrowed_and_is_scheduled_without_its_gates() {
+    let mut cluster = Cluster::with_nodes(3);
+    cluster.apply(
+        "Pod/a",
+        "spec: {restartPolicy: Never, schedulingGates: [{name: example.com/quota}]}",
+    );
+    assert_eq!(
+        condition(&cluster.get("Pod/a"), "PodScheduled"),
+        "False SchedulingGated"
+    );
+    cluster.apply("Pod/a", "spec: {nodeSelector: {kubernetes.io/hostname: n3}}");
+    assert_eq!(cluster.pods(), "1 v1 Pending");
+    cluster.apply("Pod/a", "spec: {schedulingGates: null}");
+    assert_eq!(nodes(&cluster), ["n3"]);
+}

@@ -2,7 +2,7 @@
 
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_model::limits::DURATION_MAX;
-use gantry_model::object::{Node, Replica, Service};
+use gantry_model::object::{Node, Replica, Service, StopCause, StopReason};
 use gantry_model::phase::Desired;
 use gantry_model::spec::ServiceSpec;
 use gantry_model::{DurationMs, NodeId};
@@ -75,11 +75,10 @@ pub(super) fn stop(
                 Desired::Stop
             },
             reason: if options.is_eviction {
-                "its pod was evicted"
+                StopReason::new(StopCause::Evicted, "its pod was evicted")
             } else {
-                "its pod was deleted"
-            }
-            .into(),
+                StopReason::new(StopCause::Deleted, "its pod was deleted")
+            },
         }
     };
     // Writing the service makes concurrent evictions conflict.

@@ -1,0 +1,137 @@
+//! What the replicas of a job have achieved, under its rules for failure and success.
+//!
+//! **Invariant:** the results follow from the records of the replicas, so `reap` retains every replica that counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gantry_model::object::{Replica, Service, Slot, StopCause};
+use gantry_model::phase::{Desired, ObservedContainer, Phase};
+use gantry_model::spec::{CONDITION_DISRUPTED, ConditionPattern, FailureEffect, FailureRule, ServiceSpec, SuccessRule};
+use gantry_state::State;
+
+/// The results of the current revision of a job.
+#[derive(Debug, Default)]
+pub struct JobResults<'a> {
+    /// The slots that have succeeded.
+    pub succeeded: BTreeSet<Slot>,
+    /// The slots that have failed and are not retried, because of their own backoff limit or a failure rule.
+    pub failed_slots: BTreeSet<Slot>,
+    /// The number of failed replicas that no rule ignores.
+    pub failed_replicas: u32,
+    /// The same, plus the restarts of containers.
+    pub(crate) failures: u32,
+    /// A replica that fails the whole job, and the index of the rule that it matches.
+    pub(crate) fatal: Option<(&'a Replica, usize)>,
+}
+
+impl<'a> JobResults<'a> {
+    /// Counts the replicas of a job.
+    #[must_use]
+    pub fn of(state: &'a State, service: &Service) -> Self {
+        let spec = &*service.spec;
+        let mut results = Self::default();
+        let mut by_slot: BTreeMap<Slot, u32> = BTreeMap::new();
+        for replica in state
+            .replicas_of(service.id)
+            .filter(|replica| replica.revision == service.revision)
+        {
+            if has_succeeded(spec, replica) {
+                results.succeeded.insert(replica.slot);
+            }
+            let failure = failure_of(spec, replica);
+            let is_counted = failure.is_some_and(|(effect, _)| effect != FailureEffect::Ignore);
+            let failures = replica.observed.restarts.saturating_add(is_counted.into());
+            results.failed_replicas += u32::from(is_counted);
+            results.failures = results.failures.saturating_add(failures);
+            if let Some((FailureEffect::FailJob, rule)) = failure {
+                results.fatal = Some((replica, rule));
+            }
+            if let Some(limit) = spec.job.backoff_limit_per_slot {
+                let of_slot = by_slot.entry(replica.slot).or_default();
+                *of_slot = of_slot.saturating_add(failures);
+                if *of_slot > limit || matches!(failure, Some((FailureEffect::FailSlot, _))) {
+                    results.failed_slots.insert(replica.slot);
+                }
+            }
+        }
+        results.failed_slots.retain(|slot| !results.succeeded.contains(slot));
+        results
+    }
+
+    /// Whether one of the job's success rules holds.
+    pub(crate) fn meets_success_rule(&self, spec: &ServiceSpec) -> bool {
+        let holds = |rule: &SuccessRule| {
+            let is_listed = |index: &u32| {
+                let position = rule.indexes.partition_point(|range| range.last < *index);
+                rule.indexes.is_empty() || rule.indexes.get(position).is_some_and(|range| range.first <= *index)
+            };
+            let indexes = self.succeeded.iter().filter_map(|slot| slot.index());
+            indexes.filter(is_listed).count() >= rule.count as usize
+        };
+        spec.job.success_rules.iter().any(holds)
+    }
+}
+
+/// Whether the replica was asked to stop by someone other than its job.
+fn is_interrupted(replica: &Replica) -> bool {
+    let reason = &replica.desired_reason;
+    replica.node.is_some() && (reason.is_disruption() || reason.is(StopCause::Deleted))
+}
+
+/// Whether a replica of a job has done its work.
+pub(crate) fn has_succeeded(spec: &ServiceSpec, replica: &Replica) -> bool {
+    let has_exited_cleanly = || {
+        let statuses = replica.observed.container_statuses(&spec.template);
+        spec.template.containers.iter().all(|main| {
+            let status = statuses.iter().find(|status| status.name == main.name);
+            status
+                .and_then(|status| status.last_exit)
+                .is_some_and(|exit| exit.code == 0)
+        })
+    };
+    let phase = replica.observed.phase;
+    phase == Phase::Completed
+        || (phase == Phase::Stopped && spec.job.awaits_exit && is_interrupted(replica) && has_exited_cleanly())
+}
+
+/// Returns whether a replica of a job has failed. An interruption may be a failure too, because the replica may have done part of the work.
+#[must_use]
+pub fn has_failed(spec: &ServiceSpec, replica: &Replica) -> bool {
+    match replica.observed.phase {
+        Phase::Failed => true,
+        Phase::Completed | Phase::Rejected => false,
+        _ if !spec.behavior.interruptions_count_as_failures => false,
+        Phase::Lost => true,
+        phase if replica.desired == Desired::Run => phase == Phase::Stopped,
+        Phase::Stopped => is_interrupted(replica) && !has_succeeded(spec, replica),
+        // A node that is down reports no exit.
+        _ => is_interrupted(replica) && (!spec.job.awaits_exit || replica.desired_reason.is(StopCause::NodeDown)),
+    }
+}
+
+/// Returns what the failure of a replica means and the index of the deciding rule, or `None` if the replica has not failed.
+pub(crate) fn failure_of(spec: &ServiceSpec, replica: &Replica) -> Option<(FailureEffect, usize)> {
+    if !has_failed(spec, replica) {
+        return None;
+    }
+    let rules = &spec.job.failure_rules;
+    let matching = rules.iter().position(|rule| matches_rule(rule, spec, replica));
+    Some(matching.map_or((FailureEffect::Count, rules.len()), |index| {
+        (rules[index].effect, index)
+    }))
+}
+
+fn matches_rule(rule: &FailureRule, spec: &ServiceSpec, replica: &Replica) -> bool {
+    let has_code = |status: &ObservedContainer| {
+        let code = status.last_exit.map(|exit| exit.code).filter(|code| *code != 0);
+        rule.container.as_ref().is_none_or(|name| *name == status.name)
+            && code.is_some_and(|code| rule.exit_codes.contains(&code) != rule.is_inverted)
+    };
+    let has_condition = |pattern: &ConditionPattern| {
+        let mut written = replica.metadata().conditions.iter();
+        (pattern.kind == CONDITION_DISRUPTED && pattern.status == Some(true) && replica.is_disrupted())
+            || written.any(|condition| condition.kind == pattern.kind && condition.status == pattern.status)
+    };
+    rule.conditions.iter().any(has_condition)
+        || replica.observed.container_statuses(&spec.template).iter().any(has_code)
+}

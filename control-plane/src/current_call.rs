@@ -121,6 +121,15 @@ impl Call {
         annotations.entry(key).or_insert(value);
     }
 
+    /// Returns the caller as a `UserInfo` of Kubernetes.
+    #[must_use]
+    pub fn user_info(&self, state: &State, now: Timestamp) -> Value {
+        let mut user = self.authorization.user_details(state, now);
+        user["username"] = self.principal.name.as_str().into();
+        user["groups"] = self.principal.groups.clone().into();
+        user
+    }
+
     /// Returns whether the caller has a permission.
     #[must_use]
     pub fn may(&self, state: &State, verb: &str, resource: &str, scope: Scope) -> bool {

@@ -59,7 +59,7 @@ DIFFERENCES = {
         r"missing warning: .*preference\.matchExpressions.* is invalid",
         r"patches: .* Deployment json .*missing warning: .*duplicate port definition",
     ],
-    "Opaque values differ": [r"storageVersionHash: ", r"annotations\.autoscaling\.alpha\.kubernetes\.io/behavior: "],
+    "Opaque values differ": [r"annotations\.autoscaling\.alpha\.kubernetes\.io/behavior: "],
 }
 
 

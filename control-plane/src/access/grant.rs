@@ -95,6 +95,7 @@ impl Authorization for Admission {
 
     fn user_details(&self, state: &State, now: Timestamp) -> Value {
         match (&self.requirement.impersonation, &self.credential) {
+            (Some(other), _) => other.details.clone(),
             (None, Credential::Account(token)) => {
                 accounts::authenticate(state, token, now).map_or(Value::Null, |holder| holder.user_info())
             }

@@ -49,6 +49,8 @@ pub struct Requirement {
 pub struct Impersonation {
     /// That user.
     pub principal: Principal,
+    /// That user's `uid` and `extra` in a `UserInfo`, or null.
+    pub details: serde_json::Value,
     /// What the caller needs for it.
     pub permissions: Vec<Attributes>,
 }

@@ -5,13 +5,15 @@
 mod connection;
 mod transaction;
 
+use std::borrow::Cow;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::FutureExt;
 use futures::future::join_all;
 use gantry_auth::Principal;
 use gantry_kube_objects::admission_policy::{Objects, Verdict};
-use gantry_kube_objects::custom::AccessCheck;
+use gantry_kube_objects::custom::{AccessCheck, Versions};
+use gantry_kube_objects::types::split_api_version;
 use gantry_kube_objects::webhook::{Action, Attributes, Operation, Review, Webhook};
 use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::admission::{is_authorized, parameters};
@@ -153,7 +155,15 @@ impl<'a> Admission<'a> {
         let action = self.attributes.action();
         let policies = &self.rules.policies;
         if policies.iter().any(|policy| policy.matching_type(&action).is_some()) {
-            let verdict = self.compute(|| self.evaluate_policies(old, new)).await?;
+            let mut versions = Vec::new();
+            for policy in policies {
+                let wanted = policy.matching_type(&action);
+                versions.push((
+                    self.convert(wanted.as_ref(), old).await?,
+                    self.convert(wanted.as_ref(), new).await?,
+                ));
+            }
+            let verdict = self.compute(|| self.evaluate_policies(&versions)).await?;
             self.report(verdict.warnings, verdict.annotations);
             verdict.denial.map_or(Ok(()), Err)?;
         }
@@ -186,18 +196,19 @@ impl<'a> Admission<'a> {
         self.validate(old, new).await
     }
 
-    fn evaluate_policies(&self, old: &Value, new: &Value) -> Verdict {
+    /// `versions` has the old and the new object for each policy.
+    fn evaluate_policies(&self, versions: &[(Cow<'_, Value>, Cow<'_, Value>)]) -> Verdict {
         let state = &self.state;
         let name = self.attributes.namespace;
         let namespace = operations::get(state, ResourceType::named("Namespace"), &ObjectKey::new("", name));
         let namespace = namespace.filter(|_| !name.is_empty()).map(|found| found.versioned());
-        let objects = Objects {
-            old,
-            new,
-            namespace: namespace.as_ref().unwrap_or(&Value::Null),
-        };
         let mut verdict = Verdict::default();
-        for policy in &self.rules.policies {
+        for (policy, (old, new)) in self.rules.policies.iter().zip(versions) {
+            let objects = Objects {
+                old,
+                new,
+                namespace: namespace.as_ref().unwrap_or(&Value::Null),
+            };
             let find_parameters = || parameters(state, policy, name);
             policy.evaluate(&self.attributes, objects, &find_parameters, &mut verdict);
         }
@@ -212,7 +223,10 @@ impl<'a> Admission<'a> {
     ) -> Result<Option<Review<'r>>, Status> {
         let webhook = &client.webhook;
         let uid = uid::generate(self.context.env.as_ref());
-        let build = || Review::new(webhook, &self.attributes, old, new, &uid);
+        let wanted = webhook.matching_type(&self.attributes.action());
+        let old = self.convert(wanted.as_ref(), old).await?;
+        let new = self.convert(wanted.as_ref(), new).await?;
+        let build = || Review::new(webhook, &self.attributes, &old, &new, &uid);
         self.compute(build).await?.or_else(|why| {
             let why = format!("failed to match webhook {:?}: {why}", webhook.name());
             self.fail(
@@ -231,13 +245,34 @@ impl<'a> Admission<'a> {
         match response {
             Ok(response) => {
                 self.report(response.warnings, response.annotations);
-                response.verdict
+                let Some(patched) = response.verdict? else {
+                    return Ok(None);
+                };
+                let requested = self.convert(Some(self.attributes.resource), &patched).await?;
+                Ok(Some(requested.into_owned()))
             }
             Err(why) => {
                 let why = format!("failed calling webhook {:?}: {why}", client.webhook.name());
                 self.fail(&client.webhook, Status::internal(why))
             }
         }
+    }
+
+    /// Returns an object in the version of its type that a rule names, if that takes a conversion webhook. Other conversions are part
+    /// of a review.
+    async fn convert<'v>(&self, wanted: Option<&ResourceType>, object: &'v Value) -> Result<Cow<'v, Value>, Status> {
+        let (group, version) = split_api_version(object.text("apiVersion"));
+        let mut object = Cow::Borrowed(object);
+        if let Some(wanted) = wanted.filter(|wanted| wanted.group == group && wanted.version != version)
+            && let Some(definition) = &wanted.definition
+            && let Some(converter) = webhook_client::Converter::of(wanted)
+        {
+            let versions = Versions::new(definition.clone());
+            converter
+                .convert(self.context, &versions, vec![object.to_mut()], &wanted.api_version())
+                .await?;
+        }
+        Ok(object)
     }
 
     /// Applies the failure policy.

@@ -22,7 +22,7 @@ pub struct WebhookClient {
 }
 
 impl WebhookClient {
-    fn new(webhook: Webhook) -> Self {
+    pub fn new(webhook: Webhook) -> Self {
         Self {
             webhook,
             connector: OnceLock::new(),

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use gantry_kube_objects::custom::Versions;
 use gantry_kube_objects::schema::{Schema, Schemas};
-use gantry_kube_objects::{ResourceType, Status, convert, custom};
+use gantry_kube_objects::types::split_api_version;
+use gantry_kube_objects::{Json, ResourceType, Status, convert, custom};
 use gantry_kube_translate::{Entry, Object, ObjectKey, document};
 use gantry_state::State;
 use serde_json::Value;
@@ -12,14 +14,26 @@ use serde_json::Value;
 use super::response::{cluster_error, no_such_path};
 use super::route::Target;
 use crate::context::Context;
+use crate::webhook_client::Converter;
 
-static BUILT_IN: LazyLock<Vec<Arc<Served>>> =
-    LazyLock::new(|| ResourceType::built_in().iter().cloned().map(Served::new).collect());
+static BUILT_IN: LazyLock<Vec<Arc<Served>>> = LazyLock::new(|| {
+    let types = ResourceType::built_in().iter();
+    types.map(|resource| Served::new(resource.clone(), None)).collect()
+});
 
-/// A type with its schema, which is compiled by the first write.
+/// A type with its schema, which is compiled when it is first needed.
 pub struct Served {
     pub resource: ResourceType,
     schemas: OnceLock<Schemas>,
+    custom: Option<Arc<Custom>>,
+}
+
+/// What the versions of a custom resource share.
+struct Custom {
+    /// The revision of the definition.
+    modified: u64,
+    versions: Versions,
+    converter: Option<Converter>,
 }
 
 /// The types of each definition that has been used, by its name.
@@ -33,30 +47,113 @@ struct Defined {
 }
 
 impl Served {
-    fn new(resource: ResourceType) -> Arc<Self> {
-        let schemas = OnceLock::new();
-        Arc::new(Self { resource, schemas })
+    fn new(resource: ResourceType, custom: Option<Arc<Custom>>) -> Arc<Self> {
+        Arc::new(Self {
+            resource,
+            schemas: OnceLock::new(),
+            custom,
+        })
     }
 
     /// Returns the schema of its objects.
     pub fn schema(&self) -> Schema<'_> {
-        self.schemas.get_or_init(|| Schemas::of(&self.resource)).root()
-    }
-
-    /// Returns an object as clients see it: in this version of the type, and with its resource version.
-    pub fn present(&self, object: Object) -> Value {
-        convert::from_storage(&self.resource, object.versioned())
-    }
-
-    /// Returns the revision of the type's definition: 0 if it is built in or has been deleted.
-    pub fn defined_at(&self, state: &State) -> u64 {
-        let name = self
-            .resource
-            .definition
+        let custom = self
+            .custom
             .as_ref()
-            .map(|_| self.resource.qualified_plural());
-        let entry = name.and_then(|name| definition(state, &name));
-        entry.map_or(0, |entry| state.modified(&entry.source))
+            .and_then(|custom| custom.versions.schema(&self.resource.version));
+        custom.unwrap_or_else(|| self.schemas.get_or_init(|| Schemas::of(&self.resource)).root())
+    }
+
+    /// Returns an object as clients see it: in this version of the type, with its defaults and its resource version.
+    pub async fn read(&self, context: &Context, object: Object) -> Result<Value, Status> {
+        let mut object = self.present(object.versioned());
+        if self.converter().is_some() {
+            self.convert(context, vec![&mut object]).await?;
+        }
+        Ok(object)
+    }
+
+    /// Takes the steps of [`Self::read`] that need no webhook. [`Self::convert`] completes them.
+    pub fn present(&self, mut object: Value) -> Value {
+        let Some(custom) = &self.custom else {
+            return convert::from_storage(&self.resource, object);
+        };
+        custom.versions.complete(&mut object);
+        if custom.converter.is_none() && split_api_version(object.text("apiVersion")).1 != self.resource.version {
+            object.set("apiVersion", self.resource.api_version());
+            custom.versions.prune(&mut object);
+        }
+        object
+    }
+
+    /// Returns whether a stored object may need a webhook to get into this version.
+    pub fn may_convert(&self) -> bool {
+        let resource = &self.resource;
+        let has_others = |definition: &Value| {
+            let mut stored = definition.items("status.storedVersions").iter();
+            stored.any(|version| *version != resource.version)
+        };
+        self.converter().is_some() && resource.definition.as_deref().is_some_and(has_others)
+    }
+
+    /// Passes the objects that are in another version to the conversion webhook, if the type has one.
+    pub async fn convert(&self, context: &Context, objects: Vec<&mut Value>) -> Result<(), Status> {
+        let Some((converter, versions)) = self.converter() else {
+            return Ok(());
+        };
+        converter
+            .convert(context, versions, objects, &self.resource.api_version())
+            .await
+    }
+
+    /// Converts an object in this version to the one in which it is stored.
+    pub async fn to_storage(&self, context: &Context, mut object: Value) -> Result<Value, Status> {
+        let resource = &self.resource;
+        let Some(custom) = &self.custom else {
+            return Ok(convert::to_storage(resource, object));
+        };
+        let stored = convert::to_storage(resource, Value::Null);
+        let api_version = stored.text("apiVersion");
+        match &custom.converter {
+            _ if object.text("apiVersion") == api_version => {}
+            Some(converter) => {
+                converter
+                    .convert(context, &custom.versions, vec![&mut object], api_version)
+                    .await?
+            }
+            None => {
+                object.set("apiVersion", api_version);
+                custom.versions.prune(&mut object);
+            }
+        }
+        Ok(object)
+    }
+
+    /// Returns whether the type's definition has been deleted or has another spec. `checked` is the last revision of the definition
+    /// that was compared, or 0.
+    pub fn is_outdated(&self, state: &State, checked: &mut u64) -> bool {
+        let Some((custom, own)) = self.custom.as_ref().zip(self.resource.definition.as_deref()) else {
+            return false;
+        };
+        let Some(entry) = definition(state, own.text("metadata.name")) else {
+            return true;
+        };
+        let modified = state.modified(&entry.source);
+        if modified <= custom.modified.max(*checked) {
+            return false;
+        }
+        *checked = modified;
+        let current = document::render(state, definitions(), &entry).map(|object| object.value);
+        current.is_none_or(|current| {
+            ["metadata.uid", "spec"]
+                .iter()
+                .any(|path| current.at(path) != own.at(path))
+        })
+    }
+
+    fn converter(&self) -> Option<(&Converter, &Versions)> {
+        let custom = self.custom.as_ref()?;
+        Some((custom.converter.as_ref()?, &custom.versions))
     }
 }
 
@@ -96,9 +193,18 @@ impl Catalog {
         if let Some(cached) = self.lock().get(name).filter(|cached| cached.modified >= modified) {
             return cached.types.clone();
         }
-        let rendered = document::render(state, definitions(), &entry).into_iter();
-        let types = rendered.flat_map(|object| custom::types_of(&Arc::new(object.value)));
-        let types: Vec<Arc<Served>> = types.map(Served::new).collect();
+        let Some(rendered) = document::render(state, definitions(), &entry) else {
+            return Vec::new();
+        };
+        let rendered = Arc::new(rendered.value);
+        let types = custom::types_of(&rendered);
+        let shared = Arc::new(Custom {
+            modified,
+            converter: types.first().and_then(Converter::of),
+            versions: Versions::new(rendered),
+        });
+        let serve = |resource| Served::new(resource, Some(shared.clone()));
+        let types: Vec<Arc<Served>> = types.into_iter().map(serve).collect();
         let defined = Defined {
             modified,
             types: types.clone(),

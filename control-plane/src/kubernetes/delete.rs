@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 
 use super::admission::Admission;
 use super::commit::{ATTEMPTS_MAX, Commit, Outcome, is_latest, modified};
+use super::cursors::Cursors;
 use super::format::Format;
 use super::input::is_dry_run;
 use super::read::{Page, respond};
 use super::request::{Request, cost_of, read_body};
 use super::response::{self, invalid_options};
-use super::selection::Selection;
 use crate::context::Cost;
 
 const OPTIONS: &str = "DeleteOptions";
@@ -39,12 +39,8 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
     let deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
     let (old, remaining) = deletion.run(request, &key).await?;
     if remaining.is_some() || strategy::returns_deleted_object(request.resource()) {
-        return Ok(respond(
-            request,
-            format,
-            200,
-            request.served.present(remaining.unwrap_or(old)),
-        ));
+        let object = request.present(remaining.unwrap_or(old)).await?;
+        return Ok(respond(request, format, 200, object));
     }
     let mut status = success();
     let resource = request.resource();
@@ -57,34 +53,15 @@ pub async fn one(request: &Request, body: Body) -> Result<Response, Status> {
 
 /// Deletes the selected objects one after the other, and returns them. It stops at the first error.
 pub async fn collection(request: &Request, body: Body) -> Result<Response, Status> {
-    let selection = Selection::of(request)?;
-    if request.query.integer("limit")?.is_some_and(|limit| limit > 0) || !request.query.text("continue").is_empty() {
-        return Err(Status::bad_request(
-            "limit and continue are not supported when deleting a collection",
-        ));
-    }
     let mut deletion = Deletion::new(request, &decode_body(request, body, ("v1", OPTIONS)).await?)?;
-    if deletion.preconditions.has("uid") || deletion.preconditions.has("resourceVersion") {
-        return Err(Status::bad_request(
-            "preconditions are not supported when deleting a collection",
-        ));
-    }
-    let state = request.linearizable().await?;
-    let select = || {
-        let mut selected = Vec::new();
-        let mut cursor = selection.cursor(state.clone(), &ObjectKey::default());
-        selection.visit(&mut cursor, usize::MAX, |object| {
-            selected.push((ObjectKey::of(&object), object.text("metadata.uid").to_string()));
-            true
-        });
-        Ok((selected, selection.cursor(state, &ObjectKey::default())))
-    };
-    let (selected, cursor) = request.compute(Cost::High, select).await?;
+    let has_uid = deletion.preconditions.has("uid");
     // The response shows the objects as they were, and is rendered while the client reads it.
-    let page = Page::new(request, selection, cursor, Format::Object)?;
-    for (key, uid) in selected {
+    let mut page = Page::open(request, Format::Object, &Cursors::default()).await?;
+    for (key, uid) in page.identities(&request.context).await? {
         // An object that has replaced a selected one may not match.
-        deletion.preconditions.set("uid", uid.as_str());
+        if !has_uid {
+            deletion.preconditions.set("uid", uid.as_str());
+        }
         let is_replaced = || {
             let current = request.find(&request.context.raft.state(), &key);
             !current.is_ok_and(|object| object.value.text("metadata.uid") == uid)
@@ -96,7 +73,7 @@ pub async fn collection(request: &Request, body: Body) -> Result<Response, Statu
             return Err(status);
         }
     }
-    Ok(page.into_response())
+    page.into_response(request).await
 }
 
 /// Deletes a pod unless a disruption budget forbids it.
@@ -187,7 +164,7 @@ impl Deletion {
             {
                 admission
                     .with_options(self.submitted_options())
-                    .check(&request.served.present(old.clone()), &Value::Null)
+                    .check(&request.present(old.clone()).await?, &Value::Null)
                     .await?;
             }
             let commit = Commit {

@@ -1,5 +1,6 @@
 //! The representations of objects that a client can ask for. All are JSON.
 
+use gantry_kube_objects::types::Access;
 use gantry_kube_objects::{Json, ResourceType, Status, table};
 use hyper::header::ACCEPT;
 use serde_json::{Value, json};
@@ -15,8 +16,16 @@ pub enum Format {
     Object,
     /// `PartialObjectMetadata`.
     Metadata,
-    /// The rows of a `Table`, with this much of their objects.
-    Table(Included),
+    /// The rows of a `Table`.
+    Table(TableOptions),
+}
+
+/// The form of a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TableOptions {
+    api_version: &'static str,
+    /// How much of its object a row has.
+    included: Included,
 }
 
 /// The values of `includeObject`.
@@ -44,11 +53,17 @@ impl Format {
             let parts: Vec<&str> = range.split(';').map(str::trim).collect();
             let is_json = matches!(*parts.first()?, "" | "*/*" | "application/*" | "application/json");
             let is_meta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1");
+            let is_beta = parts.contains(&"g=meta.k8s.io") && parts.contains(&"v=v1beta1");
+            // A scale and the result of a review have no row.
+            let has_rows = request.target.subresource != "scale" && request.resource().access != Access::Review;
+            let api_version = if is_beta { "meta.k8s.io/v1beta1" } else { META_VERSION };
             match parts.iter().find_map(|part| part.strip_prefix("as=")) {
                 _ if !is_json => None,
                 None => Some(Self::Object),
                 Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta => Some(Self::Metadata),
-                Some("Table") if is_meta && request.target.subresource != "scale" => Some(Self::Table(included)),
+                Some("Table") if (is_meta || is_beta) && has_rows => {
+                    Some(Self::Table(TableOptions { api_version, included }))
+                }
                 Some(_) => None,
             }
         });
@@ -85,10 +100,10 @@ impl Format {
                 json!({"kind": "PartialObjectMetadataList", "apiVersion": META_VERSION}),
                 "items",
             ),
-            Self::Table(_) => {
+            Self::Table(TableOptions { api_version, .. }) => {
                 let columns = table::columns(resource);
                 (
-                    json!({"kind": "Table", "apiVersion": META_VERSION, "columnDefinitions": columns}),
+                    json!({"kind": "Table", "apiVersion": api_version, "columnDefinitions": columns}),
                     "rows",
                 )
             }
@@ -106,7 +121,7 @@ impl Format {
                 object
             }
             Self::Metadata => metadata_of(object),
-            Self::Table(included) => {
+            Self::Table(TableOptions { included, .. }) => {
                 let mut row = Value::Null;
                 row.set("cells", table::cells(resource, &object, now_ms));
                 let included = match included {

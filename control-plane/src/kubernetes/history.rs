@@ -3,12 +3,13 @@
 
 use std::sync::{Arc, OnceLock};
 
-use gantry_kube_objects::{Json, ResourceType, Status, convert};
+use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::{Entry, ObjectKey, Source, operations, version};
 use gantry_raft::Topic;
 use gantry_state::{Change, State};
 use serde_json::{Value, json};
 
+use super::catalog::Served;
 use super::request::Request;
 use super::response::append;
 use crate::context::Context;
@@ -78,10 +79,7 @@ impl Event {
 }
 
 impl Encoded {
-    /// Encodes an object that is in its storage version.
-    fn new(resource: &ResourceType, mut object: Value, version: &str) -> Self {
-        object.set("metadata.resourceVersion", version);
-        let mut object = convert::from_storage(resource, object);
+    fn new(mut object: Value) -> Self {
         let mut json = Vec::new();
         append(&mut json, &object);
         json.shrink_to_fit();
@@ -94,9 +92,32 @@ impl Encoded {
 
     /// Returns the object.
     pub fn value(&self) -> &Value {
-        self.parsed
-            .get_or_init(|| serde_json::from_slice(&self.json).unwrap_or_default())
+        self.parsed.get_or_init(|| self.parse())
     }
+
+    fn parse(&self) -> Value {
+        serde_json::from_slice(&self.json).unwrap_or_default()
+    }
+}
+
+/// Returns the events with their objects as the conversion webhook returns them. A hub never waits, so each watcher calls it.
+pub async fn convert(context: &Context, served: &Served, events: Vec<Arc<Event>>) -> Result<Vec<Arc<Event>>, Status> {
+    let mut objects = Vec::new();
+    for event in &events {
+        objects.push([
+            event.before.as_ref().map(Encoded::parse),
+            event.after.as_ref().map(Encoded::parse),
+        ]);
+    }
+    let pending = objects.iter_mut().flatten().flatten().collect();
+    served.convert(context, pending).await?;
+    let converted = events.iter().zip(objects).map(|(event, [before, after])| Event {
+        mark: event.mark,
+        key: event.key.clone(),
+        before: before.map(Encoded::new),
+        after: after.map(Encoded::new),
+    });
+    Ok(converted.map(Arc::new).collect())
 }
 
 /// Returns the parts of the history that a type is rendered from.
@@ -151,14 +172,15 @@ pub fn rewind(
 }
 
 /// Returns the first events between `mark` and `state`.
-pub fn events_after(context: &Context, resource: &ResourceType, state: &State, mark: Mark) -> Result<Events, Status> {
+pub fn events_after(context: &Context, served: &Served, state: &State, mark: Mark) -> Result<Events, Status> {
+    let resource = &served.resource;
     let end = Mark::end_of(state.revision());
     if end <= mark {
         return Ok((Vec::new(), mark));
     }
     let revision = mark.completed_revision();
     let (mut after, changes) = rewind(context, resource, state.clone(), revision)?;
-    let mut comparison = Comparison::new(resource, mark);
+    let mut comparison = Comparison::new(served, mark);
     let cut = offload(changes.len(), || {
         for transaction in changes.chunk_by(|left, right| left.revision == right.revision) {
             if comparison.bytes >= STEP_BYTES {
@@ -180,11 +202,11 @@ pub fn events_after(context: &Context, resource: &ResourceType, state: &State, m
 }
 
 /// Returns the creations of entries that are not in the history, as the last events of `state`.
-pub fn creations(resource: &ResourceType, state: &State, entries: Vec<Entry>) -> Vec<Arc<Event>> {
+pub fn creations(served: &Served, state: &State, entries: Vec<Entry>) -> Vec<Arc<Event>> {
     let mut comparison = Comparison {
         first_index: RECORDED_INDEX,
         bytes_max: usize::MAX,
-        ..Comparison::new(resource, Mark::end_of(0))
+        ..Comparison::new(served, Mark::end_of(0))
     };
     comparison.compare(None, state, entries);
     comparison.events
@@ -192,7 +214,7 @@ pub fn creations(resource: &ResourceType, state: &State, entries: Vec<Entry>) ->
 
 /// Collects the events after a position.
 struct Comparison<'a> {
-    resource: &'a ResourceType,
+    served: &'a Served,
     start: Mark,
     first_index: usize,
     bytes_max: usize,
@@ -204,9 +226,9 @@ struct Comparison<'a> {
 type Difference = (Mark, ObjectKey, Option<Value>, Option<Value>);
 
 impl<'a> Comparison<'a> {
-    const fn new(resource: &'a ResourceType, start: Mark) -> Self {
+    const fn new(served: &'a Served, start: Mark) -> Self {
         Self {
-            resource,
+            served,
             start,
             first_index: 0,
             bytes_max: STEP_BYTES,
@@ -220,7 +242,8 @@ impl<'a> Comparison<'a> {
     fn compare(&mut self, before: Option<&State>, after: &State, mut entries: Vec<Entry>) -> Option<Mark> {
         entries.sort_unstable();
         entries.dedup();
-        let resource = self.resource;
+        let served = self.served;
+        let resource = &served.resource;
         let revision = after.revision();
         let partial = version::encode_partial(revision);
         // Only the last event has the version of the whole transaction, so each is encoded when the next one is found.
@@ -263,11 +286,15 @@ impl<'a> Comparison<'a> {
     }
 
     fn push(&mut self, (mark, key, before, after): Difference, version: &str) {
+        let encode = |mut object: Value| {
+            object.set("metadata.resourceVersion", version);
+            Encoded::new(self.served.present(object))
+        };
         let event = Event {
             mark,
             key,
-            before: before.map(|object| Encoded::new(self.resource, object, version)),
-            after: after.map(|object| Encoded::new(self.resource, object, version)),
+            before: before.map(encode),
+            after: after.map(encode),
         };
         self.bytes += event.bytes();
         self.events.push(Arc::new(event));

@@ -56,7 +56,7 @@ impl Hubs {
 }
 
 impl Hub {
-    /// Returns a receiver that is notified of new events, and closed when the server stops.
+    /// Returns a receiver that is notified of new events, and closed when the type changes or the server stops.
     pub fn subscribe(&self) -> watch::Receiver<Log> {
         self.0.clone()
     }
@@ -122,16 +122,20 @@ impl Log {
     }
 }
 
-/// Follows the history until the last watcher has left or the server stops. The cluster's own events are not in the history, so
-/// a hub of events also follows those after `sequence`.
+/// Follows the history until the last watcher has left, the type has changed or the server stops. The cluster's own events are not in
+/// the history, so a hub of events also follows those after `sequence`.
 async fn run(context: Arc<Context>, served: Arc<Served>, log: watch::Sender<Log>, mut sequence: Option<u64>) {
     let mut follower = Follower::new(&context, &history::topics(&served.resource));
     if sequence.is_some() {
         follower = follower.with_every_revision();
     }
+    let mut checked = 0;
     loop {
         let state = follower.state().await;
         let is_complete = advance(&context, &served, &state, &log, &mut sequence);
+        if is_complete && served.is_outdated(&state, &mut checked) {
+            return;
+        }
         drop(state);
         if !is_complete {
             follower.continue_later().await;
@@ -153,14 +157,14 @@ fn advance(
     sequence: &mut Option<u64>,
 ) -> bool {
     let mark = log.borrow().reached;
-    let Ok((mut changes, reached)) = history::events_after(context, &served.resource, state, mark) else {
+    let Ok((mut changes, reached)) = history::events_after(context, served, state, mark) else {
         log.send_replace(Log::starting_at(state.revision()));
         return true;
     };
     let is_complete = reached >= Mark::end_of(state.revision());
     if let Some(sequence) = sequence.as_mut().filter(|_| is_complete) {
         let recorded = events::since(state, std::mem::replace(sequence, last_event(state)));
-        changes.extend(history::creations(&served.resource, state, recorded));
+        changes.extend(history::creations(served, state, recorded));
     }
     log.send_if_modified(|log| log.append(changes, reached));
     is_complete

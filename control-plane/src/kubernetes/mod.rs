@@ -5,8 +5,10 @@
 //! Out of scope: what objects look like (`gantry-kube-objects`) and what they make the cluster do (`gantry-kube-translate`).
 
 mod admission;
+mod aggregation;
 mod catalog;
 mod commit;
+mod compression;
 mod cursors;
 mod delete;
 mod discovery;
@@ -36,10 +38,12 @@ use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
 use axum::response::Response;
 use axum::routing::{any, get};
-use gantry_kube_objects::Status;
 use gantry_kube_objects::types::Access;
+use gantry_kube_objects::{Status, custom};
 use gantry_rpc::Caller;
 
+use self::aggregation::ResourceLists;
+pub use self::aggregation::check_api_services;
 use self::catalog::Catalog;
 use self::cursors::Cursors;
 use self::hub::Hubs;
@@ -55,6 +59,7 @@ struct Api {
     catalog: Catalog,
     cursors: Cursors,
     hubs: Hubs,
+    resource_lists: ResourceLists,
     sessions: streams::Sessions,
 }
 
@@ -66,6 +71,7 @@ pub fn paths(context: &Arc<Context>) -> Router {
         catalog: Catalog::default(),
         cursors: Cursors::default(),
         hubs: Hubs::default(),
+        resource_lists: ResourceLists::default(),
         sessions: streams::Sessions::default(),
     });
     let mut router = Router::new()
@@ -103,10 +109,26 @@ impl Api {
             .await;
         let admitted = admitted.map_err(permissions::refused)?;
         let handling = async {
-            match target {
-                Some(target) => self.serve_resource(&admitted, target, query, http).await,
-                None => discovery::serve(self, http.into_parts().0).await,
+            if let Some(service) = aggregation::service_of(&self.context, &http, target.is_some()) {
+                return Box::pin(aggregation::serve(
+                    &self.context,
+                    &self.sessions,
+                    &admitted,
+                    &service,
+                    http,
+                ))
+                .await;
             }
+            let compresses =
+                target.as_ref().is_none_or(Target::is_plain_read) && compression::is_accepted(http.headers());
+            let response = match target {
+                Some(target) => self.serve_resource(&admitted, target, query, http).await?,
+                None => discovery::serve(self, http.into_parts().0).await?,
+            };
+            if compresses {
+                return Ok(compression::compress(response, &admitted.call.share).await);
+            }
+            Ok(response)
         };
         let response = admitted.call.clone().scope(handling).await;
         let mut response = response.unwrap_or_else(|status| response::error(&status));
@@ -142,6 +164,7 @@ impl Api {
             Err(status) => Err(status),
         };
         let response = response.unwrap_or_else(|status| response::error(&status));
+        request.warn(custom::deprecation(request.resource()));
         Ok(response::with_warnings(response, &request.take_warnings()))
     }
 

@@ -6,6 +6,8 @@ use gantry_kube_objects::{Json, ResourceType, Status};
 use gantry_kube_translate::accounts;
 use gantry_kube_translate::rbac::SERVICE_ACCOUNT_PREFIX;
 use hyper::HeaderMap;
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
 
 use super::response::cluster_error;
 use super::route::{Query, Target, Verb};
@@ -13,6 +15,8 @@ use crate::access::{Audit, Impersonation, Refusal, Requirement};
 
 const IMPERSONATE_USER: &str = "impersonate-user";
 const IMPERSONATE_GROUP: &str = "impersonate-group";
+const IMPERSONATE_UID: &str = "impersonate-uid";
+const IMPERSONATE_EXTRA: &str = "impersonate-extra-";
 
 /// Returns what a request needs and when it is audited. Without a target, any user may make it.
 pub fn requirement(
@@ -83,27 +87,42 @@ pub fn permission(verb: &str, group: &str, resource: &str, namespace: &str, name
 }
 
 fn impersonation(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
-    let mut names = headers.keys().map(|name| name.as_str());
-    if let Some(name) =
-        names.find(|name| name.starts_with("impersonate-") && ![IMPERSONATE_USER, IMPERSONATE_GROUP].contains(name))
-    {
-        return Err(Status::bad_request(format!("the header {name} is not supported")));
+    let names = headers.keys().map(|name| name.as_str());
+    let mut names = names.filter(|name| name.starts_with("impersonate-")).peekable();
+    if names.peek().is_none() {
+        return Ok(None);
     }
-    let values = |name: &'static str| {
-        let texts = headers
-            .get_all(name)
-            .into_iter()
-            .map(|value| value.to_str().ok().filter(|text| !text.is_empty()));
-        let texts: Option<Vec<&str>> = texts.collect();
-        texts.ok_or_else(|| Status::bad_request(format!("the header {name} is invalid")))
+    let users = values_of(headers, IMPERSONATE_USER)?;
+    let [user] = users[..] else {
+        return Err(Status::bad_request("impersonation requires exactly one user"));
     };
-    let users = values(IMPERSONATE_USER)?;
-    let groups = values(IMPERSONATE_GROUP)?;
-    match (users.as_slice(), groups.is_empty()) {
-        ([], true) => Ok(None),
-        ([user], _) => Ok(Some(impersonate(user, &groups))),
-        _ => Err(Status::bad_request("impersonation requires exactly one user")),
+    let mut other = impersonate(user, &values_of(headers, IMPERSONATE_GROUP)?);
+    for name in names.filter(|name| ![IMPERSONATE_USER, IMPERSONATE_GROUP].contains(name)) {
+        let values = values_of(headers, name)?;
+        let resource = match (name.strip_prefix(IMPERSONATE_EXTRA), values.as_slice()) {
+            (Some(key), _) if !key.is_empty() => {
+                let key = percent_decode_str(key).decode_utf8_lossy();
+                other.details["extra"][&*key] = values.clone().into();
+                format!("userextras/{key}")
+            }
+            (None, [uid]) if name == IMPERSONATE_UID => {
+                other.details.set("uid", *uid);
+                "uids".to_string()
+            }
+            _ => return Err(Status::bad_request(format!("the header {name} is unknown or repeated"))),
+        };
+        let needs = |value: &str| permission(verb::IMPERSONATE, "authentication.k8s.io", &resource, "", value);
+        other.permissions.extend(values.into_iter().map(needs));
     }
+    Ok(Some(other))
+}
+
+fn values_of<'a>(headers: &'a HeaderMap, name: &str) -> Result<Vec<&'a str>, Status> {
+    let values = headers.get_all(name).into_iter();
+    let texts: Option<Vec<&str>> = values
+        .map(|value| value.to_str().ok().filter(|text| !text.is_empty()))
+        .collect();
+    texts.ok_or_else(|| Status::bad_request(format!("the header {name} is invalid")))
 }
 
 fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
@@ -127,6 +146,7 @@ fn impersonate(user: &str, groups: &[&str]) -> Impersonation {
     let name = user.to_string();
     Impersonation {
         principal: Principal { name, groups },
+        details: Value::Null,
         permissions,
     }
 }

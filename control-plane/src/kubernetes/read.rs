@@ -1,7 +1,7 @@
 //! Gets and lists.
 //!
 //! **Invariant:** all pages of a list show one version, and any server can serve them. A page is rendered while the client reads it, so
-//! it is never in memory as a whole.
+//! it is never in memory as a whole, unless it needs a conversion webhook, whose failure must precede the response.
 
 use axum::response::Response;
 use base64::Engine as _;
@@ -17,17 +17,20 @@ use super::cursors::Cursors;
 use super::format::Format;
 use super::history::{self, requested_revision};
 use super::request::Request;
-use super::response::{self, append, invalid_options};
+use super::response::{self, append, cluster_error, invalid_options};
 use super::scale;
 use super::selection::{BATCH_MAX, Cursor, Selection};
-use crate::context::Cost;
+use crate::context::{Context, Cost};
+
+/// How long the pages of a list show one version at most. This is the interval in which kube-apiserver compacts its history.
+const TOKEN_LIFETIME_MS: u64 = 5 * 60 * 1000;
 
 /// Returns one object, or its scale.
 pub async fn get(request: &Request) -> Result<Response, Status> {
     let format = Format::of(request)?;
     let state = history::not_older_than(request, requested_revision(request)?).await?;
     let object = request.find(&state, &request.target.key())?;
-    Ok(respond(request, format, 200, request.served.present(object)))
+    Ok(respond(request, format, 200, request.present(object).await?))
 }
 
 /// Returns the response with an object, or with its scale if that is the target.
@@ -45,33 +48,51 @@ pub fn respond(request: &Request, format: Format, code: u16, object: Value) -> R
 
 /// Returns one page of a list.
 pub async fn list(request: &Request, cursors: &Cursors) -> Result<Response, Status> {
-    let format = Format::of(request)?;
-    let selection = Selection::of(request)?;
-    let limit = request
-        .query
-        .integer("limit")?
-        .and_then(|limit| usize::try_from(limit).ok());
-    let limit = limit.filter(|limit| *limit > 0);
-    let (revision, is_exact, after) = position(request, limit.is_some())?;
-    let state = history::not_older_than(request, revision).await?;
-    let past = revision.filter(|revision| is_exact && *revision < state.revision());
-    let open = || {
-        if let Some(kept) = revision.and_then(|revision| cursors.take(&selection.position(revision, after.clone()))) {
-            return Ok(kept);
-        }
-        let state = match past {
-            Some(revision) => history::rewind(&request.context, request.resource(), state, revision)?.0,
-            None => state,
-        };
-        Ok(selection.cursor(state, &after))
-    };
-    let cursor = request.compute(Cost::of_caller(), open).await?;
-    let page = Page {
-        room: limit.unwrap_or(usize::MAX),
-        cursors: cursors.clone(),
-        ..Page::new(request, selection, cursor, format)?
-    };
-    Ok(page.into_response())
+    match Page::open(request, Format::of(request)?, cursors).await {
+        Ok(page) => page.into_response(request).await,
+        Err(status) if status.code == 410 => Ok(expired(request, &status)),
+        Err(status) => Err(status),
+    }
+}
+
+/// Returns the error for a version that is gone. After the first page, it has a token that continues in the current version.
+fn expired(request: &Request, status: &Status) -> Response {
+    let mut body = status.to_json();
+    if let Ok(token) = Token::decode(request.query.text("continue")) {
+        body.set("metadata.continue", Token { revision: 0, ..token }.encode());
+    }
+    response::json(status.code, &body)
+}
+
+/// The content of the parameter `continue`.
+#[derive(Default)]
+struct Token {
+    /// The revision of the list; 0 for the current one.
+    revision: u64,
+    /// When the first page of that revision was requested.
+    started_ms: u64,
+    /// The key after which the page starts.
+    after: ObjectKey,
+}
+
+impl Token {
+    fn encode(&self) -> String {
+        let parts = json!([self.revision, self.started_ms, self.after.namespace, self.after.name]);
+        URL_SAFE_NO_PAD.encode(parts.to_string())
+    }
+
+    fn decode(text: &str) -> Result<Self, Status> {
+        let decoded = URL_SAFE_NO_PAD.decode(text).ok();
+        let parsed = decoded.and_then(|bytes| serde_json::from_slice::<(u64, u64, String, String)>(&bytes).ok());
+        let (revision, started_ms, namespace, name) =
+            parsed.ok_or_else(|| Status::bad_request("invalid continue token"))?;
+        let after = ObjectKey { namespace, name };
+        Ok(Self {
+            revision,
+            started_ms,
+            after,
+        })
+    }
 }
 
 /// An incomplete page, and the bytes that its next part starts with.
@@ -97,8 +118,8 @@ async fn step(next: Unfinished) -> Option<(Bytes, Unfinished)> {
     Some((buffer.into(), None))
 }
 
-/// Returns the requested revision, whether the list must show exactly that one, and the key after which the page starts.
-fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, ObjectKey), Status> {
+/// Returns the requested revision, whether the list must show exactly that one, and where the page starts.
+fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, Token), Status> {
     let revision = requested_revision(request)?;
     let token = request.query.text("continue");
     let forbidden = |field: &str, why: &str| Err(invalid_options("ListOptions", FieldError::forbidden(field, why)));
@@ -128,17 +149,20 @@ fn position(request: &Request, has_limit: bool) -> Result<(Option<u64>, bool, Ob
         }
     };
     if token.is_empty() {
-        return Ok((revision, is_exact, ObjectKey::default()));
+        return Ok((revision, is_exact, Token::default()));
     }
     if revision.is_some() {
         return Err(Status::bad_request(
             "specifying resource version is not allowed when using continue",
         ));
     }
-    let decoded = URL_SAFE_NO_PAD.decode(token).ok();
-    let parsed = decoded.and_then(|bytes| serde_json::from_slice::<(u64, String, String)>(&bytes).ok());
-    let (revision, namespace, name) = parsed.ok_or_else(|| Status::bad_request("invalid continue token"))?;
-    Ok((Some(revision), true, ObjectKey { namespace, name }))
+    let token = Token::decode(token)?;
+    let revision = Some(token.revision).filter(|revision| *revision > 0);
+    if revision.is_some() && request.context.env.now().millis().saturating_sub(token.started_ms) > TOKEN_LIFETIME_MS {
+        let message = "the continue token has expired: list again, or use the token of this response to continue in the current version";
+        return Err(Status::new(410, "Expired", message));
+    }
+    Ok((revision, true, token))
 }
 
 /// A page that is being written. Its metadata follows its items, because it depends on them.
@@ -148,6 +172,8 @@ pub struct Page {
     _memory: Reservation,
     format: Format,
     now_ms: u64,
+    /// When the first page was requested.
+    started_ms: u64,
     /// How many more items it may have.
     room: usize,
     /// The key of the last item.
@@ -156,24 +182,84 @@ pub struct Page {
 }
 
 impl Page {
-    /// Creates a page of all remaining objects, or fails with 429.
-    pub fn new(request: &Request, selection: Selection, cursor: Cursor, format: Format) -> Result<Self, Status> {
+    /// Finds the page that a request asks for, or fails with 429 if the caller's share has no room for its keys.
+    pub async fn open(request: &Request, format: Format, cursors: &Cursors) -> Result<Self, Status> {
+        let selection = Selection::of(request)?;
+        let limit = request
+            .query
+            .integer("limit")?
+            .and_then(|limit| usize::try_from(limit).ok());
+        let limit = limit.filter(|limit| *limit > 0);
+        let (revision, is_exact, token) = position(request, limit.is_some())?;
+        let state = history::not_older_than(request, revision).await?;
+        let past = revision.filter(|revision| is_exact && *revision < state.revision());
+        let open = || {
+            if let Some(kept) =
+                revision.and_then(|revision| cursors.take(&selection.position(revision, token.after.clone())))
+            {
+                return Ok(kept);
+            }
+            let state = match past {
+                Some(revision) => history::rewind(&request.context, request.resource(), state, revision)?.0,
+                None => state,
+            };
+            Ok(selection.cursor(state, &token.after))
+        };
+        let cursor = request.compute(Cost::of_caller(), open).await?;
+        let now_ms = request.context.env.now().millis();
         Ok(Self {
             _memory: cursor.reserve(request)?,
             selection,
             cursor,
             format,
-            now_ms: request.context.env.now().millis(),
-            room: usize::MAX,
+            now_ms,
+            started_ms: if token.revision > 0 { token.started_ms } else { now_ms },
+            room: limit.unwrap_or(usize::MAX),
             last: None,
-            cursors: Cursors::default(),
+            cursors: cursors.clone(),
         })
     }
 
+    /// Returns the key and uid of each of its objects.
+    pub async fn identities(&mut self, context: &Context) -> Result<Vec<(ObjectKey, String)>, Status> {
+        let mut cursor = self.cursor.clone();
+        let mut identities = Vec::new();
+        while identities.len() < self.room && cursor.remaining() > 0 {
+            let count = BATCH_MAX.min(self.room - identities.len());
+            for object in self.selection.take_objects(context, &mut cursor, count).await? {
+                identities.push((ObjectKey::of(&object), object.text("metadata.uid").to_string()));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(identities)
+    }
+
     /// Returns the response that renders the page.
-    pub fn into_response(self) -> Response {
-        let head = self.head();
-        response::stream(stream::unfold(Some((self, head)), step))
+    pub async fn into_response(mut self, request: &Request) -> Result<Response, Status> {
+        let mut buffer = self.head();
+        if !self.selection.served.may_convert() {
+            return Ok(response::stream(stream::unfold(Some((self, buffer)), step)));
+        }
+        let mut memory = request.call.share.empty_reservation();
+        loop {
+            let count = self.room.min(BATCH_MAX);
+            let mut items = Vec::new();
+            for object in self
+                .selection
+                .take_objects(&request.context, &mut self.cursor, count)
+                .await?
+            {
+                let key = ObjectKey::of(&object);
+                let mut json = Vec::new();
+                append(&mut json, &self.format.item(request.resource(), object, self.now_ms));
+                items.push((key, json));
+            }
+            if self.append_items(items, &mut buffer) {
+                return Ok(response::encoded(200, buffer));
+            }
+            memory.grow_to(buffer.capacity()).map_err(cluster_error)?;
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns the text before the first item.
@@ -192,6 +278,11 @@ impl Page {
         let items = self
             .selection
             .take_items(&mut self.cursor, count, self.format, self.now_ms);
+        self.append_items(items, buffer)
+    }
+
+    /// Returns whether these items complete the page.
+    fn append_items(&mut self, items: Vec<(ObjectKey, Vec<u8>)>, buffer: &mut Vec<u8>) -> bool {
         buffer.reserve(items.iter().map(|(_, json)| json.len() + 1).sum());
         for (key, json) in items {
             if self.last.replace(key).is_some() {
@@ -214,8 +305,12 @@ impl Page {
         let remaining = self.cursor.remaining();
         let mut metadata = json!({"resourceVersion": version::encode(revision)});
         if let Some(last) = self.last.as_ref().filter(|_| remaining > 0) {
-            let token = json!([revision, last.namespace, last.name]).to_string();
-            metadata.set("continue", URL_SAFE_NO_PAD.encode(token));
+            let token = Token {
+                revision,
+                started_ms: self.started_ms,
+                after: last.clone(),
+            };
+            metadata.set("continue", token.encode());
             if self.selection.labels.is_everything() && self.selection.fields.is_everything() {
                 metadata.set("remainingItemCount", remaining);
             }

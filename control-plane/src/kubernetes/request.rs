@@ -81,6 +81,11 @@ impl Request {
         found.ok_or_else(|| Status::not_found(self.resource(), &key.name))
     }
 
+    /// Returns a stored object as the client sees it.
+    pub async fn present(&self, object: Object) -> Result<Value, Status> {
+        self.served.read(&self.context, object).await
+    }
+
     /// Checks that the caller may also use another verb on the named object.
     pub fn require(&self, state: &State, verb: &str) -> Result<(), Status> {
         let target = &self.target;
@@ -108,7 +113,7 @@ pub async fn read_body(body: Body) -> Result<Bytes, Status> {
 }
 
 /// Estimates the memory of a decoded value.
-fn memory_bytes(value: &Value) -> usize {
+pub fn memory_bytes(value: &Value) -> usize {
     let content: usize = match value {
         Value::String(text) => text.len(),
         Value::Array(items) => items.iter().map(memory_bytes).sum(),

@@ -24,10 +24,15 @@ const WARNING_CHARS_MAX: usize = 512;
 
 /// Returns a response with a JSON body.
 pub fn json(code: u16, value: &Value) -> Response {
-    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut body = Vec::new();
     append(&mut body, value);
     body.push(b'\n');
+    encoded(code, body)
+}
+
+/// Returns a response whose body is JSON already.
+pub fn encoded(code: u16, mut body: Vec<u8>) -> Response {
+    let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     // The limiter counts the length, and the capacity can be twice that.
     body.shrink_to_fit();
     (code, [(CONTENT_TYPE, JSON)], body).into_response()

@@ -14,17 +14,19 @@ use hyper::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
 use super::admission::Admission;
+use super::format::Format;
 use super::input::set_type;
 use super::permissions::{permission, with_subresource};
 use super::request::{Request, cost_of, read_body};
 use super::response;
-use super::tokens::{self, user_info};
+use super::tokens;
 
 /// The verbs, groups, resources and names that a rules review lists before it is marked as incomplete. The role `edit` has some 300.
 const RULE_ITEMS_MAX: usize = 10_000;
 
 /// Answers a review.
 pub async fn create(request: &Request, body: Body) -> Result<Response, Status> {
+    Format::of(request)?;
     let bytes = read_body(body).await?;
     let resource = request.resource();
     let state = request.linearizable().await?;
@@ -54,7 +56,7 @@ fn status(request: &Request, state: &State, spec: &Value) -> Result<Value, Field
     let caller = &request.call.principal;
     let authorizer = Authorizer::new(state.rbac());
     match request.resource().kind.as_str() {
-        "SelfSubjectReview" => Ok(json!({"userInfo": user_info(caller)})),
+        "SelfSubjectReview" => Ok(json!({"userInfo": request.call.user_info(state, request.context.env.now())})),
         "SelfSubjectRulesReview" => Ok(rules(&authorizer, caller, spec.text("namespace"))),
         "SelfSubjectAccessReview" => access(&authorizer, caller, spec),
         "TokenReview" => Ok(tokens::review(state, spec, request.context.env.now())),

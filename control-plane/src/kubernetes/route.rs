@@ -139,6 +139,11 @@ impl Target {
         exists.then_some(()).ok_or_else(no_such_path)
     }
 
+    /// Returns whether the request gets or lists objects, so that its response is complete at once.
+    pub fn is_plain_read(&self) -> bool {
+        matches!(self.verb, Verb::Get | Verb::List) && self.subresource.is_empty()
+    }
+
     /// Returns the key of the named object.
     pub fn key(&self) -> ObjectKey {
         ObjectKey::new(self.namespace.as_str(), self.name.as_str())

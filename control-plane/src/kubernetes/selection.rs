@@ -11,14 +11,18 @@ use serde_json::Value;
 
 use super::catalog::Served;
 use super::format::Format;
-use super::request::Request;
+use super::request::{Request, memory_bytes};
 use super::response::{append, cluster_error};
+use crate::context::Context;
 
 /// Number of objects that are rendered before the task yields. A pod takes about 30 µs.
 pub const BATCH_MAX: usize = 64;
 
 /// Size at which objects or events are passed to the connection.
 pub const CHUNK_BYTES: usize = 64 << 10;
+
+/// Memory at which a batch of decoded objects is complete.
+const DECODED_BYTES: usize = 1 << 20;
 
 /// The selectors of a request.
 pub struct Selection {
@@ -30,6 +34,7 @@ pub struct Selection {
 }
 
 /// The remaining candidates of a selection in one state, in order.
+#[derive(Clone)]
 pub struct Cursor {
     pub state: State,
     entries: std::vec::IntoIter<Entry>,
@@ -91,6 +96,40 @@ impl Selection {
         }
     }
 
+    /// Advances by up to `count` candidates, and returns the selected objects among them. Unlike the other methods, it calls the
+    /// conversion webhook, whose result the selectors then see.
+    pub async fn take_objects(
+        &self,
+        context: &Context,
+        cursor: &mut Cursor,
+        count: usize,
+    ) -> Result<Vec<Value>, Status> {
+        let mut objects = self.take_candidates(cursor, count);
+        let pending = objects.iter_mut().collect();
+        self.served.convert(context, pending).await?;
+        objects.retain(|object| self.matches(object));
+        Ok(objects)
+    }
+
+    fn take_candidates(&self, cursor: &mut Cursor, count: usize) -> Vec<Value> {
+        let resource = &self.served.resource;
+        let state = &cursor.state;
+        let mut render = operations::handler_of(resource).renderer(state, resource);
+        let candidates = cursor.entries.by_ref().take(count);
+        let candidates = candidates.filter(|entry| self.selects(state, entry) != Some(false));
+        let mut objects = Vec::new();
+        let mut bytes = 0;
+        for object in candidates.filter_map(|entry| render(&entry)) {
+            let object = self.served.present(object.versioned());
+            bytes += memory_bytes(&object);
+            objects.push(object);
+            if bytes >= DECODED_BYTES {
+                break;
+            }
+        }
+        objects
+    }
+
     /// Advances by up to `count` candidates or about [`CHUNK_BYTES`], and returns the keys of the selected objects and their JSON as
     /// items of a list.
     pub fn take_items(
@@ -142,8 +181,12 @@ impl Selection {
 
     /// Returns an object as clients see it, if the selectors match it.
     fn select(&self, object: Object) -> Option<Value> {
-        let object = self.served.present(object);
-        (self.labels.matches_json(&object["metadata"]["labels"]) && self.fields.matches(&object)).then_some(object)
+        let object = self.served.present(object.versioned());
+        self.matches(&object).then_some(object)
+    }
+
+    fn matches(&self, object: &Value) -> bool {
+        self.labels.matches_json(&object["metadata"]["labels"]) && self.fields.matches(object)
     }
 }
 
@@ -153,6 +196,14 @@ impl Cursor {
         let bytes = |entry: &Entry| size_of::<Entry>() + entry.key.namespace.len() + entry.key.name.len();
         let total = self.entries.as_slice().iter().map(bytes).sum();
         request.call.share.reserve(total).map_err(cluster_error)
+    }
+
+    /// Orders the candidates by their last change, so that a watch from the version of one continues with the others.
+    pub fn sort_by_version(&mut self) {
+        let state = &self.state;
+        self.entries
+            .as_mut_slice()
+            .sort_by_cached_key(|entry| state.modified(&entry.source));
     }
 
     /// Returns the number of candidates that are left.

@@ -100,6 +100,6 @@ fn holder(state: &State, token: &str, now: Timestamp) -> Option<(Value, Vec<Stri
 }
 
 /// Returns a principal as a `UserInfo`.
-pub fn user_info(principal: &Principal) -> Value {
+fn user_info(principal: &Principal) -> Value {
     json!({"username": principal.name, "groups": principal.groups})
 }

@@ -51,8 +51,6 @@ struct Watch {
     pending: VecDeque<Arc<Event>>,
     /// Covers `initial` or `pending`.
     memory: Reservation,
-    /// The revision of the type's definition when the watch started.
-    defined_at: u64,
     log: tokio::sync::watch::Receiver<Log>,
     _hub: Arc<Hub>,
     /// Set if drains wait for this watch.
@@ -78,11 +76,17 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
     let hub = hubs.join(&request.context, &request.served);
     let state = history::not_older_than(request, requested).await?;
     let mut revision = state.revision();
-    let defined_at = request.served.defined_at(&state);
     let mut initial = None;
     let mut memory = request.call.share.empty_reservation();
     if sends_initial.unwrap_or(requested.is_none()) {
-        let open = || Ok(selection.cursor(state, &ObjectKey::default()));
+        let open = || {
+            let mut cursor = selection.cursor(state, &ObjectKey::default());
+            // Without a bookmark at their end, a client resumes from the version of an initial event.
+            if sends_initial.is_none() {
+                cursor.sort_by_version();
+            }
+            Ok(cursor)
+        };
         let cursor = request.compute(Cost::of_caller(), open).await?;
         memory = cursor.reserve(request)?;
         initial = Some(cursor);
@@ -103,7 +107,6 @@ pub async fn start(request: &Request, hubs: &Hubs, denied: BoxFuture<'static, Ap
         sends_bookmarks: query.is_true("allowWatchBookmarks"),
         pending: VecDeque::new(),
         memory,
-        defined_at,
         log,
         _hub: hub,
         bookmarks: ticks(BOOKMARK_INTERVAL),
@@ -157,7 +160,7 @@ impl Watch {
             () = ready(()), if self.initial.is_some() => {
                 // The limiter may pause the response here, and does not count the buffer yet.
                 tokio::task::yield_now().await;
-                self.write_initial(buffer);
+                self.write_initial(buffer).await?;
             }
             () = ready(()), if !self.pending.is_empty() => self.write_pending(buffer),
             () = &mut self.timeout => return Ok(false),
@@ -177,13 +180,13 @@ impl Watch {
     async fn fetch(&mut self) -> Result<(), Status> {
         let cached = self.log.borrow_and_update().after(self.sent);
         let is_cached = cached.is_some();
-        let (events, reached) = match cached {
+        let (mut events, reached) = match cached {
             Some(cached) => cached,
             None => {
                 let context = &*self.context;
-                let resource = &self.selection.served.resource;
+                let served = &*self.selection.served;
                 let sent = self.sent;
-                let read = || Ok(history::events_after(context, resource, &context.raft.state(), sent));
+                let read = || Ok(history::events_after(context, served, &context.raft.state(), sent));
                 let events = context.isolation.run(Cost::of_caller(), read).await;
                 events.map_err(cluster_error)??
             }
@@ -191,20 +194,37 @@ impl Watch {
         if !is_cached || self.log.borrow().continues(reached) {
             self.log.mark_changed();
         }
+        let selection = &self.selection;
+        if selection.served.may_convert() {
+            events.retain(|event| selection.includes(&event.key));
+            events = history::convert(&self.context, &selection.served, events).await?;
+        }
         self.pending.extend(events);
         self.fetched = reached;
         Ok(())
     }
 
-    fn write_initial(&mut self, buffer: &mut Vec<u8>) {
-        let Some(mut cursor) = self.initial.take() else { return };
-        self.selection.visit(&mut cursor, BATCH_MAX, |object| {
-            self.write_object(buffer, "ADDED", object);
-            buffer.len() < CHUNK_BYTES
-        });
+    async fn write_initial(&mut self, buffer: &mut Vec<u8>) -> Result<(), Status> {
+        let Some(mut cursor) = self.initial.take() else {
+            return Ok(());
+        };
+        if self.selection.served.may_convert() {
+            for object in self
+                .selection
+                .take_objects(&self.context, &mut cursor, BATCH_MAX)
+                .await?
+            {
+                self.write_object(buffer, "ADDED", object);
+            }
+        } else {
+            self.selection.visit(&mut cursor, BATCH_MAX, |object| {
+                self.write_object(buffer, "ADDED", object);
+                buffer.len() < CHUNK_BYTES
+            });
+        }
         if cursor.remaining() > 0 {
             self.initial = Some(cursor);
-            return;
+            return Ok(());
         }
         self.memory.clear();
         if let Some(revision) = self.sent.revision().filter(|_| self.marks_initial_end) {
@@ -212,6 +232,7 @@ impl Watch {
             bookmark.set("metadata.annotations", json!({"k8s.io/initial-events-end": "true"}));
             self.write_object(buffer, "BOOKMARK", bookmark);
         }
+        Ok(())
     }
 
     /// Writes one chunk. The rest is dropped and fetched again if the caller's share has no room for it.
@@ -262,11 +283,10 @@ impl Watch {
         write_event(buffer, kind, |buffer| append(buffer, &formatted));
     }
 
-    /// Ends the watch if its type has changed or this server is cut off from the majority, so that the client opens another.
+    /// Ends the watch if this server is cut off from the majority, so that the client opens another.
     async fn bookmark(&mut self, buffer: &mut Vec<u8>) -> Result<bool, Status> {
         let served = self.selection.served.clone();
-        let state = self.context.raft.linearizable().await;
-        if !state.is_ok_and(|state| served.defined_at(&state) == self.defined_at) {
+        if self.context.raft.linearizable().await.is_err() {
             return Ok(false);
         }
         let Some(sent) = self.sent.revision() else {

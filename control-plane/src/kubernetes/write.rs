@@ -6,7 +6,7 @@ use gantry_auth::verb;
 use gantry_env::Env;
 use gantry_kube_objects::json::format_time;
 use gantry_kube_objects::webhook::Operation;
-use gantry_kube_objects::{FieldError, Json, ResourceType, Status, convert, custom, managed, strategy, validate};
+use gantry_kube_objects::{FieldError, Json, ResourceType, Status, custom, managed, strategy, validate};
 use gantry_kube_translate::{Object, ObjectKey, document, operations, uid};
 use gantry_state::State;
 use serde_json::Value;
@@ -65,7 +65,10 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     if let Some(old) = &old {
         request.hold(&old.value)?;
     }
-    let live = old.clone().map(|old| request.served.present(old));
+    let live = match &old {
+        Some(old) => Some(request.present(old.clone()).await?),
+        None => None,
+    };
     let mut new = request.compute(cost, || input.object(request, live.as_ref())).await?;
     request.hold(&new)?;
     place(request, &mut new)?;
@@ -76,7 +79,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     let is_generated = new.text("metadata.name").is_empty();
     admit(request, input, cost, &state, (live.as_ref(), &mut new)).await?;
     let key = ObjectKey::of(&new);
-    let new = convert::to_storage(resource, new);
+    let new = request.served.to_storage(&request.context, new).await?;
     let commit = Commit {
         request,
         old: old.as_ref(),
@@ -91,7 +94,7 @@ async fn attempt(request: &Request, input: &Input, cost: Cost) -> Result<Option<
     {
         Ok(Outcome::Done(Some(object))) => {
             let is_stored = object.version > 0 || old.is_some();
-            let mut object = request.served.present(object);
+            let mut object = request.present(object).await?;
             if !is_stored {
                 object.remove_at("metadata.resourceVersion");
             }

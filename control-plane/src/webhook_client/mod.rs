@@ -1,5 +1,6 @@
 //! Sends a review to a webhook, on a connection of its own.
 
+mod conversion;
 mod tls;
 
 use std::fmt::Display;
@@ -19,7 +20,9 @@ use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-pub use self::tls::connector;
+pub use self::conversion::Converter;
+use self::tls::connector;
+pub use self::tls::verifier;
 use crate::context::{Context, WebhookClient};
 use crate::replica_connection::{self, Connection};
 

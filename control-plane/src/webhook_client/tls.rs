@@ -25,6 +25,17 @@ struct Verifier {
 
 /// `bundle` is PEM in base64, or empty.
 pub fn connector(bundle: &str) -> Result<TlsConnector, String> {
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier(bundle)?)
+        .with_no_client_auth();
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
+/// Returns the verifier of such a bundle.
+pub fn verifier(bundle: &str) -> Result<Arc<dyn ServerCertVerifier>, String> {
     let pem = BASE64_STANDARD
         .decode(bundle)
         .map_err(|error| format!("caBundle: {error}"))?;
@@ -35,15 +46,9 @@ pub fn connector(bundle: &str) -> Result<TlsConnector, String> {
         roots(bundle.clone())
     };
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let chains = WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build();
+    let chains = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
     let chains = chains.map_err(|_| "caBundle has no valid certificate")?;
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { bundle, chains }))
-        .with_no_client_auth();
-    Ok(TlsConnector::from(Arc::new(config)))
+    Ok(Arc::new(Verifier { bundle, chains }))
 }
 
 fn roots(certificates: Vec<CertificateDer<'static>>) -> Arc<RootCertStore> {

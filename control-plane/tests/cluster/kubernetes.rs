@@ -3,6 +3,7 @@
 mod accounts;
 mod admission;
 mod limits;
+mod machinery;
 
 use bytes::Bytes;
 use gantry_kube_objects::Json;

@@ -85,7 +85,7 @@ pub async fn serve(
         host: authority.unwrap_or_else(|| request.header(HOST)),
         backend: address.to_string(),
     };
-    prepare(&mut http, &links, &path)?;
+    prepare(&mut http, links.host, &path)?;
     let mut response = exchange(connection, http, sessions, denied.shared()).await?;
     confine(&request.headers, response.headers_mut());
     if let Some(location) = response.headers_mut().get_mut(LOCATION) {
@@ -132,7 +132,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
 }
 
 /// Turns the client's request into that for the backend.
-fn prepare(http: &mut HttpRequest, links: &Links<'_>, path: &str) -> Result<(), Status> {
+pub fn prepare(http: &mut HttpRequest, host: &str, path: &str) -> Result<(), Status> {
     let forwarded_uri = http.uri().path().to_string();
     let caller = http.extensions().get::<Caller>();
     let source = caller.map(|caller| caller.remote.ip().to_canonical().to_string());
@@ -147,7 +147,7 @@ fn prepare(http: &mut HttpRequest, links: &Links<'_>, path: &str) -> Result<(), 
     let cookies = headers.get_all("cookie").into_iter();
     let cookies: Vec<&str> = cookies.filter_map(|cookie| cookie.to_str().ok()).collect();
     let replaced = [
-        ("host", links.host.to_string()),
+        ("host", host.to_string()),
         ("sec-websocket-protocol", offers.join(", ")),
         (FORWARDED_FOR, sources.join(", ")),
         ("x-forwarded-uri", forwarded_uri),
@@ -168,7 +168,7 @@ fn prepare(http: &mut HttpRequest, links: &Links<'_>, path: &str) -> Result<(), 
 }
 
 /// Sends the request. The connection ends when the caller loses access, also after an upgrade.
-async fn exchange(
+pub async fn exchange(
     connection: Box<dyn Connection>,
     mut http: HttpRequest,
     sessions: &Sessions,
@@ -270,12 +270,7 @@ mod tests {
             .header("upgrade", "websocket")
             .body(Body::empty())
             .unwrap();
-        let links = Links {
-            prefix: "/proxy",
-            host: "api",
-            backend: String::new(),
-        };
-        prepare(&mut http, &links, "/a").unwrap();
+        prepare(&mut http, "api", "/a").unwrap();
         let headers = http.headers();
         assert!(!format!("{headers:?}").contains("secret"), "{headers:?}");
         assert_eq!(headers["sec-websocket-protocol"], "chat");

@@ -9,7 +9,7 @@ use gantry_model::{ApiError, Name};
 
 use crate::built_in::aggregation_labels;
 use crate::principal::GROUP_TASKS;
-use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, resource, verb};
+use crate::{Attributes, GROUP_MASTERS, Principal, Scope, built_in_role, default_role, resource, verb};
 
 /// The resources whose commands take a namespace.
 const NAMESPACED: [&str; 10] = [
@@ -102,7 +102,10 @@ impl<'a> Authorizer<'a> {
             },
         };
         let mut roles = self.roles.iter();
-        let &(_, _, role) = roles.find(|(own, name, _)| *own == namespace && *name == reference.name())?;
+        let role = match roles.find(|(own, name, _)| *own == namespace && *name == reference.name()) {
+            Some(&(_, _, stored)) => stored,
+            None => default_role(namespace.map_or("", Name::as_str), reference.name().as_str())?,
+        };
         Some(self.rules_of(role))
     }
 

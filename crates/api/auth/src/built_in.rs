@@ -152,6 +152,27 @@ static CLUSTER_ADMIN: LazyLock<RoleSpec> = LazyLock::new(|| {
     RoleSpec::from(vec![everything])
 });
 
+/// The roles that aggregated API servers are bound to, as their namespace and stored name. Unlike a built-in role, each is replaced by a
+/// stored one of its name.
+pub const DEFAULT_ROLES: [(&str, &str); 2] = [
+    ("", "system__auth-delegator"),
+    ("kube-system", "extension-apiserver-authentication-reader"),
+];
+
+/// In the order of [`DEFAULT_ROLES`].
+static DEFAULT_SPECS: LazyLock<[RoleSpec; 2]> = LazyLock::new(|| {
+    let reviews = [
+        ("authentication.k8s.io", "tokenreviews"),
+        ("authorization.k8s.io", "subjectaccessreviews"),
+    ];
+    let reader = Rule {
+        api_groups: vec![String::new()],
+        resource_names: vec!["extension-apiserver-authentication".to_string()],
+        ..Rule::new(&[GET, LIST, WATCH], &["configmaps"])
+    };
+    [in_groups(&[CREATE], &reviews), vec![reader]].map(RoleSpec::from)
+});
+
 fn in_groups(verbs: &[&str], groups: &[(&str, &str)]) -> Vec<Rule> {
     let rule = |(group, resources): &(&str, &str)| Rule {
         api_groups: vec![(*group).to_string()],
@@ -170,6 +191,15 @@ pub fn built_in_role(name: &str) -> Option<&'static RoleSpec> {
         "cluster-admin" => Some(&*CLUSTER_ADMIN),
         _ => None,
     }
+}
+
+/// Returns one of the [`DEFAULT_ROLES`]. The namespace of a cluster role is empty.
+#[must_use]
+pub fn default_role(namespace: &str, name: &str) -> Option<&'static RoleSpec> {
+    let index = DEFAULT_ROLES
+        .iter()
+        .position(|role| role.0 == namespace && role.1 == name)?;
+    DEFAULT_SPECS.get(index)
 }
 
 /// Returns the labels that, with the value `true`, add the rules of a cluster role to the built-in role with this name.

@@ -16,6 +16,6 @@ mod tests;
 
 pub use attributes::{Attributes, Scope, resource, verb};
 pub use authorizer::Authorizer;
-pub use built_in::built_in_role;
+pub use built_in::{DEFAULT_ROLES, built_in_role, default_role};
 pub use paths::OPEN_PATHS;
 pub use principal::{GROUP_AUTHENTICATED, GROUP_MASTERS, Principal};

@@ -37,7 +37,8 @@ impl Topic {
         let table = key.table();
         let is_retained = matches!(
             table,
-            Table::Service
+            Table::Cluster
+                | Table::Service
                 | Table::Status
                 | Table::Revision
                 | Table::Replica

@@ -3,6 +3,7 @@
 //! The reference is kube-apiserver 1.34. Out of scope: storage, and what an object makes Gantry do (`gantry-kube-translate`).
 
 pub mod admission_policy;
+pub mod conversion_review;
 pub mod convert;
 pub mod custom;
 pub mod decode;

@@ -1,12 +1,18 @@
-//! The OpenAPI v3 documents. Built-in types have no descriptions.
+//! The OpenAPI documents. They are built in version 3, from which version 2 is converted. Of built-in types, only the fields that all
+//! objects share have descriptions.
 //!
 //! kubectl computes the patch of `apply` from the `x-kubernetes-patch-*` keywords, and leaves field validation to the server if a
 //! kind's `patch` operation has the parameter `fieldValidation`.
 
+mod gnostic;
+mod v2;
+
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde_json::{Map, Value, json};
 
+pub use self::gnostic::encode as to_protobuf;
 use crate::schema::{Kind, Node, table, version_of};
 use crate::types::split_api_version;
 use crate::{Json, ResourceType, discovery};
@@ -18,6 +24,56 @@ const KEYWORDS: [(&str, &str); 4] = [
     ("merge-key", "x-kubernetes-patch-merge-key"),
     ("patch", "x-kubernetes-patch-strategy"),
 ];
+
+/// The descriptions of shared fields, by the name of their struct, which is empty for any whole object.
+const DESCRIPTIONS: [(&str, &str, &str); 6] = [
+    (
+        "",
+        "apiVersion",
+        "APIVersion defines the group and version of the schema that the object follows.",
+    ),
+    ("", "kind", "Kind is the name of the object's type."),
+    (
+        "",
+        "metadata",
+        "Standard object's metadata, such as its name, labels and owners.",
+    ),
+    (
+        "ObjectMeta",
+        "creationTimestamp",
+        "CreationTimestamp is a timestamp that the server sets when it creates the object.",
+    ),
+    (
+        "ObjectMeta",
+        "name",
+        "Name identifies the object among those of its type and namespace.",
+    ),
+    (
+        "ObjectMeta",
+        "resourceVersion",
+        "ResourceVersion changes with every write. An update of an older version conflicts.",
+    ),
+];
+
+/// Returns the document at `/openapi/v2`, which describes all types.
+#[must_use]
+pub fn swagger(types: &[ResourceType]) -> Value {
+    let mut builder = Builder::default();
+    types.iter().for_each(|resource| builder.resource(resource));
+    v2::convert(builder.paths, builder.schemas)
+}
+
+/// Returns a text that changes whenever a document about these types does.
+pub fn fingerprint<'a>(types: impl IntoIterator<Item = &'a ResourceType>) -> String {
+    let mut hasher = DefaultHasher::new();
+    env!("CARGO_PKG_VERSION").hash(&mut hasher);
+    for resource in types {
+        let metadata = resource.definition.as_deref().unwrap_or(&Value::Null).at("metadata");
+        (&resource.plural, &resource.version, &resource.subresources).hash(&mut hasher);
+        (metadata.text("uid"), metadata.integer("generation")).hash(&mut hasher);
+    }
+    format!("{:016X}", hasher.finish())
+}
 
 /// Returns the document at `/openapi/v3`, `/openapi/v3/api/v1` or `/openapi/v3/apis/GROUP/VERSION`, if there is one.
 #[must_use]
@@ -39,23 +95,15 @@ pub fn document(types: &[ResourceType], path: &str) -> Option<Value> {
 
 /// Lists the documents. The hash in a URL changes with the document, because clients cache by URL.
 fn index(types: &[ResourceType]) -> Value {
-    let mut hashers = std::collections::BTreeMap::<String, DefaultHasher>::new();
+    let mut documents = BTreeMap::<String, Vec<&ResourceType>>::new();
     for resource in types {
-        let hasher = hashers.entry(prefix(resource)).or_default();
-        let metadata = resource.definition.as_deref().unwrap_or(&Value::Null).at("metadata");
-        (
-            env!("CARGO_PKG_VERSION"),
-            &resource.plural,
-            metadata.text("uid"),
-            metadata.integer("generation"),
-        )
-            .hash(hasher);
+        documents.entry(prefix(resource)).or_default().push(resource);
     }
-    let entry = |(prefix, hasher): (String, DefaultHasher)| {
-        let url = format!("/openapi/v3{prefix}?hash={:016X}", hasher.finish());
+    let entry = |(prefix, members): (String, Vec<&ResourceType>)| {
+        let url = format!("/openapi/v3{prefix}?hash={}", fingerprint(members));
         (prefix[1..].to_string(), json!({"serverRelativeURL": url}))
     };
-    json!({"paths": hashers.into_iter().map(entry).collect::<Value>()})
+    json!({"paths": documents.into_iter().map(entry).collect::<Value>()})
 }
 
 fn prefix(resource: &ResourceType) -> String {
@@ -124,12 +172,8 @@ impl Builder {
             .at("schema.openAPIV3Schema")
             .clone();
         let kind = json!({"group": resource.group, "kind": resource.kind, "version": resource.version});
-        schema.set("properties.apiVersion", json!({"type": "string"}));
-        schema.set("properties.kind", json!({"type": "string"}));
-        schema.set(
-            "properties.metadata",
-            json!({"allOf": [self.shared("meta.v1.ObjectMeta")]}),
-        );
+        self.add_embedded_fields(&mut schema);
+        self.add_object_fields(&mut schema);
         schema.set("x-kubernetes-group-version-kind", json!([kind]));
         let domain = resource.group.rsplit('.').collect::<Vec<_>>().join(".");
         let name = format!("{domain}.{}.{}", resource.version, resource.kind);
@@ -141,10 +185,36 @@ impl Builder {
         })
     }
 
+    /// Declares the fields that every custom resource has.
+    fn add_object_fields(&mut self, schema: &mut Value) {
+        schema.set("properties.apiVersion", json!({"type": "string"}));
+        schema.set("properties.kind", json!({"type": "string"}));
+        schema.set(
+            "properties.metadata",
+            json!({"allOf": [self.shared("meta.v1.ObjectMeta")]}),
+        );
+        describe(schema, "");
+    }
+
+    /// Declares those fields in the embedded resources of a custom schema.
+    fn add_embedded_fields(&mut self, schema: &mut Value) {
+        for child in v2::children(schema) {
+            self.add_embedded_fields(child);
+        }
+        if schema.is_true("x-kubernetes-embedded-resource") {
+            self.add_object_fields(schema);
+            let mut required = schema.strings("required");
+            required.retain(|name| name != "kind" && name != "apiVersion");
+            required.extend(["kind", "apiVersion"].map(String::from));
+            schema.set("required", required);
+        }
+    }
+
     fn built_in(&mut self, api_version: &str, kind: &str) -> Option<Subject> {
         let name = self.add_struct(table::of_kind(api_version, kind)?);
         let (group, version) = split_api_version(api_version);
         let kind = json!({"group": group, "kind": kind, "version": version});
+        describe(&mut self.schemas[&name], "");
         self.schemas[&name].set("x-kubernetes-group-version-kind", json!([kind]));
         Some(Subject {
             name,
@@ -226,6 +296,7 @@ impl Builder {
         let package = match named.name.split('.').next() {
             Some("meta") => "apimachinery.pkg.apis",
             Some("apiextensions") => "apiextensions-apiserver.pkg.apis",
+            Some("apiregistration") => "kube-aggregator.pkg.apis",
             Some("metrics") => "metrics.pkg.apis",
             _ => "api",
         };
@@ -244,6 +315,7 @@ impl Builder {
         for field in named.fields() {
             schema["properties"][&field.name] = self.property(&field.node);
         }
+        describe(&mut schema, named.short_name());
         if table::marker(named.markers, "atomic").is_some() {
             schema.set("x-kubernetes-map-type", "atomic");
         }
@@ -307,6 +379,15 @@ impl Builder {
         let name = format!("io.k8s.{package}.{name}");
         self.schemas.insert(name.clone(), schema);
         json!({"allOf": [reference(&name)]})
+    }
+}
+
+/// Adds the descriptions of a struct's fields.
+fn describe(schema: &mut Value, owner: &str) {
+    for (_, field, description) in DESCRIPTIONS.into_iter().filter(|(name, ..)| *name == owner) {
+        if let Some(property) = schema.existing_mut(&format!("properties.{field}")) {
+            property.set("description", description);
+        }
     }
 }
 

@@ -58,6 +58,7 @@ v1 ResourceQuota resourcequotas n quota status
 v1 Secret secrets n - -
 v1 ServiceAccount serviceaccounts n sa token
 v1 Service services na svc proxy,status
+apiregistration.k8s.io/v1 APIService apiservices - - status
 apps/v1 ControllerRevision controllerrevisions n - -
 apps/v1 DaemonSet daemonsets na ds status
 apps/v1 Deployment deployments na deploy scale,status
@@ -90,6 +91,7 @@ admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration validatingwebhook
 apiextensions.k8s.io/v1 CustomResourceDefinition customresourcedefinitions - crd,crds status
 scheduling.k8s.io/v1 PriorityClass priorityclasses - pc -
 coordination.k8s.io/v1 Lease leases n - -
+node.k8s.io/v1 RuntimeClass runtimeclasses - - -
 discovery.k8s.io/v1 EndpointSlice endpointslices n - -
 metrics.k8s.io/v1beta1 NodeMetrics nodes r - -
 metrics.k8s.io/v1beta1 PodMetrics pods nr - -

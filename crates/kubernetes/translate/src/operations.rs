@@ -14,7 +14,7 @@ static QUOTAS: crate::policy::Quotas = crate::policy::Quotas(list);
 #[must_use]
 pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
     match resource.built_in_kind() {
-        "ConfigMap" => &crate::provided::CONFIG_MAPS,
+        "ConfigMap" => &crate::front_proxy::ConfigMaps,
         "ServiceAccount" => &crate::provided::SERVICE_ACCOUNTS,
         "Secret" => &crate::data::Secrets,
 
@@ -28,6 +28,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "ControllerRevision" => &crate::workloads::CONTROLLER_REVISIONS,
         "Pod" => &crate::workloads::pods::Pods,
         "PriorityClass" => &crate::priority::CLASSES,
+        "RuntimeClass" => &crate::runtime_classes::Classes,
 
         "Service" => &crate::network::Services,
         "Endpoints" => &crate::network::EndpointViews::Endpoints,
@@ -44,6 +45,7 @@ pub fn handler_of(resource: &ResourceType) -> &'static dyn Handler {
         "LimitRange" => &crate::policy::LimitRanges,
 
         "Namespace" => &crate::namespaces::Namespaces,
+        "APIService" => &crate::api_services::ApiServices,
         "Node" => &crate::nodes::Nodes,
         "Event" => &crate::events::Events,
         "Role" | "ClusterRole" => &crate::rbac::Roles,
@@ -104,7 +106,10 @@ pub fn put(
     }
     crate::references::check(write, resource, old, new)?;
     crate::storage::authorize(write, resource, old, new)?;
-    let new = unversioned(new);
+    let mut new = unversioned(new);
+    if old.is_none() {
+        crate::runtime_classes::admit_pod(write.state(), resource, &mut new)?;
+    }
     if old.is_none_or(|old| unversioned(old) != new) {
         crate::policy::authorize(write, resource, &key)?;
         let put = Put {

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use gantry_auth::Authorizer;
 use gantry_auth::verb::{BIND, ESCALATE};
+use gantry_auth::{Authorizer, DEFAULT_ROLES, default_role};
 use gantry_kube_objects::{FieldError, Json, ResourceType, Status};
 use gantry_model::Name;
 use gantry_model::resource::{
@@ -31,7 +31,8 @@ impl Handler for Roles {
     }
 
     fn find(&self, state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Entry> {
-        let built_in = is_built_in(key).then(|| document::entry(resource, key.clone()));
+        let is_unstored = is_built_in(key) || default_keys().any(|default| default == *key);
+        let built_in = is_unstored.then(|| document::entry(resource, key.clone()));
         built_in.or_else(|| document::find(state, resource, key))
     }
 
@@ -40,6 +41,11 @@ impl Handler for Roles {
         if !resource.is_namespaced {
             entries.retain(|entry| !is_built_in(&entry.key));
             entries.extend(BUILT_IN_ROLES.map(|name| document::entry(resource, ObjectKey::new("", name))));
+        }
+        for key in default_keys().filter(|key| key.namespace.is_empty() != resource.is_namespaced) {
+            if namespace.is_none_or(|own| own == key.namespace) && document::stored(state, resource, &key).is_none() {
+                entries.push(document::entry(resource, key));
+            }
         }
         entries
     }
@@ -51,6 +57,9 @@ impl Handler for Roles {
             let mut object = Object::constant(state, resource, metadata);
             object.value.set("rules", render_rules(rules));
             return Some(object);
+        }
+        if document::source(state, entry).is_none() {
+            return render_default(state, resource, &entry.key);
         }
         let (mut object, Spec::Role(role)) = (
             document::render(state, resource, entry)?,
@@ -98,7 +107,15 @@ impl Handler for Roles {
         old: &Value,
         _: &DeleteOptions,
     ) -> Result<(), Status> {
-        check_not_built_in(resource, &ObjectKey::of(old))?;
+        let key = ObjectKey::of(old);
+        check_not_built_in(resource, &key)?;
+        if document::stored(write.state(), resource, &key).is_none() {
+            return Err(Status::forbidden(
+                resource,
+                &key.name,
+                "the role is a default, which can only be changed",
+            ));
+        }
         document::delete(write, resource, old, &DeleteOptions::default())
     }
 }
@@ -176,6 +193,23 @@ fn check_escalation(
     let valid = written.validate().map_err(|found| found.into_error(key.name.as_str()));
     let allowed = valid.and_then(|()| authorizer.check_escalation(write.principal, &written));
     allowed.map_err(|error| status_of(resource, &key.name, &error))
+}
+
+fn default_keys() -> impl Iterator<Item = ObjectKey> {
+    let roles = DEFAULT_ROLES.into_iter();
+    roles.map(|(namespace, name)| ObjectKey::new(namespace, document::shown_name(Kind::Role, name)))
+}
+
+fn render_default(state: &State, resource: &ResourceType, key: &ObjectKey) -> Option<Object> {
+    let role = default_role(
+        &key.namespace,
+        document::native_name(resource, &key.name).ok()?.as_str(),
+    )?;
+    let mut metadata = json!({"name": key.name, "uid": uid::of_view(1, &key.name)});
+    metadata.set_or_omit("namespace", key.namespace.as_str());
+    let mut object = Object::constant(state, resource, metadata);
+    object.value.set("rules", render_rules(&role.rules));
+    Some(object)
 }
 
 fn is_built_in(key: &ObjectKey) -> bool {

@@ -3,6 +3,7 @@
 mod accounts;
 mod drains;
 mod example;
+mod extensions;
 mod k9s;
 mod kubeconfig;
 mod manifests;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::budget::{Budget, EXHAUSTED};
-use super::{join, property, structural};
+use super::{conversion, join, property, structural};
 use crate::json::format_time;
 use crate::syntax::{is_identifier, is_subdomain};
 use crate::{FieldError, Json, ResourceType};
@@ -80,7 +80,7 @@ pub fn name_conflicts<'a>(new: &Value, others: impl Iterator<Item = &'a Value>) 
 }
 
 fn set_status(old: Option<&Value>, new: &mut Value, now_ms: u64) {
-    let mut conditions = old.map_or(&[][..], |old| old.items("status.conditions")).to_vec();
+    let mut conditions = old.map_or(&[][..], |_| new.items("status.conditions")).to_vec();
     for [kind, reason, message] in CONDITIONS {
         if !conditions.iter().any(|condition| condition["type"] == kind) {
             conditions.push(json!({"type": kind, "status": "True", "lastTransitionTime": format_time(now_ms), "reason": reason, "message": message}));
@@ -283,25 +283,61 @@ fn check_selectable(version: &Value, index: usize) -> impl Iterator<Item = Field
         })
 }
 
-/// Conversion webhooks are not called, so one is accepted only where no object needs converting.
 fn check_conversion(definition: &Value) -> Vec<FieldError> {
     const PATH: &str = "spec.conversion.strategy";
-    let served = definition
-        .items("spec.versions")
-        .iter()
-        .filter(|version| version.is_true("served"));
-    let stored = definition.items("status.storedVersions").iter();
-    let in_use: BTreeSet<&str> = served
-        .map(|version| &version["name"])
-        .chain(stored)
-        .map(|name| name.text(""))
-        .collect();
-    let detail = "conversion webhooks are not supported: serve only the storage version, or use the strategy None";
+    let webhook = definition.at("spec.conversion.webhook");
     match definition.text(PATH) {
-        "Webhook" if in_use.len() > 1 => vec![FieldError::forbidden(PATH, detail)],
-        "None" | "Webhook" => Vec::new(),
+        "Webhook" => check_conversion_webhook(webhook),
+        "None" if webhook.has("clientConfig") => {
+            let detail = "should not be set when strategy is not set to Webhook";
+            vec![FieldError::forbidden("spec.conversion.webhookClientConfig", detail)]
+        }
+        "None" => Vec::new(),
         _ => vec![FieldError::unsupported(PATH, definition.at(PATH), &["None", "Webhook"])],
     }
+}
+
+/// The paths are those that kube-apiserver reports.
+fn check_conversion_webhook(webhook: &Value) -> Vec<FieldError> {
+    const CLIENT: &str = "spec.conversion.webhookClientConfig";
+    let client = webhook.at("clientConfig");
+    let mut errors = Vec::new();
+    if client.has("url") == client.has("service") {
+        errors.push(FieldError::required(
+            CLIENT,
+            "exactly one of url or service is required",
+        ));
+    } else if let Some(url) = client["url"].as_str() {
+        let host = url.strip_prefix("https://").and_then(|rest| rest.split('/').next());
+        if host.is_none_or(|host| host.is_empty() || host.contains('@')) || url.contains(['?', '#']) {
+            let detail = "must be an https URL without user, query or fragment";
+            errors.push(FieldError::invalid(join(CLIENT, "url"), &client["url"], detail));
+        }
+    } else {
+        let missing = ["service.name", "service.namespace"]
+            .into_iter()
+            .filter(|path| client.text(path).is_empty());
+        errors.extend(missing.map(|path| FieldError::required(join(CLIENT, path), "")));
+        if client
+            .integer("service.port")
+            .is_none_or(|port| !(1..=65_535).contains(&port))
+        {
+            let detail = "must be between 1 and 65535, inclusive";
+            errors.push(FieldError::invalid(
+                join(CLIENT, "service.port"),
+                client.at("service.port"),
+                detail,
+            ));
+        }
+    }
+    if conversion::review_version(webhook).is_none() {
+        errors.push(FieldError::invalid(
+            "spec.conversion.conversionReviewVersions",
+            &webhook["conversionReviewVersions"],
+            "must include at least one of v1, v1beta1",
+        ));
+    }
+    errors
 }
 
 fn check_schemas(versions: &[Value]) -> Vec<FieldError> {

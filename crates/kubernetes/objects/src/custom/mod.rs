@@ -2,11 +2,13 @@
 
 mod budget;
 mod cel;
+pub mod conversion;
 mod definition;
 mod formats;
 mod rules;
 mod structural;
 mod values;
+mod versions;
 
 use std::sync::Arc;
 
@@ -17,6 +19,7 @@ pub use self::cel::AccessCheck;
 pub(crate) use self::cel::{Scope, Type, check_condition, check_types};
 pub(crate) use definition::default_definition;
 pub use definition::{name_conflicts, prepare_definition};
+pub use versions::Versions;
 
 use crate::schema::version_of;
 use crate::types::Access;
@@ -50,6 +53,18 @@ pub fn types_of(definition: &Arc<Value>) -> Vec<ResourceType> {
         }
     };
     versions.into_iter().map(resource).collect()
+}
+
+/// Returns the warning for every request to a deprecated version of a custom resource.
+#[must_use]
+pub fn deprecation(resource: &ResourceType) -> Option<String> {
+    let version = version_of(resource.definition.as_deref()?, &resource.version);
+    version
+        .is_true("deprecated")
+        .then(|| match version.text("deprecationWarning") {
+            "" => format!("{} {} is deprecated", resource.api_version(), resource.kind),
+            text => text.to_string(),
+        })
 }
 
 /// Validates a normalized custom resource against its schema and its rules. A value that an update leaves unchanged is accepted

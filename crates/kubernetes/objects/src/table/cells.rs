@@ -20,6 +20,8 @@ pub(super) fn of(kind: &str, row: &Row<'_>) -> Option<Value> {
         "ServiceAccount" => json!([name, row.count("secrets"), age]),
         "Namespace" => json!([name, row.text("status.phase"), age]),
         "Lease" => json!([name, row.text("spec.holderIdentity"), age]),
+        "RuntimeClass" => json!([name, row.text("handler"), age]),
+        "APIService" => api_service(row),
         "NetworkPolicy" => json!([name, row.selector("spec.podSelector"), age]),
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => json!([name, row.count("webhooks"), age]),
         "ValidatingAdmissionPolicy" => {
@@ -75,6 +77,20 @@ fn parameters(row: &Row<'_>) -> Value {
         ("", name) => format!("*/{name}").into(),
         (namespace, name) => format!("{namespace}/{name}").into(),
     }
+}
+
+fn api_service(row: &Row<'_>) -> Value {
+    let service = match row.text("spec.service.name") {
+        "" => "Local".to_string(),
+        name => format!("{}/{name}", row.text("spec.service.namespace")),
+    };
+    let mut conditions = row.object.items("status.conditions").iter();
+    let available = match conditions.find(|condition| condition["type"] == "Available") {
+        None => "Unknown".to_string(),
+        Some(condition) if condition["status"] == "True" => "True".to_string(),
+        Some(condition) => format!("{} ({})", condition.text("status"), condition.text("reason")),
+    };
+    json!([row.name(), service, available, row.age()])
 }
 
 fn controller(row: &Row<'_>) -> String {

@@ -48,6 +48,8 @@ ValidatingAdmissionPolicy Name|Validations:integer|ParamKind|Age
 ValidatingAdmissionPolicyBinding Name|PolicyName|ParamRef|Age
 PriorityClass Name|Value:integer|Global-Default:boolean|Age|PreemptionPolicy
 Lease Name|Holder|Age
+RuntimeClass Name|Handler|Age
+APIService Name|Service|Available|Age
 EndpointSlice Name|AddressType|Ports|Endpoints|Age
 NodeMetrics Name|cpu|memory|Window
 PodMetrics Name|cpu|memory|Window

@@ -87,6 +87,7 @@ fn identity(resource: &ResourceType, metadata: &Field<'_>) {
     let format = match resource.built_in_kind() {
         "Namespace" | "StatefulSet" => "label",
         "Service" => "service-name",
+        "APIService" => "segment",
         "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" | "PodDisruptionBudget" => "segment",
         "Event" if resource.group.is_empty() => "segment",
         _ => "subdomain",

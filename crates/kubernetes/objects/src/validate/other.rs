@@ -33,6 +33,7 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             }
         }
         "PriorityClass" => priority_class(field),
+        "APIService" => api_service(field),
         "ResourceQuota" => quota(&field.get("spec")),
         "Limit" => limit(field),
         "Role" | "ClusterRole" => field.each("rules").for_each(|rule| policy_rule(&rule, name == "Role")),
@@ -52,6 +53,28 @@ pub(super) fn check(name: &str, field: &Field<'_>) {
             actions.invalid_if(has("Deny") && has("Warn"), "must not contain both Deny and Warn");
         }
         _ => {}
+    }
+}
+
+fn api_service(service: &Field<'_>) {
+    let expected = format!("{}.{}", service.text("spec.version"), service.text("spec.group"));
+    let name = service.get("metadata.name");
+    name.invalid_if(
+        name.text("") != expected,
+        &format!("must be `spec.version+\".\"+spec.group`: {expected:?}"),
+    );
+    let skips = service.get("spec.insecureSkipTLSVerify");
+    let has_bundle = service.has("spec.caBundle");
+    if service.has("spec.service") {
+        skips.invalid_if(
+            skips.is_true("") && has_bundle,
+            "may not be true if caBundle is present",
+        );
+    } else {
+        skips.invalid_if(skips.is_true(""), "requires a service");
+        service
+            .get("spec.caBundle")
+            .invalid_if(has_bundle, "requires a service");
     }
 }
 

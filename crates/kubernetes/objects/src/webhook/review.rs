@@ -5,6 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
 use super::{Attributes, Operation, Webhook, selects};
+use crate::custom::conversion;
 use crate::normalize::normalize;
 use crate::schema::Schemas;
 use crate::types::split_api_version;
@@ -192,7 +193,7 @@ pub(super) fn describe(attributes: &Attributes<'_>, resource: &ResourceType, old
         ("kind", "resource", resource),
         ("requestKind", "requestResource", attributes.resource),
     ] {
-        let (group, version) = if is_of_type(subject, attributes.resource) {
+        let (group, version) = if is_of_type(subject, attributes.resource) || is_of_type(subject, resource) {
             (resource_type.group.as_str(), resource_type.version.as_str())
         } else {
             split_api_version(subject.text("apiVersion"))
@@ -227,8 +228,9 @@ fn is_of_type(object: &Value, resource: &ResourceType) -> bool {
     object["kind"] == resource.kind && object["apiVersion"] == resource.api_version()
 }
 
+/// The caller of a review converts the objects whose type has a conversion webhook.
 fn converted(from: &ResourceType, to: &ResourceType, object: Value) -> Value {
-    if is_of_type(&object, from) && !is_of_type(&object, to) {
+    if is_of_type(&object, from) && !is_of_type(&object, to) && conversion::webhook(to).is_none() {
         convert::from_storage(to, convert::to_storage(from, object))
     } else {
         object

@@ -4,7 +4,9 @@ mod admission;
 mod admission_policy;
 mod custom;
 mod decode;
+mod discovery;
 mod patches;
+mod versions;
 mod webhook;
 
 use serde_json::Value;

@@ -23,7 +23,7 @@ use gantry_model::{DurationMs, Name};
 use serde_json::Value;
 
 use crate::input::amount;
-use crate::{Write, document};
+use crate::{Write, document, runtime_classes};
 
 pub(crate) use self::volumes::TOKEN_DIRECTORY;
 pub use crate::input::Input;
@@ -60,6 +60,11 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
         ));
     }
     crate::storage::check_templates(write, input)?;
+    let classed = runtime_classes::complete_template(write.state(), input)?;
+    let classed = Input {
+        template: &classed,
+        ..input.clone()
+    };
     let limited = Input {
         template: &crate::policy::with_defaults(write.state(), input),
         ..input.clone()
@@ -72,7 +77,8 @@ pub fn translate(write: &mut Write<'_>, input: &Input<'_>) -> Result<ServiceSpec
     for warning in translation.warnings {
         write.warn(warning);
     }
-    placement::apply(write, input, &mut translation.spec)?;
+    runtime_classes::reserve_overhead(classed.template.at("spec"), &mut translation.spec);
+    placement::apply(write, &classed, &mut translation.spec)?;
     network::attach(input, &mut translation.spec)?;
     Ok(translation.spec)
 }

@@ -22,6 +22,7 @@ mod pod_metadata;
 mod pod_status;
 mod quotas;
 mod roles;
+mod runtime_classes;
 mod safety;
 mod slices;
 mod stateful_sets;

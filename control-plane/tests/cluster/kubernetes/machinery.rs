@@ -1,0 +1,220 @@
+//! Discovery, representations, pages, and what changes with a definition or an APIService.
+
+use std::io::Read;
+
+use gantry_kube_objects::Json;
+use http_body_util::BodyExt;
+use serde_json::{Value, json};
+
+use super::{MAPS, MERGE, map, names};
+use crate::servers::{Cluster, DEADLINE};
+
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const AGGREGATED: (&str, &str) = (
+    "accept",
+    "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json",
+);
+
+fn versions(status: &Value) -> Value {
+    let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"status": status}}});
+    json!([{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}, "schema": schema}])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_changed_definition_ends_watches_and_gives_stored_objects_its_defaults() {
+    const WIDGETS: &str = "/apis/example.com/v1/widgets";
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let mut status =
+        json!({"type": "object", "default": {"phase": "Pending"}, "properties": {"phase": {"type": "string"}}});
+    let declared = json!({"plural": "widgets", "kind": "Widget"});
+    let spec = json!({"group": "example.com", "scope": "Cluster", "names": declared, "versions": versions(&status)});
+    let definition = json!({"metadata": {"name": "widgets.example.com"}, "spec": spec});
+    admin.post(DEFINITIONS, &definition).await.expect(201);
+    let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"}});
+    assert_eq!(
+        admin.post(WIDGETS, &widget).await.expect(201)["status"],
+        json!({"phase": "Pending"})
+    );
+    let local = admin.read(&format!("{SERVICES}/v1.example.com")).await.expect(200);
+    assert_eq!(local["status"]["conditions"][0]["reason"], "Local");
+
+    let watch = admin.open_watch(&format!("{WIDGETS}?watch=1")).await;
+    status.set("properties.tries", json!({"type": "integer", "default": 0}));
+    let patch = json!({"spec": {"versions": versions(&status)}});
+    admin
+        .http("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), &[MERGE], &patch)
+        .await
+        .expect(200);
+    tokio::time::timeout(DEADLINE, watch.body.collect())
+        .await
+        .expect("the watch ends")
+        .expect("without an error");
+    let list = admin.read(WIDGETS).await.expect(200);
+    assert_eq!(list["items"][0]["status"], json!({"phase": "Pending", "tries": 0}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_follow_the_headers_of_the_request() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let response = admin
+        .open("GET", "/openapi/v2", &[("accept-encoding", "gzip")], &Value::Null)
+        .await;
+    let tag = response.headers()["etag"].to_str().unwrap().to_string();
+    let compressed = response.into_body().collect().await.unwrap().to_bytes();
+    let mut text = String::new();
+    flate2::read::GzDecoder::new(&compressed[..])
+        .read_to_string(&mut text)
+        .unwrap();
+    assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["swagger"], "2.0");
+    let unchanged = admin
+        .open("GET", "/openapi/v2", &[("if-none-match", &tag)], &Value::Null)
+        .await;
+    assert_eq!(unchanged.status(), 304);
+    admin
+        .http("GET", MAPS, &[("accept-encoding", "gzip")], &Value::Null)
+        .await
+        .expect(200);
+
+    let table = [("accept", "application/json;as=Table;v=v1beta1;g=meta.k8s.io")];
+    let rows = admin.http("GET", MAPS, &table, &Value::Null).await.expect(200);
+    assert_eq!(rows["apiVersion"], "meta.k8s.io/v1beta1");
+    let whoami = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+    admin.http("POST", whoami, &table, &json!({})).await.expect(406);
+    let other = [
+        ("impersonate-user", "bob"),
+        ("impersonate-uid", "7"),
+        ("impersonate-extra-a%2fb", "c"),
+    ];
+    let review = admin.http("POST", whoami, &other, &json!({})).await.expect(201);
+    assert_eq!(review.text("status.userInfo.uid"), "7");
+    assert_eq!(*review.at("status.userInfo.extra"), json!({"a/b": ["c"]}));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_resumes_from_an_initial_event_and_a_collection_is_deleted_in_pages() {
+    const OWN: &str = "/api/v1/namespaces/own/configmaps";
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    admin
+        .post("/api/v1/namespaces", &json!({"metadata": {"name": "own"}}))
+        .await
+        .expect(201);
+    for name in ["b", "a"] {
+        admin.post(OWN, &map(name)).await.expect(201);
+    }
+    let mut first = admin.open_watch(&format!("{OWN}?watch=1&resourceVersion=0")).await;
+    let (summary, object) = first.next().await;
+    assert_eq!(summary, "ADDED kube-root-ca.crt");
+    let url = format!(
+        "{OWN}?watch=1&resourceVersion={}",
+        object.text("metadata.resourceVersion")
+    );
+    let mut second = admin.open_watch(&url).await;
+    for _ in 0..2 {
+        assert_eq!(first.next().await, second.next().await);
+    }
+
+    let selected = format!("{OWN}?labelSelector=app");
+    let stale = json!({"preconditions": {"uid": "other"}});
+    admin.http("DELETE", &selected, &[], &stale).await.expect(409);
+    let deleted = admin
+        .http("DELETE", &format!("{selected}&limit=1"), &[], &Value::Null)
+        .await;
+    assert_eq!(names(&deleted.expect(200)), ["a"]);
+    assert_eq!(names(&admin.read(&selected).await.expect(200)), ["b"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreachable_api_server_says_why_and_delays_nothing_else() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let service = |version: &str, group: &str| {
+        let mut service = json!({"metadata": {"name": format!("{version}.{group}")}});
+        service.set(
+            "spec",
+            json!({"group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 100}),
+        );
+        service.set("spec.service", json!({"namespace": "default", "name": "missing"}));
+        service.set("spec.insecureSkipTLSVerify", true);
+        service
+    };
+    let builtin = json!({"spec": service("v1", "apps")["spec"]});
+    admin
+        .http("PATCH", &format!("{SERVICES}/v1.apps"), &[MERGE], &builtin)
+        .await
+        .expect(403);
+    admin
+        .post(SERVICES, &service("v1beta1", "metrics.k8s.io"))
+        .await
+        .expect(201);
+    let refusal = admin.read("/apis/metrics.k8s.io/v1beta1/pods").await.expect(503);
+    assert!(refusal.text("message").contains("missing.default.svc"), "{refusal}");
+    cluster
+        .anonymous()
+        .read("/apis/metrics.k8s.io/v1beta1/pods")
+        .await
+        .expect(401);
+
+    let url = format!("{SERVICES}?watch=1&fieldSelector=metadata.name%3Dv1beta1.metrics.k8s.io");
+    let mut watch = admin.open_watch(&url).await;
+    while watch.next().await.1["status"]["conditions"][0]["reason"] != "ServiceNotFound" {}
+    let groups = admin
+        .http("GET", "/apis", &[AGGREGATED], &Value::Null)
+        .await
+        .expect(200);
+    let last = groups.items("items").last().unwrap();
+    assert_eq!(last["versions"], json!([{"version": "v1beta1", "freshness": "Stale"}]));
+
+    admin
+        .http(
+            "DELETE",
+            &format!("{SERVICES}/v1beta1.metrics.k8s.io"),
+            &[],
+            &Value::Null,
+        )
+        .await
+        .expect(200);
+    admin.read("/apis/metrics.k8s.io/v1beta1").await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_roles_grant_what_an_aggregated_server_needs() {
+    const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+    const SYSTEM_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.admin();
+    let server = cluster.add_user("bob", "view", "default").await;
+    for (path, kind, name) in [
+        (
+            "namespaces/kube-system/rolebindings",
+            "Role",
+            "extension-apiserver-authentication-reader",
+        ),
+        ("clusterrolebindings", "ClusterRole", "system:auth-delegator"),
+    ] {
+        let subjects = json!([{"kind": "User", "name": "bob"}]);
+        let binding =
+            json!({"metadata": {"name": "server"}, "roleRef": {"kind": kind, "name": name}, "subjects": subjects});
+        admin.post(&format!("{RBAC}/{path}"), &binding).await.expect(201);
+    }
+    let url = format!("{SYSTEM_MAPS}/extension-apiserver-authentication");
+    let settings = server.read(&url).await.expect(200);
+    assert!(
+        settings
+            .text("data.requestheader-client-ca-file")
+            .contains("BEGIN CERTIFICATE")
+    );
+    server.read(SYSTEM_MAPS).await.expect(403);
+    admin
+        .http("PATCH", &url, &[MERGE], &json!({"data": {"a": "b"}}))
+        .await
+        .expect(403);
+    let review = json!({"spec": {"token": "unknown"}});
+    server
+        .post("/apis/authentication.k8s.io/v1/tokenreviews", &review)
+        .await
+        .expect(201);
+}

@@ -1,0 +1,104 @@
+//! RuntimeClasses, and what they add to the pods that name them.
+//!
+//! **Invariant:** a pod never runs under a class whose handler promises other isolation than Gantry's runtime has.
+
+use std::borrow::Cow;
+
+use gantry_kube_objects::{Json, ResourceType, Status};
+use gantry_model::spec::ServiceSpec;
+use gantry_model::{ByteSize, MilliCpu};
+use gantry_state::State;
+use serde_json::Value;
+
+use crate::input::{Input, amount};
+use crate::{Handler, Put, Write, document};
+
+/// The handlers that mean an ordinary container in namespaces and cgroups.
+const HANDLERS: [&str; 3] = ["gantry", "runc", "crun"];
+
+/// The handler of RuntimeClasses.
+pub(crate) struct Classes;
+
+impl Handler for Classes {
+    fn put(&self, write: &mut Write<'_>, put: Put<'_>) -> Result<(), Status> {
+        if let Err(why) = check_handler(put.new) {
+            write.warn(format!("pods of this class will be rejected: {why}"));
+        }
+        document::put(write, put.resource, put.new)
+    }
+}
+
+/// Adds the overhead and scheduling of its class to a Pod that is being created. It keeps them if the class changes later.
+pub(crate) fn admit_pod(state: &State, resource: &ResourceType, pod: &mut Value) -> Result<(), Status> {
+    if resource.built_in_kind() != "Pod" {
+        return Ok(());
+    }
+    apply(state, pod.at_mut("spec")).map_err(|why| Status::forbidden(resource, pod.text("metadata.name"), why))
+}
+
+/// Returns the template of a workload with the overhead and scheduling of its class. A Pod has them already.
+pub(crate) fn complete_template<'a>(state: &State, input: &Input<'a>) -> Result<Cow<'a, Value>, Status> {
+    let mut template = Cow::Borrowed(input.template);
+    if input.resource.kind != "Pod" && (template.has("spec.runtimeClassName") || template.has("spec.overhead")) {
+        let applied = apply(state, template.to_mut().at_mut("spec"));
+        applied.map_err(|why| Status::forbidden(input.resource, input.name, why))?;
+    }
+    Ok(template)
+}
+
+/// Adds the overhead of a `PodSpec` to what its first container reserves, so that placement and quotas count it.
+pub(crate) fn reserve_overhead(pod: &Value, spec: &mut ServiceSpec) {
+    let Some(container) = spec.template.containers.first_mut().filter(|_| pod.has("overhead")) else {
+        return;
+    };
+    let overhead = |name: &str| amount(name, &pod["overhead"][name]).unwrap_or(0);
+    let cpu = |own: MilliCpu| MilliCpu(own.0.saturating_add(overhead("cpu")));
+    let memory = |own: ByteSize| ByteSize(own.0.saturating_add(overhead("memory")));
+    let resources = &mut container.resources;
+    resources.cpu_reservation = cpu(resources.cpu_reservation);
+    resources.cpu_limit = resources.cpu_limit.map(cpu);
+    resources.memory_reservation = memory(resources.memory_reservation);
+    resources.memory_limit = resources.memory_limit.map(memory);
+}
+
+/// Changes a `PodSpec` as the admission plugin `RuntimeClass` does, or returns why the pod is rejected.
+fn apply(state: &State, pod: &mut Value) -> Result<(), String> {
+    let name = pod.text("runtimeClassName");
+    let mut class = Value::Null;
+    if !name.is_empty() {
+        let found = document::read(state, "RuntimeClass", "", name);
+        class = found.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
+        check_handler(&class).map_err(|why| format!("pod rejected: RuntimeClass {name:?}: {why}"))?;
+    }
+    let overhead = class.at("overhead.podFixed");
+    let is_equal = |name: &str| amount(name, &overhead[name]) == amount(name, &pod["overhead"][name]);
+    if pod.has("overhead") && (overhead.is_null() || !is_equal("cpu") || !is_equal("memory")) {
+        return Err("pod rejected: spec.overhead must be omitted, or equal that of the pod's RuntimeClass".to_string());
+    }
+    pod.set_or_omit("overhead", overhead.clone());
+    for (key, value) in class.string_map("scheduling.nodeSelector") {
+        if let Some(own) = pod["nodeSelector"][&key].as_str().filter(|own| *own != value) {
+            return Err(format!(
+                "conflict: the RuntimeClass selects nodes with {key}={value}, and the pod those with {key}={own}"
+            ));
+        }
+        pod["nodeSelector"][&key] = value.into();
+    }
+    for toleration in class.items("scheduling.tolerations") {
+        if !pod.items("tolerations").contains(toleration) {
+            let extended = [pod.items("tolerations"), std::slice::from_ref(toleration)].concat();
+            pod.set("tolerations", extended);
+        }
+    }
+    Ok(())
+}
+
+fn check_handler(class: &Value) -> Result<(), String> {
+    match class.text("handler") {
+        handler if HANDLERS.contains(&handler) => Ok(()),
+        handler => Err(format!(
+            "Gantry has no runtime handler {handler:?}; its one runtime, which is no sandbox, has the names {}",
+            HANDLERS.join(", ")
+        )),
+    }
+}

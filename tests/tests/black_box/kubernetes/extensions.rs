@@ -1,0 +1,60 @@
+//! A conversion webhook, an aggregated API server and OpenAPI v2, as kubectl uses them.
+
+use gantry_tests::{Kubernetes, until};
+use serde_json::json;
+
+use super::webhooks::assert_contains;
+
+const CERTIFICATES: &str = "
+openssl ecparam -name prime256v1 -genkey -noout -out key.pem
+openssl req -x509 -key key.pem -subj /CN=own -addext subjectAltName=IP:127.0.0.1,DNS:remote.default.svc -out own.pem
+";
+
+#[test]
+fn custom_resources_are_converted_and_requests_reach_an_aggregated_server() {
+    let Some(cluster) = Kubernetes::start(0) else { return };
+    let kubectl = |line: &str| cluster.kubectl(&line.split(' ').collect::<Vec<_>>());
+    let _ = cluster
+        .gantry(&["cluster", "update", "--allow-address", "127.0.0.1"])
+        .ok();
+    let _ = cluster.run("sh", &["-ec", CERTIFICATES], "").ok();
+    let published = "configmap extension-apiserver-authentication -o jsonpath={.data.requestheader-client-ca-file}";
+    let _ = cluster.manifest(
+        "front-proxy.pem",
+        &kubectl(&format!("get -n kube-system {published}")).ok(),
+    );
+    let _ = cluster.manifest("extensions.py", include_str!("extensions.py"));
+    let line = format!("cd {} && exec /usr/bin/python3 extensions.py", cluster.dir().display());
+    let _ = cluster.lab.spawn("h1", "extensions.log", &["sh", "-c", &line]);
+    until("the servers listen", || {
+        std::fs::metadata(cluster.dir().join("listening")).map_err(|error| error.to_string())
+    });
+    let bundle = cluster.run("base64", &["-w0", "own.pem"], "").ok();
+    let _ = cluster
+        .apply(&include_str!("extensions.yaml").replace("BUNDLE", bundle.trim()))
+        .ok();
+
+    // kubectl validates the items of a `List` itself, against OpenAPI v2.
+    let mut list = json!({"apiVersion": "v1", "kind": "List", "items": [
+        {"apiVersion": "example.com/v1", "kind": "Target", "metadata": {"name": "a"}, "address": "FIRST:1"},
+        {"apiVersion": "example.com/v2", "kind": "Target", "metadata": {"name": "b"}, "host": "second", "port": "2"},
+    ]});
+    let _ = cluster.apply(&list.to_string()).ok();
+    list["items"][0]["typo"] = true.into();
+    assert_contains(&cluster.apply(&list.to_string()).fails_with(1), "typo");
+    assert_contains(
+        &kubectl("explain targets.host --output=plaintext-openapiv2").ok(),
+        "Where it is",
+    );
+
+    let addresses = kubectl("get targets.v1.example.com -o jsonpath={.items[*].address}").ok();
+    assert_eq!(addresses.trim(), "first:1 second:2");
+    let selected = kubectl("get targets --field-selector host=second -o jsonpath={.items[*].port}").ok();
+    assert_eq!(selected.trim(), "2");
+    let _ = kubectl("wait targets/a --for=jsonpath={.host}=first").ok();
+
+    let _ = kubectl("wait apiservice/v1.remote.example.com --for=condition=Available").ok();
+    let user = kubectl("get callers me --as=alice --as-group=system:masters -o jsonpath={.user}").ok();
+    assert_eq!(user.trim(), "alice");
+    assert_contains(&kubectl("get callers me --as=alice").fails_with(1), "Forbidden");
+}

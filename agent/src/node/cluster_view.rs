@@ -1,6 +1,6 @@
 //! What this node knows about the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gantry_model::assignment::{FrontendAssignment, NodeAssignment, PeerAssignment, PodAssignment, ReplicaAssignment};
@@ -25,8 +25,6 @@ pub struct ClusterView {
     pub services: OrdMap<ServiceId, Arc<FrontendAssignment>>,
     /// The other nodes.
     pub peers: OrdMap<NodeId, Arc<PeerAssignment>>,
-    /// Replicas whose services autoscale on resource usage.
-    pub measured: BTreeSet<ReplicaId>,
     /// All assigned replicas, including those that are stopping.
     pub assigned: Vec<(ReplicaKey, Arc<ServiceSpec>)>,
     /// The replicas that the leader wants to run.
@@ -40,7 +38,6 @@ impl ClusterView {
     #[must_use]
     pub fn of(set: &AssignmentSet) -> Self {
         let running = set.replicas().filter(|replica| replica.desired == Desired::Run);
-        let measured = set.replicas().filter(|replica| replica.spec.needs_replica_metrics());
         Self {
             node: set.node().cloned(),
             data: Arc::clone(set.data()),
@@ -50,7 +47,6 @@ impl ClusterView {
                 .collect(),
             services: set.services().clone(),
             peers: set.peers().clone(),
-            measured: measured.map(|replica| replica.id).collect(),
             assigned: set
                 .replicas()
                 .map(|replica| (ReplicaKey::of(replica), Arc::clone(&replica.spec)))

@@ -3,11 +3,12 @@
 //!
 //! Only autoscaled services are measured. Metrics for all replicas of a large cluster would make up most of the
 //! leader's traffic.
+//!
+//! **Invariant:** a replica was ready at both ends of each sample, so the CPU time that it needs to start never causes scaling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use gantry_model::phase::Phase;
 use gantry_model::spec::Usage;
 use gantry_model::{ByteSize, DurationMs, MilliCpu, ReplicaId, ServiceId, Timestamp};
 
@@ -31,15 +32,7 @@ pub(super) async fn measure(shared: Arc<Shared>, containers: Containers) {
     loop {
         let due = shared.clock.now().after(USAGE_INTERVAL);
         shared.clock.sleep_until(Some(due)).await;
-        let running = |id: &ReplicaId| shared.outbox.phase(*id) == Some(Phase::Running);
-        let measured: Vec<ReplicaId> = shared
-            .cluster_view
-            .load()
-            .measured
-            .iter()
-            .copied()
-            .filter(running)
-            .collect();
+        let measured = measured_containers(&shared);
         let readings = match measured.is_empty() {
             true => BTreeMap::new(),
             false => read(&shared, containers.clone(), measured).await,
@@ -59,6 +52,19 @@ pub(super) async fn measure(shared: Arc<Shared>, containers: Containers) {
         }
         before = readings;
     }
+}
+
+/// Returns the containers of the ready replicas that are autoscaled. The server adds up those that a target refers to.
+fn measured_containers(shared: &Shared) -> Vec<ReplicaId> {
+    let view = shared.cluster_view.load();
+    let mut containers = Vec::new();
+    for (replica, spec) in &view.running {
+        if spec.needs_replica_metrics() && shared.outbox.observed(*replica).is_some_and(|observed| observed.ready) {
+            let names = spec.template.long_running().map(|container| &container.name);
+            containers.extend(names.map(|name| spec.template.container_id(*replica, name)));
+        }
+    }
+    containers
 }
 
 /// The cumulative request counts at the last sample.
@@ -95,7 +101,7 @@ async fn read(shared: &Arc<Shared>, containers: Containers, ids: Vec<ReplicaId>)
     let shared = Arc::clone(shared);
     let sample_all = move || {
         let reading = |id: ReplicaId| {
-            let stats = containers.handle(id).ok()?.stats().ok()?;
+            let stats = containers.supervised(id)?.stats().ok()?;
             let reading = Sample {
                 at: shared.clock.now(),
                 cpu_us: stats.cpu.total_us,

@@ -6,7 +6,7 @@ use gantry_leader::{MetricSample, Report, record_once, report};
 use gantry_model::event::EventKind;
 use gantry_model::limits::{MESSAGE_BYTES_MAX, truncate};
 use gantry_model::spec::Usage;
-use gantry_model::{ApiError, ByteSize, MilliCpu, NodeId, ObjectRef, ReplicaId, ServiceId};
+use gantry_model::{ApiError, ByteSize, MilliCpu, Name, NodeId, ObjectRef, ReplicaId, ServiceId};
 use gantry_proto::internal::{Inventory, MetricsReport, ReplicaUsage, ReplicaWarning, ServiceRequests, Statuses};
 use gantry_state::{NewEvent, Op, State};
 
@@ -101,16 +101,34 @@ pub fn next_baseline(
     held
 }
 
-/// Converts the node's metrics. Samples of other nodes' replicas are skipped.
+/// Converts the node's metrics, and adds up the containers that an autoscaler refers to. Samples of other nodes' replicas are skipped.
 #[must_use]
 pub fn measured(state: &State, node: NodeId, measured: &MetricsReport) -> Vec<MetricSample> {
+    let by_container: BTreeMap<u64, &ReplicaUsage> = measured.items.iter().map(|item| (item.replica, item)).collect();
     let used = |item: &ReplicaUsage| {
-        let id = ReplicaId(item.replica);
-        let usage = Usage {
-            cpu: MilliCpu(item.cpu_milli),
-            memory: ByteSize(item.memory_bytes),
+        let replica = state
+            .replica(ReplicaId(item.replica))
+            .filter(|replica| replica.node == Some(node))?;
+        let template = &state.revision_of(replica.service, replica.revision)?.spec.template;
+        // A replica of an earlier revision may lack some of the containers.
+        let sum = |names: &[Name], part: fn(&ReplicaUsage) -> u64| {
+            if names.is_empty() {
+                return Some(part(item));
+            }
+            let present = names.iter().filter(|name| template.get(name.as_str()).is_some());
+            let samples = present.map(|name| {
+                by_container
+                    .get(&template.container_id(replica.id, name).0)
+                    .map(|sample| part(sample))
+            });
+            samples.reduce(|sum, sample| Some(sum?.saturating_add(sample?)))?
         };
-        (state.replica(id)?.node == Some(node)).then_some(MetricSample::Use(id, usage))
+        let autoscale = state.service(replica.service)?.spec.autoscale.as_ref()?;
+        let usage = Usage {
+            cpu: MilliCpu(sum(&autoscale.cpu_containers, |sample| sample.cpu_milli)?),
+            memory: ByteSize(sum(&autoscale.memory_containers, |sample| sample.memory_bytes)?),
+        };
+        Some(MetricSample::Use(replica.id, usage))
     };
     let requests = |item: &ServiceRequests| {
         Some(MetricSample::Requests {

@@ -1,11 +1,11 @@
 //! Computes a service's replica count from metrics and schedules, with the semantics of Kubernetes'
 //! `horizontal-pod-autoscaler`: the ratio of usage to target across serving replicas, a 10% tolerance, immediate
 //! scale-up by at most 100% or four replicas per 15 s, and scale-down only to the highest recommendation of the last 5
-//! minutes.
+//! minutes. A spec with a `behavior` has its own pace instead; see `scaling_behavior`.
 //!
 //! **Invariant:** missing metrics never cause scaling: a replica without metrics counts as idle when scaling up, and as
 //! on target when scaling down.
-//! **Invariant:** a new leader's only recommendation is the current count, so it does not scale down for 5 minutes.
+//! **Invariant:** a new leader's only recommendation is the current count, so it does not scale down within the window.
 //! Out of scope: collecting and expiring metrics (`leader`).
 
 use gantry_model::object::{Replica, Service};
@@ -14,6 +14,7 @@ use gantry_model::{DurationMs, ReplicaId, Timestamp};
 use gantry_state::State;
 
 use crate::calendar::latest_run;
+use crate::scaling_behavior::Pace;
 
 /// Tolerated deviation of usage from the target, in thousandths (`horizontal-pod-autoscaler-tolerance`).
 pub const SCALE_TOLERANCE_PERMILLE: u64 = 100;
@@ -56,6 +57,7 @@ pub struct Scaling {
 pub struct ScaleHistory {
     recommendations: Vec<(DurationMs, u32)>,
     raised_at: Option<DurationMs>,
+    pace: Pace,
 }
 
 /// A recommended replica count with its reason.
@@ -73,11 +75,16 @@ impl ScaleHistory {
         };
         let (min, max, since) = bounds(autoscale, clocks.now);
         let recommendation = if autoscale.uses_metrics() {
-            self.stabilise(
-                by_load(state, service, autoscale, current, load),
-                current,
-                clocks.monotonic,
-            )
+            let mut recommendation = by_load(state, service, autoscale, current, load);
+            match &autoscale.behavior {
+                Some(behavior) => {
+                    recommendation.replicas =
+                        self.pace
+                            .limit(behavior, current, recommendation.replicas, clocks.monotonic);
+                    recommendation
+                }
+                None => self.stabilise(recommendation, current, clocks.monotonic),
+            }
         } else {
             Recommendation {
                 replicas: min,
@@ -87,6 +94,9 @@ impl ScaleHistory {
         let within = recommendation.replicas.clamp(min, max.max(min));
         if within == current {
             return None;
+        }
+        if autoscale.behavior.is_some() && autoscale.uses_metrics() {
+            self.pace.record(current, within, clocks.monotonic);
         }
         if within > current {
             self.raised_at = Some(clocks.monotonic);
@@ -244,7 +254,16 @@ fn desired(
     };
     let filled = permille(sum, count);
     let percent = ratio / 10;
-    if filled.abs_diff(1000) <= SCALE_TOLERANCE_PERMILLE || (filled > 1000) != more {
+    let behavior = service
+        .spec
+        .autoscale
+        .as_ref()
+        .and_then(|autoscale| autoscale.behavior.as_ref());
+    let rules = behavior.map(|behavior| if more { &behavior.up } else { &behavior.down });
+    let tolerance = rules
+        .and_then(|rules| rules.tolerance_permille)
+        .unwrap_or(SCALE_TOLERANCE_PERMILLE);
+    if filled.abs_diff(1000) <= tolerance || (filled > 1000) != more {
         return Some((current, percent));
     }
     let recommended = u32::try_from(sum.div_ceil(target)).unwrap_or(u32::MAX);

@@ -73,6 +73,7 @@ mod retry;
 mod revisions;
 mod rollback;
 mod rollout;
+mod scaling_behavior;
 mod service;
 mod slot;
 mod stage;

@@ -272,9 +272,7 @@ pub fn add_volume_or_autoscale(spec: &mut ServiceSpec, name: &str, rng: &mut Rng
             min,
             max: min + rng.below(5) as u32,
             cpu: Some(ScaleTarget::Each(MilliCpu(100))),
-            memory: None,
-            requests_per_second: None,
-            schedule: Vec::new(),
+            ..Autoscale::default()
         }));
     }
 }

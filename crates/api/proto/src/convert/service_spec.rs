@@ -78,6 +78,12 @@ message! { spec::CronSpec => api::CronSpec {
 
 message! { spec::Autoscale => api::Autoscale }
 
+message! { spec::ScalingBehavior => api::ScalingBehavior }
+
+message! { spec::ScalingRules => api::ScalingRules }
+
+message! { spec::ScalingPolicy => api::ScalingPolicy }
+
 message! { spec::Stateful => api::Stateful }
 
 message! { spec::IngressRule => api::IngressRule {

@@ -79,9 +79,7 @@ fn cpu(percent: u32) -> Autoscale {
         min: 1,
         max: 20,
         cpu: Some(ScaleTarget::Percent(percent)),
-        memory: None,
-        requests_per_second: None,
-        schedule: Vec::new(),
+        ..Autoscale::default()
     }
 }
 
@@ -209,10 +207,8 @@ fn bounds_follow_schedule() {
     let scheduled = |schedule| Autoscale {
         min: 1,
         max: 2,
-        cpu: None,
-        memory: None,
-        requests_per_second: None,
         schedule,
+        ..Autoscale::default()
     };
     let mut fixture = Fixture::new(
         1,

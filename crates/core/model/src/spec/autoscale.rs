@@ -5,11 +5,11 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::CronSchedule;
-use crate::{ByteSize, MilliCpu};
+use super::{Amount, CronSchedule};
+use crate::{ByteSize, DurationMs, MilliCpu, Name};
 
 /// Bounds and targets of an autoscaled service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Autoscale {
     /// Minimum number of replicas.
@@ -22,12 +22,55 @@ pub struct Autoscale {
     /// Target average memory usage per replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<ScaleTarget<ByteSize>>,
+    /// The containers whose CPU usage is added up; only the first container if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cpu_containers: Vec<Name>,
+    /// The same for memory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub memory_containers: Vec<Name>,
     /// Target average requests per second per replica, over the ingress of all nodes; at least 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u32>,
     /// Scheduled overrides of the bounds; the most recently started one applies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedule: Vec<ScheduledBounds>,
+    /// Replaces the default pace of scaling.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behavior: Option<ScalingBehavior>,
+}
+
+/// The pace of scaling in both directions, as in the `behavior` of a HorizontalPodAutoscaler.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScalingBehavior {
+    /// The rules for adding replicas.
+    pub up: ScalingRules,
+    /// The rules for removing replicas.
+    pub down: ScalingRules,
+}
+
+/// The pace of scaling in one direction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScalingRules {
+    /// The count changes only as far as all recommendations within this time agree.
+    pub window: DurationMs,
+    /// The limits on the change. Without any, the count never changes in this direction.
+    pub policies: Vec<ScalingPolicy>,
+    /// Whether the policy that allows the least applies, instead of the one that allows the most.
+    pub selects_least: bool,
+    /// Replaces the tolerated deviation of the usage from the target, in thousandths.
+    pub tolerance_permille: Option<u64>,
+}
+
+/// A limit on the change of a replica count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ScalingPolicy {
+    /// The most that the count changes within `period`. A percentage refers to the count at its start, and is rounded up.
+    pub change: Amount,
+    /// The period.
+    pub period: DurationMs,
 }
 
 /// The target average usage of a replica.

@@ -38,7 +38,7 @@ mod template;
 mod volume_policy;
 
 pub use application::{Application, DataSpec, NetworkSpec, VolumeSpec};
-pub use autoscale::{Autoscale, ScaleTarget, ScheduledBounds, Usage};
+pub use autoscale::{Autoscale, ScaleTarget, ScalingBehavior, ScalingPolicy, ScalingRules, ScheduledBounds, Usage};
 pub use balance::Balance;
 pub use behavior::Behavior;
 pub use build::{BuildSecret, BuildSpec};

@@ -22,6 +22,9 @@ use crate::{ByteSize, MilliCpu, Name, system_ports};
 /// Longest name of a sticky-session cookie, in bytes: room for the default, `gantry-SERVICE`.
 const COOKIE_BYTES_MAX: usize = 128;
 
+/// Longest window or period of an autoscaler, as in Kubernetes. The leader keeps its decisions in memory for that long.
+const SCALING_PERIOD_MAX: crate::DurationMs = crate::DurationMs::secs(3600);
+
 impl ServiceSpec {
     /// Checks every rule and limit that concerns only this service.
     ///
@@ -362,6 +365,21 @@ fn autoscale(at: Field<'_>, autoscale: &Autoscale, mode: Mode) {
         bounds(at, window.min, window.max);
         at.key("time_zone").identifier(&window.time_zone);
     });
+    at.key("cpu_containers")
+        .count(autoscale.cpu_containers.len(), RULES_MAX);
+    at.key("memory_containers")
+        .count(autoscale.memory_containers.len(), RULES_MAX);
+    for rules in autoscale
+        .behavior
+        .iter()
+        .flat_map(|behavior| [&behavior.up, &behavior.down])
+    {
+        let at = at.key("behavior");
+        at.key("window").at_most(rules.window, SCALING_PERIOD_MAX);
+        at.key("policies").list(&rules.policies, RULES_MAX, |at, policy| {
+            at.key("period").at_most(policy.period, SCALING_PERIOD_MAX);
+        });
+    }
     target(at.key("cpu"), autoscale.cpu, MilliCpu(1)..=CPU_MAX);
     target(at.key("memory"), autoscale.memory, ByteSize(1)..=SIZE_MAX);
     at.key("requests_per_second")

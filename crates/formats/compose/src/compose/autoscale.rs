@@ -34,6 +34,7 @@ pub(crate) fn autoscale(at: &Cursor<'_>, spec: &mut ServiceSpec) -> Option<Autos
             .get("schedule")
             .map(|list| list.items().iter().filter_map(scheduled).collect())
             .unwrap_or_default(),
+        ..Autoscale::default()
     };
     let has_target = ["cpu", "memory", "requests_per_second"]
         .iter()

@@ -2,10 +2,13 @@
 
 pub(super) mod usage;
 
+use gantry_kube_objects::quantity::Quantity;
 use gantry_kube_objects::{Json, ResourceType};
 use gantry_model::object::Service;
-use gantry_model::spec::{Autoscale, Mode, ScaleTarget, ServiceSpec};
-use gantry_model::{ByteSize, MilliCpu};
+use gantry_model::spec::{
+    Amount, Autoscale, Container, Mode, ScaleTarget, ScalingBehavior, ScalingPolicy, ScalingRules, ServiceSpec,
+};
+use gantry_model::{ByteSize, DurationMs, MilliCpu, Name};
 use gantry_state::State;
 use serde_json::{Value, json};
 
@@ -39,13 +42,24 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
     }
     let min = count(autoscaler.at("spec.minReplicas")).unwrap_or(1);
     let max = count(autoscaler.at("spec.maxReplicas")).unwrap_or(min).max(min);
+    let (cpu, cpu_containers) = usage(autoscaler, "cpu", spec).unzip();
+    let (memory, memory_containers) = usage(autoscaler, "memory", spec).unzip();
+    let behavior = autoscaler.has("spec.behavior").then(|| ScalingBehavior {
+        up: scaling_rules(autoscaler.at("spec.behavior.scaleUp"), DurationMs::ZERO),
+        down: scaling_rules(
+            autoscaler.at("spec.behavior.scaleDown"),
+            gantry_reconcile::SCALE_DOWN_WINDOW,
+        ),
+    });
     let settings = Autoscale {
         min,
         max,
-        cpu: usage(autoscaler, "cpu", spec).map(|each| ScaleTarget::Each(MilliCpu(each))),
-        memory: usage(autoscaler, "memory", spec).map(|each| ScaleTarget::Each(ByteSize(each))),
-        requests_per_second: None,
-        schedule: Vec::new(),
+        cpu: cpu.map(|each| ScaleTarget::Each(MilliCpu(each))),
+        memory: memory.map(|each| ScaleTarget::Each(ByteSize(each))),
+        cpu_containers: cpu_containers.unwrap_or_default(),
+        memory_containers: memory_containers.unwrap_or_default(),
+        behavior,
+        ..Autoscale::default()
     };
     spec.mode = Mode::Replicated {
         replicas: replicas.clamp(min, max),
@@ -59,35 +73,89 @@ pub(super) fn configure(write: &mut Write<'_>, namespace: &str, target: (&str, &
 
 const NO_METRIC: &str = "it needs a CPU or memory metric, and for a utilization the pods need a request";
 
-/// Returns what a utilization refers to: the requests of a pod's containers and sidecars for `cpu` or `memory`.
-pub(super) fn requested(spec: &ServiceSpec, resource: &str) -> u64 {
-    let requests = spec.template.long_running().map(|container| match resource {
+fn scaling_rules(rules: &Value, default_window: DurationMs) -> ScalingRules {
+    let seconds = |value: &Value| count(value).map(|seconds| DurationMs::secs(seconds.into()));
+    let policy = |policy: &Value| {
+        let value = count(policy.at("value"))?;
+        Some(ScalingPolicy {
+            change: match policy.text("type") {
+                "Percent" => Amount::Percent(value),
+                _ => Amount::Count(value),
+            },
+            period: seconds(policy.at("periodSeconds"))?,
+        })
+    };
+    let selection = rules.text("selectPolicy");
+    let policies = rules.items("policies").iter().filter(|_| selection != "Disabled");
+    let tolerance = Quantity::from_json(rules.at("tolerance"));
+    ScalingRules {
+        window: seconds(rules.at("stabilizationWindowSeconds")).unwrap_or(default_window),
+        policies: policies.filter_map(policy).collect(),
+        selects_least: selection == "Min",
+        tolerance_permille: tolerance.and_then(|tolerance| u64::try_from(tolerance.milli()).ok()),
+    }
+}
+
+/// Returns the `resource` or `containerResource` of a metric.
+fn source(metric: &Value) -> &Value {
+    match metric.text("type") {
+        "ContainerResource" => metric.at("containerResource"),
+        _ => metric.at("resource"),
+    }
+}
+
+/// Whether a metric has the source that is measured for its resource: that of the first metric of the resource.
+fn is_measured(autoscaler: &Value, metric: &Value) -> bool {
+    let own = source(metric);
+    let mut sources = autoscaler.items("spec.metrics").iter().map(source);
+    let first = sources.find(|other| other.text("name") == own.text("name"));
+    matches!(own.text("name"), "cpu" | "memory")
+        && first.is_some_and(|first| first.text("container") == own.text("container"))
+}
+
+/// Iterates over the containers of a source: the one that it names, or all containers and sidecars.
+fn containers<'a>(spec: &'a ServiceSpec, source: &'a Value) -> impl Iterator<Item = &'a Container> {
+    let name = source.text("container");
+    spec.template
+        .long_running()
+        .filter(move |container| name.is_empty() || container.name.as_str() == name)
+}
+
+/// Returns what a utilization refers to: the requests of a source's containers.
+fn requested(spec: &ServiceSpec, source: &Value) -> u64 {
+    let requests = containers(spec, source).map(|container| match source.text("name") {
         "cpu" => container.resources.cpu_reservation.0,
         _ => container.resources.memory_reservation.0,
     });
     requests.fold(0, u64::saturating_add)
 }
 
-/// Returns the target usage of a pod.
-fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec) -> Option<u64> {
-    let requested = requested(spec, resource);
+/// Returns the target usage of a pod, and the containers that it is for.
+fn usage(autoscaler: &Value, resource: &str, spec: &ServiceSpec) -> Option<(u64, Vec<Name>)> {
     let metrics = autoscaler
         .items("spec.metrics")
         .iter()
-        .filter(|metric| metric.text("resource.name") == resource);
-    let targets = metrics.filter_map(|metric| match count(metric.at("resource.target.averageUtilization")) {
-        Some(percent) => Some(requested.saturating_mul(percent.into()).div_ceil(100)),
-        None => amount(resource, metric.at("resource.target.averageValue")),
+        .filter(|metric| is_measured(autoscaler, metric));
+    let sources = metrics.map(source).filter(|source| source.text("name") == resource);
+    let targets = sources.filter_map(|source| {
+        let each = match count(source.at("target.averageUtilization")) {
+            Some(percent) => requested(spec, source).saturating_mul(percent.into()).div_ceil(100),
+            None => amount(resource, source.at("target.averageValue"))?,
+        };
+        let names: Vec<Name> = containers(spec, source)
+            .map(|container| container.name.clone())
+            .collect();
+        (each > 0 && !names.is_empty()).then_some((each, names))
     });
-    targets.filter(|each| *each > 0).min()
+    targets.min()
 }
 
 /// Warns of the metrics and targets that are not implemented.
 pub(super) fn warn(write: &mut Write<'_>, autoscaler: &Value) {
     for (index, metric) in autoscaler.items("spec.metrics").iter().enumerate() {
-        if !matches!(metric.text("resource.name"), "cpu" | "memory") {
+        if !is_measured(autoscaler, metric) {
             write.warn(format!(
-                "spec.metrics[{index}] is ignored: Gantry measures only the CPU and memory of whole pods"
+                "spec.metrics[{index}] is ignored: Gantry measures only CPU and memory, each of the whole pod or of one container"
             ));
         }
     }

@@ -121,13 +121,6 @@ impl Handler for Workloads {
         if subresource == "status" {
             return Ok(());
         }
-        let is_scaled = old.is_some_and(|old| old.at("spec.replicas") != new.at("spec.replicas"));
-        let is_autoscaled = existing
-            .as_ref()
-            .is_some_and(|service| service.spec.autoscale.is_some());
-        if is_scaled && is_autoscaled && new.integer("spec.replicas") != Some(0) {
-            write.warn("spec.replicas is ignored, because a HorizontalPodAutoscaler sets it");
-        }
         match existing.filter(|service| subresource == "scale" && service.spec.autoscale.is_none() && !service.deleting)
         {
             Some(service) => {

@@ -1,7 +1,7 @@
 //! HorizontalPodAutoscalers.
 
 use gantry_kube_objects::Json;
-use gantry_model::spec::Usage;
+use gantry_model::spec::{ScaleTarget, Usage};
 use gantry_model::{ByteSize, MilliCpu};
 use serde_json::json;
 
@@ -76,4 +76,41 @@ fn an_autoscaler_that_is_deleted_with_its_owner_stops_scaling() {
         (cluster.find(AUTOSCALER), cluster.pods().as_str()),
         (None, "2 v1 Ready")
     );
+}
+
+#[test]
+fn a_manual_count_applies_and_the_behavior_sets_the_pace_from_there() {
+    let mut cluster = autoscaled();
+    let rules = "{stabilizationWindowSeconds: 0, policies: [{type: Pods, value: 1, periodSeconds: 60}]}";
+    cluster.apply(AUTOSCALER, &format!("spec: {{behavior: {{scaleDown: {rules}}}}}"));
+    cluster.scale("Deployment/web", 4);
+    assert_eq!(cluster.pods(), "4 v1 Ready");
+    for pods in ["3 v1 Ready", "2 v1 Ready"] {
+        cluster.run_with_usage(45, Some(cpu(1)));
+        assert_eq!(cluster.pods(), pods);
+    }
+}
+
+#[test]
+fn a_target_is_for_all_containers_or_for_the_one_that_it_names() {
+    let mut cluster = autoscaled();
+    let proxy = "{name: proxy, image: 'app:v1', resources: {requests: {cpu: 100m}}}";
+    cluster.apply(
+        "Deployment/web",
+        &format!("spec: {{template: {{spec: {{containers: [{proxy}]}}}}}}"),
+    );
+    let target = |cluster: &Cluster| {
+        let autoscale = cluster
+            .state()
+            .services()
+            .find_map(|service| service.spec.autoscale.clone());
+        autoscale.map(|autoscale| (autoscale.cpu, autoscale.cpu_containers.len()))
+    };
+    assert_eq!(target(&cluster), Some((Some(ScaleTarget::Each(MilliCpu(150))), 2)));
+    let source = "{name: cpu, container: proxy, target: {type: Utilization, averageUtilization: 50}}";
+    cluster.apply(
+        AUTOSCALER,
+        &format!("spec: {{metrics: [{{type: ContainerResource, containerResource: {source}}}]}}"),
+    );
+    assert_eq!(target(&cluster), Some((Some(ScaleTarget::Each(MilliCpu(50))), 1)));
 }

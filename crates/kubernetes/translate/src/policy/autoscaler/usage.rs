@@ -13,7 +13,7 @@ use gantry_model::{ByteSize, ServiceId};
 use gantry_state::{State, Transaction};
 use serde_json::{Value, json};
 
-use super::{KIND, requested, service_of};
+use super::{KIND, is_measured, requested, service_of, source};
 use crate::policy::active;
 use crate::{ObjectKey, Write, document};
 
@@ -71,7 +71,8 @@ pub(crate) fn stored(state: &State, key: &ObjectKey) -> Value {
 /// Returns `status.currentMetrics` for a stored autoscaler. Clients match it with `spec.metrics` by position.
 pub(super) fn current_metrics(autoscaler: &Value, spec: &ServiceSpec) -> Value {
     let current = |metric: &Value| {
-        let name = metric.text("resource.name");
+        let source = is_measured(autoscaler, metric).then(|| source(metric))?;
+        let name = source.text("name");
         let used = autoscaler.at("status")[name].as_u64()?;
         let quantity = if name == "cpu" {
             Quantity::from_milli(used)
@@ -79,11 +80,16 @@ pub(super) fn current_metrics(autoscaler: &Value, spec: &ServiceSpec) -> Value {
             Quantity::from_bytes(used)
         };
         let mut current = json!({"averageValue": quantity.to_string()});
-        let percent = used.saturating_mul(100).checked_div(requested(spec, name));
-        if let Some(percent) = percent.filter(|_| metric.has("resource.target.averageUtilization")) {
+        let percent = used.saturating_mul(100).checked_div(requested(spec, source));
+        if let Some(percent) = percent.filter(|_| source.has("target.averageUtilization")) {
             current.set("averageUtilization", i32::try_from(percent).unwrap_or(i32::MAX));
         }
-        Some(json!({"type": "Resource", "resource": {"name": name, "current": current}}))
+        Some(match source.text("container") {
+            "" => json!({"type": "Resource", "resource": {"name": name, "current": current}}),
+            container => {
+                json!({"type": "ContainerResource", "containerResource": {"name": name, "container": container, "current": current}})
+            }
+        })
     };
     if spec.autoscale.is_none() || !autoscaler.has("status") {
         return Value::Null;
